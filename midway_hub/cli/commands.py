@@ -38,6 +38,7 @@ GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
         segmentation.propagate,
         segmentation.segment_motion,
         actions.classify,
+        features.embed_clip,
         live.live,
     ),
     "Video search": (retrieval.index, retrieval.search, retrieval.curate),

@@ -7,7 +7,7 @@ from typer import Argument, Option
 
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
-from midway_hub.cli.results import counted, exit_after_failures, show
+from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures, show
 from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL
 
 LONG_RUN = 75  # seconds; a longer extraction is announced
@@ -20,11 +20,16 @@ SmallModel = Annotated[str | None, opt.model_option(default=DEFAULT_MODEL)]
 
 def embed(
     inputs: Annotated[
-        list[str], Argument(help="Images, or one video, folder of images, .txt list, pattern or http(s) URL.")
+        list[str], Argument(help="Images, videos, folders, .txt lists, http(s) URLs, or a pattern of images.")
     ],
     out: Annotated[
-        Path, opt.out_option("An .npy file; or an .npz or .csv, with the file, frame and time of every row.")
-    ] = Path("embeddings.npy"),
+        Path | None,
+        opt.out_option(
+            "An .npy file; or a .parquet, .npz or .csv table, with the file, frame and time of every row. Several "
+            "videos need .parquet.",
+            default="embeddings.npy or embeddings.parquet",
+        ),
+    ] = None,
     model: opt.BestEncoder = None,
     size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
     batch: Annotated[
@@ -34,6 +39,8 @@ def embed(
     skip_broken: Annotated[
         bool, Option("--skip-broken", help="Leave out images that cannot be decoded.", rich_help_panel=opt.INPUT_PANEL)
     ] = False,
+    overwrite: opt.Overwrite = False,
+    shard: opt.Shard = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
@@ -41,20 +48,42 @@ def embed(
 ) -> None:
     """Compute one embedding per image or frame.
 
-    The embedding is the encoder's CLS token. For patch features, or for many videos in a job that resumes, use
-    `midway-hub features`.
+    The embedding is the encoder's CLS token; for patch features, use `midway-hub features`. With a .parquet file as
+    output, broken inputs are named and skipped, and running the command again resumes it.
 
     Examples:
       midway-hub embed clip.mp4
       midway-hub embed photos/ -o photos.csv --skip-broken
+      midway-hub embed videos/ -o embeddings.parquet
     """
     from midway_hub.inference import functions
+    from midway_hub.inference.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings
     from midway_hub.inference.results import ArrayResult
     from midway_hub.media.outputs import check_places
 
     opt.check_last_input(inputs)
-    ArrayResult.check_path(out)
     files = opt.fetched(inputs)
+    if shard or (out and out.suffix == TABLE_SUFFIX) or _has_several_videos(files):
+        out = out or Path(f"embeddings{TABLE_SUFFIX}")
+        check_table(out)
+        name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+        with console.extraction_bars() as progress:
+            result = extract_embeddings(
+                net,
+                files,
+                out,
+                size=opt.size_value(size),
+                reading=frames.reading(),
+                batch=batch or 8,
+                overwrite=overwrite,
+                progress=progress,
+                **opt.share_of(shard),
+            )
+        _report(result, out, model=name, unit="frame", as_json=as_json, is_table=True)
+        return
+
+    out = out or Path("embeddings.npy")
+    ArrayResult.check_path(out)
     check_places(files, [out])
     name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
     with console.step_bars() as bars:
@@ -62,6 +91,75 @@ def embed(
         embeddings = functions.embed(files[0] if len(files) == 1 else files, model=net, progress=bars, **options)
     embeddings.save(out)
     show({"model": name, "out": str(out), "shape": embeddings.shape}, as_json=as_json)
+
+
+def _has_several_videos(inputs: list[str]) -> bool:
+    """Return whether the inputs are more than `midway_hub.embed` takes, which is one clip or a sequence of images."""
+    from midway_hub.media.clip_lists import is_clip_list, read_clip_list
+    from midway_hub.media.finding import files_in, kind_of
+
+    paths = [Path(text).expanduser() for text in inputs]
+    if len(paths) == 1 and paths[0].is_dir():
+        return not files_in(paths[0])
+    if len(paths) == 1 and is_clip_list(paths[0]) and paths[0].is_file():
+        paths = [paths[0].parent / clip.path for clip in read_clip_list(paths[0])[0]]
+
+    # Among images, a GIF counts as a still image.
+    return len(paths) > 1 and any(
+        path.is_dir() or is_clip_list(path) or (kind_of(path) == "video" and path.suffix.lower() != ".gif")
+        for path in paths
+    )
+
+
+def embed_clip(
+    inputs: Annotated[list[str], Argument(help="Videos, folders of videos or frames, .txt lists, or http(s) URLs.")],
+    out: Annotated[Path, opt.out_option("A .parquet table, with the file and start time of every row.")] = Path(
+        "clips.parquet"
+    ),
+    model: opt.BestModel = None,
+    window: Annotated[
+        float | None, Option(help="Cut each video into windows of this length.", metavar="SECONDS")
+    ] = None,
+    part: Annotated[str, Option(help="What the embedding describes: appearance, motion or both.")] = "both",
+    size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
+    batch: opt.Batch = 8,
+    overwrite: opt.Overwrite = False,
+    shard: opt.Shard = None,
+    *,
+    frames: opt.FrameRange,
+    runtime: opt.FastRuntime,
+    as_json: opt.Json = False,
+) -> None:
+    """Compute one embedding per video, of its appearance and motion.
+
+    Broken videos are named and skipped. Run the command again to resume.
+
+    Examples:
+      midway-hub embed-clip videos/
+      midway-hub embed-clip long.mp4 --window 3 -o windows.parquet
+    """
+    from midway_hub.inference.jobs.clip_embeddings import extract_clip_embeddings
+    from midway_hub.inference.jobs.embeddings import check_table
+
+    opt.check_last_input(inputs)
+    check_table(out)
+    files = opt.fetched(inputs)
+    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+    with console.extraction_bars() as progress:
+        result = extract_clip_embeddings(
+            net,
+            files,
+            out,
+            window=window,
+            part=part,  # type: ignore[arg-type]  # checked by extract_clip_embeddings
+            size=opt.size_value(size),
+            reading=frames.reading(),
+            batch=batch,
+            overwrite=overwrite,
+            progress=progress,
+            **opt.share_of(shard),
+        )
+    _report(result, out, model=name, unit="row", as_json=as_json, is_table=True)
 
 
 def features(
@@ -94,6 +192,7 @@ def features(
     overwrite: opt.Overwrite = False,
     size: opt.Size = None,
     batch: opt.Batch = 8,
+    shard: opt.Shard = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
@@ -102,8 +201,8 @@ def features(
     """Extract encoder features from images and videos.
 
     Writes one file per input, such as features/clip.mp4.safetensors; midway_hub.load_features(FOLDER) reads them as one
-    table. Run the command again to resume: finished files are skipped. Under torchrun, the inputs are split between
-    the processes.
+    table. Run the command again to resume: finished files are skipped. Under torchrun or srun, the inputs are split
+    between the processes.
 
     Examples:
       midway-hub features clip.mp4 -m midway_dinov2_v2
@@ -140,6 +239,7 @@ def features(
     processor = net.image_processor if size is None else net.image_processor.with_short_side(side)
     with console.extraction_bars() as progress:
         common: dict[str, Any] = {"processor": processor, "batch": batch, "overwrite": overwrite, "progress": progress}
+        common |= opt.share_of(shard)
         if format == "lerobot":
             result = extract_lerobot(net, inputs[0], out, gap=frames.every, reader=frames.reader, **common)
         else:
@@ -170,6 +270,7 @@ def motion(
     overwrite: opt.Overwrite = False,
     size: opt.Size = None,
     batch: opt.Batch = 8,
+    shard: opt.Shard = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
@@ -199,6 +300,7 @@ def motion(
             overwrite=overwrite,
             progress=progress,
             **vars(frames),
+            **opt.share_of(shard),
         )
     _report(result, out, model=name, unit="pair", as_json=as_json)
 
@@ -229,14 +331,15 @@ def _announce_long_run(net: Any, inputs: list[str], out: Path, **options: Any) -
         console.warning(f"at the original size this takes about {duration}; {advice}")
 
 
-def _report(result: Any, out: Path, *, model: str, unit: str, as_json: bool) -> None:
-    """Print what was extracted; `unit` is what the items of `result` count."""
+def _report(result: Any, out: Path, *, model: str, unit: str, as_json: bool, is_table: bool = False) -> None:
+    """Print what was extracted; `unit` is what the items of `result` count, and `is_table` what `out` is."""
     if as_json:
         console.print_json(
             {
                 "model": model,
                 "out": str(out),
                 "share": result.share,
+                **({"complete": result.table is not None} if is_table else {}),
                 "done": [
                     {"source": item.source.name, "file": str(item.output), f"{unit}s": item.count, "note": item.note}
                     for item in result.done
@@ -251,7 +354,8 @@ def _report(result: Any, out: Path, *, model: str, unit: str, as_json: bool) -> 
     else:
         total = counted(sum(item.count for item in result.done), unit)
         line = f"{out}: {len(result.done)} done ({total}), {len(result.skipped)} skipped, {len(result.failed)} failed"
-        console.say("; ".join(filter(None, (line, result.share, str(result.left_out), f"model {model}"))))
+        pending = UNFINISHED if is_table and result.share and result.table is None else ""
+        console.say("; ".join(filter(None, (line, result.share, pending, str(result.left_out), f"model {model}"))))
         for item in (*result.done, *result.skipped):
             if item.note:
                 console.warning(f"{item.source.name}: {item.note}")

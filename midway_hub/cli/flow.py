@@ -110,6 +110,7 @@ def flow(
             rich_help_panel=opt.INPUT_PANEL,
         ),
     ] = None,
+    shard: opt.Shard = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
@@ -143,7 +144,7 @@ def flow(
     clip = sources[0].clip
     several = len(sources) > 1 or len(sources[0].pairs) > 1
     if out is None:
-        needs_folder = several or format != "flo" or (bidirectional and clip is not None)
+        needs_folder = several or shard or format != "flo" or (bidirectional and clip is not None)
         out = Path("flow" if needs_folder else "flow.mp4" if clip else "flow.png")
     to_folder = not output_suffix(out)
     if (kitti or preview) and (to_folder or clip):
@@ -151,6 +152,8 @@ def flow(
             "--kitti and --preview apply only to two images written to a file; otherwise use -o FOLDER with "
             "--format kitti or --format flo,png"
         )
+    if shard and not to_folder:
+        raise ValueError(f"-o {out} is one file, but --shard {shard} needs a folder: -o {out.stem}")
     if several and not to_folder:
         raise ValueError(f"-o {out} is one file, but there are several videos or pairs; use a folder: -o {out.stem}")
     if bidirectional and clip and not to_folder and compare is None:
@@ -201,7 +204,7 @@ def flow(
 
             formats = [each.strip() for each in format.split(",")]
             job: dict[str, Any] = {"formats": formats, "look": look, "overwrite": overwrite, "progress": bars}
-            facts = run_flow_job(net, sources, out, options, reading, **job).facts()
+            facts = run_flow_job(net, sources, out, options, reading, **job, **opt.share_of(shard)).facts()
         elif clip is None:
             pair = open_source(source, reading)
             if compare is None:

@@ -84,6 +84,15 @@ def out_option(text: str, *, default: str | bool = True) -> Any:
     return Option("--out", "-o", help=text, show_default=default, rich_help_panel=OUTPUT_PANEL)
 
 
+def _checked_shard(text: str | None) -> str | None:
+    """Report an invalid --shard as a usage error."""
+    if text is not None:
+        index, _, count = text.partition("/")
+        if not (index.isdecimal() and count.isdecimal() and int(index) < int(count)):
+            raise BadParameter(f"must be I/N with I from 0 to N - 1, such as 0/8; got {text!r}")
+    return text
+
+
 ANY_ENCODER = "Also an external encoder: dinov2_small, timm:NAME or transformers:ID."
 Name = Annotated[str, Argument(autocompletion=complete_name, help=f"Checkpoint: {CHECKPOINT}.")]
 Model = Annotated[str, model_option()]
@@ -112,6 +121,15 @@ Seed = Annotated[int, Option(help="Random seed.")]
 
 Inputs = Annotated[list[str], Argument(help="Images, videos, folders, .txt lists of paths, or http(s) URLs.")]
 Video = Annotated[str, Argument(help="A video, a folder of frames, a multi-page TIFF, or an http(s) URL.")]
+Shard = Annotated[
+    str | None,
+    Option(
+        help="Process only shard I of N of the inputs, counted from 0, as a task of a job array does.",
+        metavar="I/N",
+        callback=_checked_shard,
+        rich_help_panel=INPUT_PANEL,
+    ),
+]
 Every = Annotated[int, Option(max=MAX_COUNT, help="Use every N-th frame.", rich_help_panel=INPUT_PANEL)]
 Start = Annotated[int, Option(help="Number of the first frame, from 0.", rich_help_panel=INPUT_PANEL)]
 End = Annotated[
@@ -230,6 +248,17 @@ def short_side(text: str | None, *, default: int | None = None) -> int | None:
 def size_value(text: str | None) -> int | Literal["original"] | None:
     """Parse the value of --size to that of the functions' `size`."""
     return None if text is None else short_side(text) or "original"
+
+
+def share_of(shard: str | None) -> dict[str, Any]:
+    """Parse the value of --shard to a job's `rank` and `world_size`. Processes of torchrun or srun split the shard."""
+    from midway_hub.inference.jobs.runner import this_process
+
+    if shard is None:
+        return {}
+    index, count = map(int, shard.split("/"))
+    rank, processes = this_process()
+    return {"rank": index + count * rank, "world_size": count * processes}
 
 
 def original_side(path: str | Path, reader: str) -> int:

@@ -1,12 +1,14 @@
 """Printing a command's result as text or JSON."""
 
-import os
 from collections.abc import Mapping
 from typing import Any
 
 import typer
 
 from midway_hub import _console as console
+from midway_hub._launch import current_launch
+
+UNFINISHED = "the last shard to finish writes the table"
 
 # Programs read the JSON keys, so they are fixed. Text shows these labels, and for other keys the key with spaces.
 LABELS = {
@@ -63,8 +65,9 @@ def labelled(facts: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def exit_after_failures() -> None:
-    """Exit with status 1, except under torchrun, which would then stop the other processes."""
-    if "TORCHELASTIC_RUN_ID" not in os.environ:
+    """Exit with status 1, except under torchrun or among several tasks of srun, which may then stop the others."""
+    launch = current_launch()
+    if launch.launcher != "torchrun" and not (launch.launcher == "srun" and launch.world_size > 1):
         raise typer.Exit(1)
 
 

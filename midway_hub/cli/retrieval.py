@@ -6,12 +6,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
-import typer
 from typer import Argument, Option
 
 from midway_hub import _console as console
 from midway_hub.cli import options as opt
-from midway_hub.cli.results import counted
+from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures
 from midway_hub.registry import DEFAULT_MODEL
 
 MAX_RESULTS = 300  # rows of the image of search results; a JPEG is at most 65,535 pixels high
@@ -38,6 +37,7 @@ def index(
     reader: opt.Reader = "auto",
     stretch: opt.Stretch = False,
     overwrite: opt.Overwrite = False,
+    shard: opt.Shard = None,
     *,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
@@ -71,24 +71,27 @@ def index(
             stretch=stretch,
             overwrite=overwrite,
             progress=progress,
+            **opt.share_of(shard),
         )
 
-    opened = MomentIndex.open(out) if result.done or result.skipped else None
+    opened = MomentIndex.open(out) if result.table else None
     failed = [
         {"video": str(item.source), "reason": item.reason.removeprefix(f"{item.source}: ")} for item in result.failed
     ]
     videos, moments = (len(opened.videos), len(opened)) if opened else (0, 0)
     if as_json:
         facts = {"model": name, "out": str(out), "videos": videos, "moments": moments, "new": len(result.done)}
-        console.print_json({**facts, "share": result.share, "failed": failed})
+        console.print_json({**facts, "share": result.share, "complete": opened is not None, "failed": failed})
     else:
         contents = f"{counted(moments, 'moment')} from {counted(videos, 'video')}"
+        if result.share and opened is None:
+            contents = UNFINISHED
         line = f"{out}: {contents} ({len(result.done)} new, {len(failed)} failed)"
         console.say("; ".join(filter(None, (line, result.share, str(result.left_out), f"model {name}"))))
         for item in failed:
             console.error(f"{item['video']}: {item['reason']}")
     if failed:
-        raise typer.Exit(1)
+        exit_after_failures()
 
 
 def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None:

@@ -75,6 +75,7 @@ def segment(
     legend: opt.Legend = True,
     overwrite: opt.Overwrite = False,
     size: Annotated[str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {BEST_MODEL} and --examples")] = None,
+    shard: opt.Shard = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
@@ -111,12 +112,14 @@ def segment(
     inputs = opt.fetched(inputs)
     sources = find_sources(inputs).items
     if out is None:
-        suffix = "" if len(sources) != 1 else ".png" if sources[0].kind == "image" else ".mp4"
+        suffix = "" if len(sources) != 1 or shard else ".png" if sources[0].kind == "image" else ".mp4"
         out = Path(f"segmentation{suffix}")
     to_folder = not output_suffix(out)
     frame_folder = len(inputs) == 1 and Path(inputs[0]).is_dir() and all(source.kind == "image" for source in sources)
     if frame_folder and not to_folder and out.suffix.lower() in VIDEO_ENDINGS:
         sources = (Source((Path(inputs[0]),), inputs[0], "video"),)
+    if shard and not to_folder:
+        raise ValueError(f"-o {out} is one file, but --shard {shard} needs a folder: -o {out.stem}")
     if len(sources) != 1 and not to_folder:
         raise ValueError(f"-o {out} is one file, but there are {len(sources)} inputs; use a folder: -o {out.stem}")
 
@@ -137,6 +140,7 @@ def segment(
     with console.step_bars() as bars:
         output: dict[str, Any] = {"labels_out": labels, "look": look, "progress": bars}
         if to_folder:
+            output |= opt.share_of(shard)
             facts = run_segmentation_job(net, sources, out, options, reading, overwrite=overwrite, **output).facts()
         else:
             facts = write_segmentation(net, sources[0], out, options, reading, **output)

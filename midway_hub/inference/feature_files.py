@@ -31,7 +31,7 @@ FORMATS: tuple[Format, ...] = get_args(Format)
 FileFormat = Format | Literal["npy"]  # a .npy file has one array and no metadata, so folders cannot use it
 
 _BLOCK = 1 << 22
-_ROW_GROUP = 1 << 26  # bytes, about, that readers of a parquet file take at a time
+ROW_GROUP_BYTES = 1 << 26  # about as much as readers of a parquet file take at a time
 _PREFIX = ".midway-hub"
 _HOST = re.sub(r"[^A-Za-z0-9.-]", "_", socket.gethostname()) or "host"
 _PROCESS = secrets.token_hex(4)  # tells this process from an earlier one of the same number, as containers have them
@@ -138,7 +138,7 @@ class Spool:
         ]
         schema = pa.schema(fields, metadata=dict(metadata))
         total = len(next(iter(columns.values())))
-        step = max(1, _ROW_GROUP * total // max(1, sum(rows.nbytes for rows in columns.values())))
+        step = max(1, ROW_GROUP_BYTES * total // max(1, sum(rows.nbytes for rows in columns.values())))
         with parquet.ParquetWriter(file, schema, use_dictionary=False) as writer:
             for start in range(0, total, step):
                 parts = [_arrow(rows[start : start + step]) for rows in columns.values()]
@@ -158,16 +158,19 @@ def _arrow(rows: np.ndarray) -> Any:
     return values if rows.ndim == 1 else pa.FixedSizeListArray.from_arrays(values, math.prod(rows.shape[1:]))
 
 
-def remove_leftovers(folder: Path) -> None:
-    """Remove the temporary folders of processes that were killed; those of live ones and of other hosts stay."""
+def remove_leftovers(folder: Path, *, warn: bool = True) -> None:
+    """Remove the temporary folders of processes that were killed; those of live ones and of other hosts stay.
+
+    With `warn`, a warning names those of other hosts.
+    """
     for path in folder.glob(f"{_PREFIX}-*"):
         name = _WORKING.fullmatch(path.name)
         if name is None:
             continue
-        if name["host"] != _HOST:
-            logger.warning("%s belongs to a process on %s; delete it if that process has ended", path, name["host"])
-        elif not _lives(int(name["pid"]), name["process"]):
+        if name["host"] == _HOST and not _lives(int(name["pid"]), name["process"]):
             shutil.rmtree(path, ignore_errors=True)
+        elif name["host"] != _HOST and warn:
+            logger.warning("%s belongs to a process on %s; delete it if that process has ended", path, name["host"])
 
 
 def _lives(pid: int, process: str) -> bool:

@@ -9,6 +9,7 @@ import re
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -22,13 +23,14 @@ from midway_hub._progress import duration
 from midway_hub.actions.descriptor import DESCRIPTOR, FrameFeatures, describe, extract_frames
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.features import Rows
-from midway_hub.inference.jobs.arrays import Frames, Settings, output_of, run
+from midway_hub.inference.jobs.arrays import Frames, Settings, run
+from midway_hub.inference.jobs.merging import STATE, merge_outputs
 from midway_hub.inference.jobs.provenance import network_digest
 from midway_hub.inference.jobs.records import claim_folder, recorded_request
 from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.media.clip import Reading
 from midway_hub.media.drawing import PAPER, captioned_sheet, stacked, strip
-from midway_hub.media.files import IS_WINDOWS, damaged, no_empty_folder, read_json, whole_file
+from midway_hub.media.files import IS_WINDOWS, damaged, no_empty_folder, read_json
 from midway_hub.media.outputs import output_folder
 from midway_hub.media.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
 from midway_hub.media.video import VideoError, open_video
@@ -333,12 +335,15 @@ def build_index(
     reader: str = "auto",
     stretch: bool = False,
     overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
     progress: Callable[[Progress], None] | None = None,
 ) -> Extraction:
     """Describe all windows of videos by motion and appearance, and write them to one table.
 
     Every video has its own file below `output`: the same call resumes after an interruption, and a call with other
-    videos adds them. Unreadable ones are in `failed` of the result, with the reason.
+    videos adds them. Unreadable ones are in `failed` of the result, with the reason. Several processes share the
+    videos, and the last to finish writes the table.
 
     Args:
         inputs: Videos, multi-page TIFFs, folders of frames, and folders or `.txt` lists of them.
@@ -346,6 +351,8 @@ def build_index(
         processor: Makes model input; default: `usual_processor`.
         stretch: As for `open_video`; searches then stretch their query too.
         overwrite: Replace an index that was made with other options, instead of an `OutputExistsError`.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
     """
     windows, folder = windows or WindowSettings(), Path(output)
     processor = processor or usual_processor(net)
@@ -355,10 +362,22 @@ def build_index(
     sources = _by_place(inputs)
     with no_empty_folder(folder):
         made_of = {source.name: str(source.paths[0]) for source in sources.items}
-        claim_folder(output_folder(folder), RECORD, made_of, {**settings.request, **job.request}, overwrite=overwrite)
-        result = run(job, settings, sources, folder / PARTS, overwrite=overwrite, progress=progress)
-        loaded = net.load_report
-        _write_table(folder, model or (str(loaded.directory) if loaded else ""))
+        request = {**settings.request, **job.request}
+        claim_folder(output_folder(folder), RECORD, made_of, request, overwrite=overwrite)
+        parts = folder / PARTS
+        result = run(
+            job, settings, sources, parts, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress
+        )
+
+    # The table also has the videos of earlier calls, if they still exist.
+    record = read_json(folder / RECORD, REMEDY, keys=("request", "sources"))
+    videos = {name: path for name, path in record["sources"].items() if name in made_of or Path(path).exists()}
+    loaded = net.load_report
+    about = {"model": model or (str(loaded.directory) if loaded else ""), "request": record["request"]}
+    write = partial(_write_table, videos=videos, about=about)
+    result.table = merge_outputs(
+        folder / TABLE, parts, result, names=videos, awaited=made_of, request=request, write=write, label=about["model"]
+    )
     return result
 
 
@@ -366,29 +385,31 @@ def _by_place(inputs: StrPath | Sequence[StrPath]) -> Sources:
     """Find videos and name them by their full path, since names can repeat in several folders."""
     given = [inputs] if isinstance(inputs, str | os.PathLike) else [*inputs]
     found = [find_motion_sources(each) for each in given] or [find_sources(given)]
-    places = dict.fromkeys(source.paths[0].resolve() for some in found for source in some.items)
-    items = tuple(Source((place,), place.relative_to(place.anchor).as_posix(), "video") for place in places)
+    resolve_folder = cache(Path.resolve)
+
+    def resolve(path: Path) -> Path:
+        return path.resolve() if path.name == ".." or path.is_symlink() else resolve_folder(path.parent) / path.name
+
+    places = dict.fromkeys(resolve(source.paths[0]) for some in found for source in some.items)
+    items = tuple(Source((place,), "/".join(place.parts[1:]), "video") for place in places)
     left_out = sum((Counter(some.left_out.files) for some in found), Counter[str]())
     return Sources(items, LeftOut(left_out, sum(some.left_out.comments for some in found)))
 
 
-def _write_table(folder: Path, model: str) -> None:
-    """Write one table of all finished videos that still exist.
+def _write_table(
+    path: Path, outputs: Mapping[str, Path], state: str, *, videos: Mapping[str, str], about: Mapping[str, Any]
+) -> None:
+    """Write the table of an index; a `WriteTable`, given the paths of the videos by name and `MomentIndex.about`.
 
     Motion and appearance are projected on their principal axes. Motion is whitened, since the few axes that most
     motions share would dominate the similarity.
     """
     from safetensors.torch import save_file
 
-    record = read_json(folder / RECORD, REMEDY, keys=("request", "sources"))
-    places = {path: output_of(name, folder / PARTS, "safetensors") for name, path in record["sources"].items()}
-    videos = [path for path, part in places.items() if part.exists() and Path(path).exists()]
-    if not videos:
-        return
-    parts = [places[path] for path in videos]
+    parts = [*outputs.values()]
     seconds, strengths = ([*_columns(parts, name)] for name in ("seconds", "strength"))
     count = sum(map(len, seconds))
-    halves, whitening = (1, CLIP_WHITENING) if "descriptor" in record["request"] else (2, WHITENING)
+    halves, whitening = (1, CLIP_WHITENING) if "descriptor" in about["request"] else (2, WHITENING)
     variances, motion_axes = _principal(_moments(parts, "motion")[1], halves * count, 2 * MOTION_AXES // halves)
     motion_axes = (motion_axes * (variances + whitening * variances[-1]).clamp_min(1e-12).rsqrt()).float()
     centre, products = _moments(parts, "looks")
@@ -410,9 +431,8 @@ def _write_table(folder: Path, model: str) -> None:
         "looks_axes": looks_axes.contiguous(),
         "looks_centre": centre,
     }
-    about = {"videos": videos, "model": model, "request": record["request"]}
-    with whole_file(folder / TABLE) as partial:
-        save_file(table, partial, {name: json.dumps(value) for name, value in about.items()})
+    facts = {"videos": [videos[name] for name in outputs], **about}
+    save_file(table, path, {STATE: state} | {name: json.dumps(value) for name, value in facts.items()})
 
 
 def _columns(parts: Iterable[Path], name: str) -> Iterator[Tensor]:

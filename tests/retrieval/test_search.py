@@ -267,6 +267,24 @@ def test_another_checkpoint_is_refused_by_index_and_by_search(net, tmp_path):
         search(MomentIndex.open(tmp_path / "index"), lambda name: other, clip)
 
 
+def test_only_the_last_process_writes_the_table(net, tmp_path, monkeypatch):
+    clips = [write_clip(tmp_path / f"{name}.mp4", 4, rate=2) for name in "abc"]
+    clips[0].write_bytes(b"no video")
+    monkeypatch.setattr("midway_hub.cli.options.load_network", lambda name, **options: net)
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "test")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+
+    def index(rank):
+        monkeypatch.setenv("RANK", str(rank))
+        facts = told("index", *clips, "-o", tmp_path / "index", "-m", "in memory", "--size", 32)
+        return facts["complete"], facts["videos"], len(facts["failed"])
+
+    assert [index(0), index(1)] == [(False, 0, 1), (True, 2, 0)]
+    written = (tmp_path / "index" / TABLE).stat().st_mtime_ns
+    assert index(0) == (True, 2, 1)
+    assert (tmp_path / "index" / TABLE).stat().st_mtime_ns == written
+
+
 KILLED = """
 import os, signal, sys
 from tiny_networks import make_tiny_net

@@ -1,8 +1,10 @@
 """The job that writes one file of arrays per source, as for features and motion latents."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+import os
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Protocol, cast
 
@@ -16,11 +18,11 @@ from midway_hub.inference.features import Batches, Rows
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.provenance import as_metadata, network_request, reading_request
 from midway_hub.inference.jobs.records import OutputExistsError, fingerprint_files
-from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Task, Written, run_job
+from midway_hub.inference.jobs.runner import Extraction, Outcome, Progress, Report, Task, Written, run_job
 from midway_hub.inference.sizes import of_one_clip
 from midway_hub.media.clip import Reading, VideoClip, check_integer
 from midway_hub.media.files import changes, fitting
-from midway_hub.media.finding import files_in
+from midway_hub.media.finding import files_in, is_hidden
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import READERS
 from midway_hub.models.network import MidwayNetwork
@@ -54,7 +56,7 @@ class Settings:
         if self.net.training:
             raise ValueError("the network is in training mode, where results are random; call net.eval() first")
 
-    @property
+    @cached_property
     def request(self) -> dict[str, Any]:
         """What the result depends on, as plain data; batch size and device change nothing."""
         reading = reading_request(self.reading)
@@ -172,10 +174,10 @@ class ArrayJob:
                 f"-o {output.with_suffix('')}"
             )
 
-    def plan(self) -> list[ArrayTask]:
+    def plan(self, share: slice) -> list[ArrayTask]:
         shared = {**self._settings.request, **self._extractor.request}
         tasks, conflicts = [], []
-        for source in self._sources:
+        for source in self._sources[share]:
             identity = {**shared[IDENTITY], "files": {"": files_identity(source.paths)}}
             request = {**shared, "source": _describe_files(source), IDENTITY: identity}
             output = self._file or output_of(source.name, self.folder, self._settings.format)
@@ -194,15 +196,18 @@ class ArrayJob:
                 "Use another folder, or replace them with --overwrite (overwrite=True)"
             )
         if self._file is None:
-            self._check_precision({task.output for task in tasks})
-        remove_leftovers(self.folder)
+            self._check_precision(tasks)
+        remove_leftovers(self.folder, warn=len(tasks) == len(self._sources))
         return tasks
 
-    def _check_precision(self, replaced: set[Path]) -> None:
+    def _check_precision(self, tasks: Sequence[ArrayTask]) -> None:
         """Refuse to mix int8 results with others in a folder. Since none is mixed, one further file tells."""
+        if all(task.finished for task in tasks):
+            return
         precision = self._settings.net.precision
-        for file in self.folder.rglob("*"):
-            if file in replaced or file.suffix[1:] not in FORMATS:
+        replaced = {output_of(source.name, self.folder, self._settings.format) for source in self._sources}
+        for file in _outputs_below(self.folder):
+            if file in replaced:
                 continue
             try:
                 stored = read_metadata(file)["dtype"]
@@ -217,8 +222,15 @@ class ArrayJob:
     def is_finished(self, task: ArrayTask) -> bool:
         return task.finished
 
-    def process(self, task: ArrayTask, report: Report) -> Written:
-        return self._make(self._extractor, self._settings, task, self.folder, report)
+    def process(self, tasks: Sequence[ArrayTask]) -> Generator[Outcome]:
+        return (partial(self._make, self._extractor, self._settings, task, self.folder) for task in tasks)
+
+
+def _outputs_below(folder: Path) -> Iterator[Path]:
+    """Yield the files of arrays in a folder, without the temporary ones that other processes create and remove."""
+    for parent, folders, files in os.walk(folder):
+        folders[:] = [name for name in folders if not is_hidden(name)]
+        yield from (Path(parent, name) for name in files if name.rpartition(".")[2] in FORMATS)
 
 
 def names_a_file(output: Path) -> bool:
@@ -257,7 +269,8 @@ def _describe_files(source: Source) -> list[dict[str, int | str]]:
 def _difference(output: Path, request: Mapping[str, Any]) -> str:
     """Say how an existing output differs from a request; empty if it is intact and was made by the same."""
     try:
-        return describe_mismatch(json.loads(read_metadata(output)["request"]), request, changes)
+        stored = read_metadata(output)["request"]
+        return "" if stored == json.dumps(request) else describe_mismatch(json.loads(stored), request, changes)
     except (ValueError, KeyError) as error:
         return f"it is damaged, or was not written by this command ({error})"
 

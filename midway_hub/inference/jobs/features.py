@@ -53,7 +53,7 @@ def extract_features(
     `last`; `frame_indices` (T,) int64; and `timestamps` (T,) float64 in seconds since the first frame. Features are
     float32 for a float32 network, else float16. `read_metadata` says how the file was made.
 
-    Finished outputs are skipped, so the same call resumes an interrupted run. Several processes (torchrun) share the
+    Finished outputs are skipped, so the same call resumes an interrupted run. Several processes share the
     sources. Only one batch is in memory, however long a video is.
 
     Args:
@@ -75,8 +75,8 @@ def extract_features(
         reader: The video reader, as for `open_video`.
         stretch: Map the range of values of each source to the full scale, as for `open_video`.
         overwrite: Replace outputs that were made with other settings, instead of raising an error.
-        rank: Number of this process, from 0; default: the environment's RANK.
-        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
         progress: Called as the work proceeds.
 
     Returns:
@@ -100,7 +100,7 @@ def extract_features(
         net, Reading(every, start, end, reader, stretch), batch, processor or net.image_processor, format
     )
     kept = tuple(name for name in KEEPABLE if name in keep)
-    job = _Features(settings, FeatureOptions(kept, wanted, network, output_format))
+    job = FeatureExtractor(settings, FeatureOptions(kept, wanted, network, output_format))
     sources = find_sources(inputs)
     return run(job, settings, sources, output, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress)
 
@@ -144,8 +144,8 @@ def extract_motion(
         reader: The video reader, as for `open_video`.
         stretch: Map the range of values of each source to the full scale, as for `open_video`.
         overwrite: Replace outputs that were made with other settings, instead of raising an error.
-        rank: Number of this process, from 0; default: the environment's RANK.
-        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
         progress: Called as the work proceeds.
 
     Returns:
@@ -203,7 +203,7 @@ def forecast_features(
 
 
 @dataclass(frozen=True)
-class _Features:
+class FeatureExtractor:
     """The `Extractor` of features."""
 
     settings: Settings

@@ -5,23 +5,23 @@ from collections import Counter
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import groupby
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
-
-from PIL import Image
 
 from midway_hub._progress import Progress, no_progress
 from midway_hub.inference.flow import FlowEstimate, FlowOptions, predict, predict_ahead
 from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
-from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files
-from midway_hub.inference.jobs.runner import Report, Task, Written, as_steps, run_job
+from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files, recorded_sources
+from midway_hub.inference.jobs.runner import Outcome, Report, Task, Written, as_steps, run_job
+from midway_hub.inference.jobs.truncation import is_complete
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
 from midway_hub.media.clip import Clip, Reading
 from midway_hub.media.files import read_json, write_json
-from midway_hub.media.flow import FLOW_SUFFIXES, read_flow
+from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.sources import RECORD, FlowSource, Source
 from midway_hub.models.flow_peers import FlowPeer
@@ -33,6 +33,7 @@ logger = logging.getLogger("midway_hub")
 
 COLOURS = "colours.json"  # the colour scale of a clip, by the frame from which it applies
 KITTI = "kitti"
+BY_PAIR = "pairs"  # stands for the fingerprint of a list in a record that has one for each of its pairs
 FORMATS = (
     *dict.fromkeys(suffix[1:] for suffix in (*FLOW_SUFFIXES, *PICTURE_SUFFIXES) if suffix != ".jpeg"),
     KITTI,
@@ -103,7 +104,7 @@ def run_flow_job(
     is white where the frame is occluded in the next.
 
     Intact files are kept, so the same call resumes an interrupted run; a warm start then begins from scratch. Several
-    processes (torchrun) share the clips and the pairs of lists. `flow.json` records how the files were made.
+    processes share the clips and the pairs of lists. `flow.json` records how the files were made.
 
     Args:
         net: A network with a flow head, or another estimator.
@@ -114,8 +115,8 @@ def run_flow_job(
         formats: Any of flo, pfm, flo5, npy, npz (arrays), kitti (16-bit .png), and png, jpg, webp (colour-coded).
         look: How colour-coded images are drawn.
         overwrite: Replace all files, whatever exists.
-        rank: Number of this process, from 0; default: the environment's RANK.
-        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
         progress: Called with the name of a clip, its pairs that are done, and their total; and likewise with "files".
 
     Returns:
@@ -166,7 +167,13 @@ def _suffixes(formats: Sequence[str]) -> dict[str, bool]:
 class FlowTask(Task):
     """A clip, or one pair of a list; `output` is the folder of its files."""
 
+    origin: FlowSource  # the clip, or the whole list
     pair_name: str | None = None  # the stem of a pair's files; None for a clip
+
+    @property
+    def key(self) -> str:
+        """Its name in the folder's record."""
+        return self.origin.name if self.pair_name is None else str(PurePosixPath(self.origin.name, self.pair_name))
 
 
 @dataclass(frozen=True)
@@ -183,34 +190,53 @@ class FlowJob:
     options: FlowOptions
     result: FlowFolder  # counts pairs as they are written, also those of a clip that fails later
 
-    def plan(self) -> list[FlowTask]:
-        for source in self.sources:
-            output = self.folder / source.name
-            if output.resolve() in {parent.resolve() for parent in {file.parent for file in source.files}}:
-                raise ValueError(f"the output would overwrite the input folder {output}; choose another folder")
-        made_of = {source.name: fingerprint_files(source.files) for source in self.sources}
-        identity = {"files": {source.name: files_identity(source.files) for source in self.sources}}
+    def plan(self, share: slice) -> list[FlowTask]:
+        all_tasks = [task for source in self.sources for task in self._tasks(source)]
+        tasks = all_tasks[share]
+        if not tasks:
+            return []
+        files = {task.key: task.source.paths if task.pair_name else task.origin.files for task in tasks}
+        for task in tasks:
+            if task.output.resolve() in {parent.resolve() for parent in {file.parent for file in files[task.key]}}:
+                raise ValueError(f"the output would overwrite the input folder {task.output}; choose another folder")
+
+        lists = {task.origin.name: task.origin for task in tasks if task.pair_name}
+        self._claim(files, lists, others=[task.key for task in all_tasks if task.key not in files])
+        for name, source in lists.items():
+            self._prepare_folder(self.folder / name, _pair_names(source))
+        return tasks
+
+    def _tasks(self, source: FlowSource) -> list[FlowTask]:
+        output = self.folder / source.name
+        if source.clip is not None:
+            return [
+                FlowTask(Source((source.clip,), source.name or source.clip.resolve().name, "video"), output, source)
+            ]
+        return [
+            FlowTask(Source(pair, f"{pair[0]} and {pair[1]}", "pair"), output, source, pair_name=name)
+            for name, pair in zip(_pair_names(source), source.pairs, strict=True)
+        ]
+
+    def _claim(self, files: Mapping[str, Sequence[Path]], lists: Mapping[str, FlowSource], others: list[str]) -> None:
+        """Record the files of this process's tasks. Earlier releases recorded a list of pairs as a whole."""
+        recorded = recorded_sources(self.folder, RECORD) if lists and not self.overwrite else {}
+        whole_lists = {name: source.files for name, source in lists.items() if recorded.get(name, BY_PAIR) != BY_PAIR}
+        files = {**files, **whole_lists}
+
+        made_of = dict.fromkeys(lists, BY_PAIR) | {name: fingerprint_files(paths) for name, paths in files.items()}
+        identity = {"files": {name: files_identity(paths) for name, paths in files.items()}}
         if isinstance(self.net, MidwayNetwork):
             identity["network"] = network_identity(self.net)
-        claim_folder(self.folder, RECORD, made_of, self._request(), overwrite=self.overwrite, identity=identity)
-
-        tasks = []
-        for source in self.sources:
-            output = self.folder / source.name
-            if source.clip is not None:
-                name = source.name or source.clip.resolve().name
-                tasks.append(FlowTask(Source((source.clip,), name, "video"), output))
-                continue
-            names = [f"{number:05d}" for number in range(len(source.pairs))]
-            self._prepare_folder(output, names)
-            for name, pair in zip(names, source.pairs, strict=True):
-                tasks.append(FlowTask(Source(pair, f"{pair[0]} and {pair[1]}", "pair"), output, pair_name=name))
-        return tasks
+        request = self._request()
+        claim_folder(self.folder, RECORD, made_of, request, overwrite=self.overwrite, identity=identity, others=others)
 
     def is_finished(self, task: FlowTask) -> bool:
         return task.pair_name is not None and self._is_written(task.output, task.pair_name)
 
-    def process(self, task: FlowTask, report: Report) -> Written:
+    def process(self, tasks: Sequence[FlowTask]) -> Generator[Outcome]:
+        return (partial(self._process_one, task) for task in tasks)
+
+    def _process_one(self, task: FlowTask, report: Report) -> Written:
         if task.pair_name is None:
             return self._process_clip(task, report)
         (result,) = predict(self.net, open_source(task.source, self.reading), self.options)
@@ -301,7 +327,11 @@ class FlowJob:
 
     def _is_written(self, folder: Path, name: str) -> bool:
         forward, backward = self._files(folder, name)
-        return not self.overwrite and all(_is_intact(*file) for file in (forward | backward).items())
+        return not self.overwrite and all(map(_is_intact, forward | backward))
+
+
+def _pair_names(source: FlowSource) -> list[str]:
+    return [f"{number:05d}" for number in range(len(source.pairs))]
 
 
 def _consecutive(numbers: Sequence[int]) -> Iterator[range]:
@@ -311,16 +341,10 @@ def _consecutive(numbers: Sequence[int]) -> Iterator[range]:
         yield range(members[0], members[-1] + 1)
 
 
-def _is_intact(path: Path, is_array: bool) -> bool:
+def _is_intact(path: Path) -> bool:
     if not path.exists():
         return False
-    try:
-        if is_array:
-            read_flow(path)
-        else:
-            with Image.open(path) as picture:
-                picture.load()
-    except (OSError, ValueError, SyntaxError) as error:
-        logger.info("%s is damaged and will be written again: %s", path, error)
+    if not is_complete(path):
+        logger.info("%s is damaged and will be written again", path)
         return False
     return True

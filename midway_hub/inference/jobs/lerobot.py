@@ -112,6 +112,8 @@ def extract_lerobot(
     processor: MidwayImageProcessor | None = None,
     reader: str = "auto",
     overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
     progress: Callable[[Progress], None] | None = None,
 ) -> Extraction:
     """Write a copy of a LeRobot dataset (v3.0) with the features and latent actions of every frame.
@@ -129,6 +131,8 @@ def extract_lerobot(
         processor: Turns frames into model input; default: the checkpoint's.
         reader: The video reader, as for `open_video`.
         overwrite: Replace files that were made with other settings, instead of raising an error.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
         progress: Called as the work proceeds.
 
     Returns:
@@ -147,7 +151,17 @@ def extract_lerobot(
     job = _Columns(Episodes.open(root), gap)
     settings = Settings(net, Reading(reader=reader), batch, processor or net.image_processor, "parquet")
     files = job.episodes.files()
-    result = run(job, settings, files, out, overwrite=overwrite, progress=progress, make=_add_columns)
+    result = run(
+        job,
+        settings,
+        files,
+        out,
+        overwrite=overwrite,
+        rank=rank,
+        world_size=world_size,
+        progress=progress,
+        make=_add_columns,
+    )
     made = [output_of(source.name, out, "parquet") for source in files.items]
     if not result.failed and all(path.exists() for path in made):
         _finish(job.episodes, out, made)

@@ -1,11 +1,13 @@
 """The record of a job's output folder, which lets a later run continue it."""
 
 import hashlib
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+
+from huggingface_hub.utils import WeakFileLock
 
 from midway_hub.media.files import changes, differences, need_keys, read_json, some_of, write_json
 from midway_hub.reuse import IDENTITY, claim
@@ -27,6 +29,7 @@ def claim_folder(
     *,
     overwrite: bool,
     identity: Mapping[str, Any] | None = None,
+    others: Collection[str] = (),
 ) -> None:
     """Record the inputs and settings of a job's folder in its file `record`; refuse a folder with other results.
 
@@ -34,17 +37,36 @@ def claim_folder(
         made_of: A fingerprint of each input, by name. A later run may add inputs.
         request: What the files depend on besides these, as plain data.
         identity: As `midway_hub.reuse` describes it.
+        others: Names of the inputs that other processes record, perhaps at this moment. `overwrite` keeps them.
 
     Raises:
         OutputExistsError: Its files were created with other settings, from other inputs, or by another program.
     """
     file = folder / record
-    contents = {"request": dict(request), "sources": dict(made_of), IDENTITY: dict(identity or {})}
-    if overwrite:
-        write_json(file, contents)
-    else:
-        compare = partial(_job_changes, file)
-        claim(file, contents, error=OutputExistsError, advice=ADVICE, compare=compare, exclusive=True)
+    contents: dict[str, Any] = {"request": dict(request), "sources": dict(made_of), IDENTITY: dict(identity or {})}
+    with WeakFileLock(folder / f".{record}.lock") if others else nullcontext():
+        if overwrite:
+            write_json(file, _with_others(contents, file, others))
+        else:
+            compare = partial(_job_changes, file)
+            claim(file, contents, error=OutputExistsError, advice=ADVICE, compare=compare, exclusive=True)
+
+
+def _with_others(contents: dict[str, Any], file: Path, others: Collection[str]) -> dict[str, Any]:
+    """Add to a new record what the one that it replaces says about the inputs of other processes."""
+    if not others:
+        return contents
+    try:
+        stored = read_json(file, keys=("sources",))
+    except (OSError, ValueError):  # there is none yet, or it is damaged
+        return contents
+
+    def kept(entries: Mapping[str, str]) -> dict[str, str]:
+        return {name: entries[name] for name in others if name in entries}
+
+    files = kept(stored.get(IDENTITY, {}).get("files", {})) | contents[IDENTITY].get("files", {})
+    sources = kept(stored["sources"]) | contents["sources"]
+    return contents | {"sources": sources, IDENTITY: contents[IDENTITY] | {"files": files}}
 
 
 def _job_changes(file: Path, stored: dict[str, Any], requested: dict[str, Any]) -> str:
@@ -62,6 +84,13 @@ def recorded_request(folder: Path, record: str) -> dict[str, Any]:
     """Return the request in a folder's record; empty if it is missing or damaged, which `claim_folder` reports."""
     with suppress(OSError, ValueError, TypeError):
         return dict(read_json(folder / record, keys=("request",))["request"])
+    return {}
+
+
+def recorded_sources(folder: Path, record: str) -> dict[str, str]:
+    """Return the fingerprints of the inputs in a folder's record, by name; empty as for `recorded_request`."""
+    with suppress(OSError, ValueError, TypeError):
+        return dict(read_json(folder / record, keys=("sources",))["sources"])
     return {}
 
 

@@ -1,24 +1,24 @@
 """The runner of jobs over many sources: it skips what is finished, reports failures and shares work between processes.
 
-Features, motion, flow and labels are each a `Job`; `run_job` runs all of them.
+Features, motion, embeddings, flow and labels are each a `Job`; `run_job` runs all of them.
 """
 
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Generator, Sequence
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Literal, Protocol, TypeVar
 
 from midway_hub import _progress
+from midway_hub._launch import current_launch
 from midway_hub._memory import is_out_of_memory
 from midway_hub.inference.feature_files import StorageError
 from midway_hub.media.files import DiskFullError, no_empty_folder
 from midway_hub.media.outputs import output_folder
 from midway_hub.media.sources import LeftOut, Source
 from midway_hub.media.video import VideoError
-from midway_hub.models.devices import whole_number
 
 logger = logging.getLogger("midway_hub")
 
@@ -66,6 +66,7 @@ class Extraction:
     failed: list[Failure] = field(default_factory=list)  # sources that could not be processed
     left_out: LeftOut = field(default_factory=LeftOut)  # what the inputs contain and was not taken
     share: str = ""  # which part of the sources this process worked on, such as "share 1 of 2"; empty: all
+    table: Path | None = None  # for jobs that end in one table; None until all processes have finished
 
     @property
     def ignored(self) -> int:
@@ -90,6 +91,9 @@ class Report(Protocol):
     def __call__(self, *, done: int = 0, total: int = 0) -> None: ...
 
 
+Outcome = Callable[[Report], Written]
+"""Writes the output of one task, or raises that task's error. Files appear atomically, since a process may die."""
+
 TaskT = TypeVar("TaskT", bound=Task)
 
 
@@ -100,8 +104,8 @@ class Job(Protocol[TaskT]):
     def folder(self) -> Path:
         """The folder that contains the outputs; it exists when `plan` is called."""
 
-    def plan(self) -> Sequence[TaskT]:
-        """Return all tasks, in the same order in every process.
+    def plan(self, share: slice) -> Sequence[TaskT]:
+        """Return a slice of all tasks, whose order is the same in every process. Only its sources may be opened.
 
         Raises:
             OutputExistsError: Existing outputs were made with other options or from other files.
@@ -110,8 +114,8 @@ class Job(Protocol[TaskT]):
     def is_finished(self, task: TaskT) -> bool:
         """Return whether a task's output is complete, so that it is skipped."""
 
-    def process(self, task: TaskT, report: Report) -> Written:
-        """Write a task's output. Every file must appear atomically, since the process may be killed."""
+    def process(self, tasks: Sequence[TaskT]) -> Generator[Outcome]:
+        """Yield an outcome for each unfinished task, in order. Sources may be opened ahead, to fill a batch."""
 
 
 def run_job(
@@ -125,8 +129,8 @@ def run_job(
 
     Args:
         job: What to do.
-        rank: Number of this process, from 0; default: the environment's RANK.
-        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
         progress: Called as the work proceeds.
 
     Returns:
@@ -142,28 +146,32 @@ def run_job(
     # With several processes, an empty folder may be one that another is about to write to.
     with no_empty_folder(job.folder) if world_size == 1 else nullcontext():
         output_folder(job.folder)
-        tasks = job.plan()[rank::world_size]
+        tasks = job.plan(slice(rank, None, world_size))
+        finished = [job.is_finished(task) for task in tasks]
+        unfinished = [task for task, is_finished in zip(tasks, finished, strict=True) if not is_finished]
 
-        for number, task in enumerate(tasks, start=1):
-            start = Progress(task.source, file=number, files=len(tasks), done=0, total=0, state="working")
-            report = partial(_report, progress, start)
-            if job.is_finished(task):
-                result.skipped.append(Written(task.source, task.output, count=0))
-                report(state="skipped")
-                continue
+        with closing(job.process(unfinished)) as outcomes:
+            for position, task in enumerate(tasks):
+                start = Progress(task.source, file=position + 1, files=len(tasks), done=0, total=0, state="working")
+                report = partial(_report, progress, start)
+                if finished[position]:
+                    result.skipped.append(Written(task.source, task.output, count=0))
+                    report(state="skipped")
+                    continue
 
-            try:
-                written = job.process(task, report)
-            except Exception as error:
-                reason = _failure_reason(error)
-                if reason is None:
-                    raise
-                logger.debug("%s failed", task.source, exc_info=True)
-                result.failed.append(Failure(task.source, reason))
-                report(state="failed")
-            else:
-                result.done.append(written)
-                report(state="done", done=written.count, total=written.count)
+                write = next(outcomes)
+                try:
+                    written = write(report)
+                except Exception as error:
+                    reason = _failure_reason(error)
+                    if reason is None:
+                        raise
+                    logger.debug("%s failed", task.source, exc_info=True)
+                    result.failed.append(Failure(task.source, reason))
+                    report(state="failed")
+                else:
+                    result.done.append(written)
+                    report(state="done", done=written.count, total=written.count)
     return result
 
 
@@ -211,25 +219,27 @@ def this_process(rank: int | None = None, world_size: int | None = None) -> tupl
     A warning says when the environment splits the work, because clusters set these variables for single processes too.
 
     Args:
-        rank: Default: the environment's RANK, which torchrun sets, or 0.
-        world_size: Default: the environment's WORLD_SIZE, or 1.
+        rank: Default: that of torchrun or srun, the environment's RANK, or 0.
+        world_size: Default: that of torchrun or srun, the environment's WORLD_SIZE, or 1.
 
     Raises:
         ValueError: The rank is not one of the processes.
     """
-    rank = whole_number("RANK", 0) if rank is None else rank
-    processes = whole_number("WORLD_SIZE", 1) if world_size is None else world_size
+    launch = current_launch()
+    if rank is None:
+        rank = 0 if world_size == 1 and launch.launcher == "srun" else launch.rank
+    processes = launch.world_size if world_size is None else world_size
     if processes < 1 or not 0 <= rank < processes:
         raise ValueError(
             f"rank must be between 0 and world_size - 1, got rank {rank} of world_size {processes} (by default "
-            "from the environment variables RANK and WORLD_SIZE)"
+            "from srun, or the environment variables RANK and WORLD_SIZE)"
         )
     if world_size is None and processes > 1:
         logger.warning(
-            "share %d of %d: the environment variable WORLD_SIZE=%d splits the work, and this process leaves the rest "
-            "to others; set WORLD_SIZE=1 and RANK=0 to do all of it here",
+            "share %d of %d: %s splits the work, and this process leaves the rest to others; set WORLD_SIZE=1 and "
+            "RANK=0 to do all of it here",
             rank + 1,
             processes,
-            processes,
+            "srun" if launch.launcher == "srun" else f"the environment variable WORLD_SIZE={processes}",
         )
     return rank, processes

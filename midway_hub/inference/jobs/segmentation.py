@@ -1,14 +1,15 @@
 """The segmentation of many images and videos, one file each, in a folder that a later run can resume."""
 
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from midway_hub._progress import Progress, no_progress
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files, recorded_request
-from midway_hub.inference.jobs.runner import Report, Task, Written, as_steps, run_job
+from midway_hub.inference.jobs.runner import Outcome, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.keyframes import keyframe_interval
 from midway_hub.inference.labels import SegmentOptions, caps_size
 from midway_hub.inference.segmentation import write_segmentation
@@ -74,7 +75,7 @@ def run_segmentation_job(
 ) -> LabelFolder:
     """Write the classes of every image as OUT/NAME.png and of every video as OUT/NAME.mp4.
 
-    Existing files are kept, so the same call resumes an interrupted run. Several processes (torchrun) share the
+    Existing files are kept, so the same call resumes an interrupted run. Several processes share the
     sources. `classes.json` records how the files were made.
 
     Args:
@@ -86,8 +87,8 @@ def run_segmentation_job(
         labels_out: A folder for label maps: NAME.png for an image, NAME/000000.png for a video.
         look: How the classes are drawn.
         overwrite: Replace all files, whatever exists.
-        rank: Number of this process, from 0; default: the environment's RANK.
-        world_size: Number of processes; default: the environment's WORLD_SIZE.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
         progress: Called with the name of a video, its frames that are done, and their total; and likewise with "files".
 
     Returns:
@@ -144,8 +145,13 @@ class LabelJob:
     look: LabelStyle
     overwrite: bool
 
-    def plan(self) -> list[LabelTask]:
-        tasks = self._tasks()
+    def plan(self, share: slice) -> list[LabelTask]:
+        tasks = self._tasks()[share]
+        if not tasks:
+            return []
+        sources = self.sources[share]
+        self._refuse_overwriting_inputs(tasks, self.sources if self.overwrite else sources)
+
         size = self.options.size
         request = {
             **network_request(self.net),
@@ -157,10 +163,11 @@ class LabelJob:
         }
         if self.options.keyframes != 1:  # earlier releases have no such key
             request["keyframes"] = self.options.keyframes
-        made_of = {source.name: fingerprint_files(source.paths) for source in self.sources}
-        files = {source.name: files_identity(source.paths) for source in self.sources}
+        made_of = {source.name: fingerprint_files(source.paths) for source in sources}
+        files = {source.name: files_identity(source.paths) for source in sources}
         identity = {"network": network_identity(self.net), "files": files}
-        claim_folder(self.folder, RECORD, made_of, request, overwrite=self.overwrite, identity=identity)
+        others = [source.name for source in self.sources if source.name not in made_of]
+        claim_folder(self.folder, RECORD, made_of, request, overwrite=self.overwrite, identity=identity, others=others)
         if self.maps is not None:
             output_folder(self.maps)
         return tasks
@@ -168,7 +175,10 @@ class LabelJob:
     def is_finished(self, task: LabelTask) -> bool:
         return not self.overwrite and all(path.exists() for path in (task.output, task.labels) if path)
 
-    def process(self, task: LabelTask, report: Report) -> Written:
+    def process(self, tasks: Sequence[LabelTask]) -> Generator[Outcome]:
+        return (partial(self._write, task) for task in tasks)
+
+    def _write(self, task: LabelTask, report: Report) -> Written:
         for path in filter(None, (task.output, task.labels)):
             path.parent.mkdir(parents=True, exist_ok=True)
         facts = write_segmentation(
@@ -184,10 +194,9 @@ class LabelJob:
         return Written(task.source, task.output, facts.get("frames", 1), facts.get("note", ""))
 
     def _tasks(self) -> list[LabelTask]:
-        """Name the outputs; a ValueError refuses two of one name, or one that is an input."""
+        """Name the outputs; a ValueError refuses two of one name."""
         if self.maps is not None and self.maps.resolve() == self.folder.resolve():
             raise ValueError(f"overlays and label maps have the same names; use different folders, got {self.maps}")
-        inputs = {path.resolve() for source in self.sources for path in source.paths}
         taken: dict[str, Source] = {}
         tasks = []
         for source in self.sources:
@@ -196,9 +205,14 @@ class LabelJob:
             first = taken.setdefault(file, source)
             if first is not source:
                 raise ValueError(f"{first} and {source} would both be written to {file}; rename one of them")
-            for folder in filter(None, (self.folder, self.maps)):
-                if (folder / file).resolve() in inputs:
-                    raise ValueError(f"the output would overwrite the input {folder / file}; choose another folder")
             labels = self.maps and self.maps / (file if source.kind == "image" else stem)
             tasks.append(LabelTask(source, self.folder / file, labels))
         return tasks
+
+    def _refuse_overwriting_inputs(self, tasks: Sequence[LabelTask], sources: Sequence[Source]) -> None:
+        inputs = {path.resolve() for source in sources for path in source.paths}
+        for task in tasks:
+            file = task.output.relative_to(self.folder)
+            for folder in filter(None, (self.folder, self.maps)):
+                if (folder / file).resolve() in inputs:
+                    raise ValueError(f"the output would overwrite the input {folder / file}; choose another folder")

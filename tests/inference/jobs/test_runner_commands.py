@@ -7,6 +7,7 @@ import sys
 import threading
 from codecs import BOM_UTF8
 from contextlib import nullcontext
+from pathlib import Path
 
 import av
 import numpy as np
@@ -21,6 +22,7 @@ from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.inference import (
+    OutputExistsError,
     extract_features,
     extract_motion,
     find_flow_sources,
@@ -30,6 +32,7 @@ from midway_hub.inference import (
     read_metadata,
 )
 from midway_hub.inference.compat import write_flow_folder, write_video_flow
+from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.flow import read_flow
 
 COMMANDS = ["features", "motion", "flow", "segment"]
@@ -64,7 +67,7 @@ def write_frames(folder, frames):
 
 def outputs(folder):
     """Modification times of the results in a folder, by name."""
-    files = (path for path in folder.rglob("*") if path.is_file() and path.suffix != ".json")
+    files = (path for path in folder.rglob("*") if path.is_file() and path.suffix not in (".json", ".lock"))
     return {path.relative_to(folder).as_posix(): path.stat().st_mtime_ns for path in files}
 
 
@@ -98,6 +101,69 @@ def test_a_failure_is_reported_and_stops_no_other_source(run, videos, tmp_path, 
     assert (code, len(facts["failed"])) == (0 if under_torchrun else 1, 1)
     assert "b.mp4" in json.dumps(facts["failed"])
     assert {name[0] for name in outputs(tmp_path / "out")} == {"a", "c"}
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_a_shard_opens_only_its_inputs(run, videos, tmp_path, monkeypatch, command):
+    touched = set()
+
+    def spy(method):
+        return lambda path, *arguments, **options: touched.add(path) or method(path, *arguments, **options)
+
+    with monkeypatch.context() as patch:
+        for name in ("open", "stat"):
+            patch.setattr(Path, name, spy(getattr(Path, name)))
+        assert run(command, videos, "-o", tmp_path / "out", "--shard", "1/3")[0] == 0
+    assert {path.name for path in touched if path.parent == videos} == {"b.mp4"}
+    assert {name[0] for name in outputs(tmp_path / "out")} == {"b"}
+
+
+@pytest.mark.parametrize("command", ["flow", "segment"])
+@pytest.mark.parametrize("options", [(), ("--overwrite",)])
+def test_the_record_has_the_inputs_of_all_shards(run, videos, tmp_path, command, options):
+    for shard in ("0/2", "1/2"):
+        assert run(command, videos, "-o", tmp_path / "out", "--shard", shard, *options)[0] == 0
+    for name in "ab":
+        write_clip(videos / f"{name}.mp4", frames=4)
+    code, _, err = run(command, videos, "-o", tmp_path / "out")
+    assert (code, "a.mp4, b.mp4" in err) == (1, True)
+
+
+def test_the_tasks_of_srun_split_a_shard(run, videos, tmp_path, monkeypatch):
+    for name, value in {"STEP_ID": 0, "STEP_NUM_TASKS": 2, "PROCID": 1}.items():
+        monkeypatch.setenv(f"SLURM_{name}", str(value))
+    (videos / "c.mp4").write_bytes(b"no video")
+    code, facts, _ = run("features", videos, "-o", tmp_path / "out", "--shard", "0/2")
+    assert (code, facts["done"], [each["source"] for each in facts["failed"]]) == (0, [], ["c.mp4"])
+
+
+@pytest.mark.parametrize("shard", ["2/2", "1", "-1/2", "/4", "0/0"])
+def test_an_invalid_shard_is_refused(run, videos, tmp_path, shard):
+    code, _, err = run("features", videos, "-o", tmp_path / "out", "--shard", shard)
+    assert (code, repr(shard) in err) == (2, True)
+
+
+@pytest.mark.parametrize("command", ["flow", "segment"])
+def test_a_shard_needs_a_folder(run, videos, tmp_path, command):
+    code, _, err = run(command, videos / "a.mp4", "-o", tmp_path / "out.mp4", "--shard", "0/2")
+    assert (code, "--shard 0/2" in err) == (1, True)
+
+
+@pytest.mark.parametrize("earlier_release", [False, True])
+def test_a_changed_image_of_a_list_is_noticed(net, tmp_path, earlier_release):
+    frames = write_frames(tmp_path / "frames", map(numbered_frame, range(3)))
+    (tmp_path / "pairs.txt").write_text("frames/000.png frames/001.png\nframes/001.png frames/002.png\n")
+    sources = find_flow_sources(tmp_path / "pairs.txt")
+    write_flow_folder(net, sources, tmp_path / "out")
+    if earlier_release:
+        record = tmp_path / "out" / "flow.json"
+        request = json.loads(record.read_text())["request"]
+        record.write_text(json.dumps({"request": request, "sources": {"": fingerprint_files(sources[0].files)}}))
+        assert write_flow_folder(net, sources, tmp_path / "out", rank=0, world_size=2).skipped == 1
+
+    Image.fromarray(numbered_frame(7)).save(frames / "002.png")
+    with pytest.raises(OutputExistsError, match="have changed"):
+        write_flow_folder(net, sources, tmp_path / "out", rank=1, world_size=2)
 
 
 def test_the_pairs_of_one_list_are_shared(net, tmp_path):

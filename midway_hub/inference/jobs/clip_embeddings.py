@@ -1,0 +1,98 @@
+"""The embeddings of many whole clips, as one Parquet table."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, get_args
+
+import numpy as np
+
+from midway_hub.actions.descriptor import DESCRIPTOR
+from midway_hub.actions.embedding import ClipEncoder, Part, check_window, split_windows
+from midway_hub.inference.features import Rows
+from midway_hub.inference.jobs.arrays import Frames, Settings
+from midway_hub.inference.jobs.embeddings import VECTORS, run_embedding_job
+from midway_hub.inference.jobs.runner import Extraction, Progress
+from midway_hub.inference.sizes import Size, short_side
+from midway_hub.media.clip import ALL_FRAMES, Reading
+from midway_hub.media.sources import StrPath, find_motion_sources
+from midway_hub.models.network import MidwayNetwork
+
+
+def extract_clip_embeddings(
+    net: MidwayNetwork,
+    inputs: StrPath | Sequence[StrPath],
+    output: StrPath,
+    *,
+    window: float | None = None,
+    part: Part = "both",
+    size: Size = None,
+    reading: Reading = ALL_FRAMES,
+    batch: int = 8,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Callable[[Progress], None] | None = None,
+) -> Extraction:
+    """Write the embedding of every clip, as `midway_hub.embed_clip` computes it, to one Parquet table.
+
+    The table has a row for each clip or window, whose `frame` and `time` are those of its start. Everything else is as
+    in `extract_embeddings`.
+
+    Args:
+        inputs: Videos, folders of frames, and folders or lists of them.
+        window: Cut each video into windows of this many seconds.
+        part: `"appearance"`, `"motion"`, or `"both"` in this order.
+        size: Side in pixels of the square that frames are resized to; default: 224.
+
+    Raises:
+        ValueError: The inputs are still images, or the network has no dynamics; and as `extract_features`.
+    """
+    if part not in get_args(Part):
+        raise ValueError(f"part must be one of {', '.join(get_args(Part))}, got {part!r}")
+    check_window(window)
+    sources = find_motion_sources(inputs)
+    if sources.items[0].kind == "pair":
+        raise ValueError(f"expected videos, got the images {sources.items[0]}; for still images, use embed")
+
+    return run_embedding_job(
+        _ClipExtractor(ClipEncoder(net, size), window, part),
+        Settings(net, reading, batch, net.image_processor, "safetensors"),
+        sources,
+        Path(output),
+        overwrite=overwrite,
+        rank=rank,
+        world_size=world_size,
+        progress=progress,
+    )
+
+
+@dataclass(frozen=True)
+class _ClipExtractor:
+    """The `Extractor` of clip embeddings."""
+
+    encoder: ClipEncoder
+    window: float | None
+    part: Part
+
+    @property
+    def request(self) -> dict[str, Any]:
+        size = short_side(self.encoder.size)
+        return {"kind": "clips", "descriptor": DESCRIPTOR, "size": size, "window": self.window, "part": self.part}
+
+    def count(self, frames: Frames) -> int:
+        clip = frames.clip
+        if len(frames) < 2:
+            raise ValueError(f"a clip needs at least two frames, got {len(frames)}; for a still image, use embed")
+        if self.window is not None and round(self.window * clip.fps) < 2:
+            raise ValueError(f"window={self.window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
+        return len(split_windows(clip, self.window))
+
+    def rows(self, frames: Frames) -> Iterator[Rows]:
+        for window in split_windows(frames.clip, self.window):
+            first = window.numbers[0]
+            yield {
+                VECTORS: self.encoder(window, self.part)[None].astype(np.float32),
+                "frame_indices": np.array([first], dtype=np.int64),
+                "timestamps": np.array([window.time(first)], dtype=np.float64),
+            }

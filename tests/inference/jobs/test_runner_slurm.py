@@ -1,0 +1,60 @@
+"""The batch scripts for extraction in the manual, on a real Slurm."""
+
+import re
+import time
+
+import pytest
+from doc_pages import DOCS, blocks_of
+from extraction import make_video
+from slurm import slurm, slurm_folder  # noqa: F401
+
+from midway_hub.retrieval.search import MomentIndex
+
+parquet = pytest.importorskip("pyarrow.parquet")
+pytestmark = pytest.mark.slow
+
+NAMES = [f"{number}.mp4" for number in range(5)]
+SMALL = ("-m", "midway_pico", "--size", 32)
+
+
+@pytest.fixture(autouse=True)
+def videos(tmp_path):
+    for name in NAMES:
+        make_video(tmp_path / "videos" / name, frames=6)
+    (tmp_path / "videos" / "broken.mp4").write_bytes(b"no video")
+
+
+def save_script(job_name, folder):
+    blocks = (block.code for page in DOCS.glob("clusters*.md") for block in blocks_of(page))
+    (script,) = (code for code in blocks if f"#SBATCH --job-name={job_name}\n" in code)
+    path = folder / f"{job_name}.sbatch"
+    path.write_text(script)
+    return path
+
+
+def test_srun_shares_the_videos_between_nodes(slurm, tmp_path):  # noqa: F811
+    job = slurm.sbatch("--ntasks-per-node=1", save_script("extract", tmp_path), "embed", "videos", *SMALL)
+    assert job.wait() == "COMPLETED", job.output
+    assert sorted(re.findall(r"(\d) done .* (\d) failed", job.output)) == [("2", "1"), ("3", "0")]
+    assert "broken.mp4" in job.output
+    files = parquet.read_table(tmp_path / "embeddings.parquet")["file"].to_pylist()
+    assert files == [name for name in NAMES for _ in range(6)]
+
+
+def test_a_job_array_ends_in_one_table(slurm, tmp_path):  # noqa: F811
+    slurm.sbatch("--array=0-1", save_script("extract-array", tmp_path), "embed-clip", "videos", *SMALL)
+    deadline = time.monotonic() + 600
+    while slurm.run("squeue", "--noheader").stdout:
+        assert time.monotonic() < deadline
+        time.sleep(1)
+
+    output = "".join(path.read_text() for path in tmp_path.glob("slurm-*.out"))
+    assert sorted(re.findall(r"(\d) done .* (\d) failed", output)) == [("2", "1"), ("3", "0")], output
+    assert parquet.read_table(tmp_path / "clips.parquet")["file"].to_pylist() == NAMES
+
+
+def test_index_under_torchrun_skips_a_broken_video(slurm, tmp_path):  # noqa: F811
+    ran = slurm.run("torchrun", "--nproc-per-node", 2, "-m", "midway_hub.cli", "index", "videos", *SMALL)
+    assert ran.returncode == 0, ran.stderr
+    assert "broken.mp4" in ran.stderr
+    assert MomentIndex.open(tmp_path / "index").videos == tuple(str(tmp_path / "videos" / name) for name in NAMES)
