@@ -4,8 +4,8 @@
     python benchmarks/speed/many_videos.py --videos 100 1000 --commands embed
 
 Four shards work on tiny videos, and one of them is killed halfway. Three shards then finish the job, and the table must
-have each video exactly once. Last, four shards run with nothing to do. Times are summed over the processes, and are
-given with and without their start-up, which a run on eight videos measures. Needs Linux.
+have each video exactly once. Last, four shards run with nothing to do. CPU time is summed over the shards. They are
+forked from a process that has imported everything, so Python's start-up is measured once and added. Needs Linux.
 """
 
 from __future__ import annotations
@@ -15,24 +15,31 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
+import traceback
 from collections import Counter
+from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
+import torch
+from pyarrow import parquet
+from safetensors import safe_open
 
+from midway_hub import MidwayNetwork
+from midway_hub.cli import app
+from midway_hub.inference.jobs import embeddings
 from midway_hub.media.video.writer import write_video
+from midway_hub.retrieval import search
 
 MODEL = "midway_pico"
 SIDE = 32  # pixels
 FRAMES = 4
 FPS = 2
 SHARDS = 4
-WARM_VIDEOS = 2 * SHARDS  # of the run that measures the start-up
 OUTPUTS = {"embed": "embeddings.parquet", "index": "index"}
 
 
@@ -40,7 +47,6 @@ OUTPUTS = {"embed": "embeddings.parquet", "index": "index"}
 class Cost:
     """What the shards of a run took together."""
 
-    shards: int
     wall: float  # seconds
     cpu: float  # seconds
     memory: float  # MiB at the peak of the largest process
@@ -58,34 +64,36 @@ def write_videos(folder: Path, count: int) -> list[str]:
     return names
 
 
+def start_shard(command: str, folder: Path, shard: str) -> int:
+    """Fork a process that runs a command, and return its id."""
+    if pid := os.fork():
+        return pid
+    try:
+        os.chdir(folder)
+        options = ["-o", OUTPUTS[command], "-m", MODEL, "--size", str(SIDE), "--device", "cpu", "--shard", shard]
+        with Path("log.txt").open("a") as log, redirect_stdout(log), redirect_stderr(log):
+            status = app([command, "videos", *options], standalone_mode=False)
+    except BaseException:
+        traceback.print_exc()
+        status = 1
+    os._exit(status or 0)
+
+
 def run_shards(command: str, folder: Path, shards: int, kill_after: Path | None = None) -> Cost:
     """Run a command in shards at once; the first is killed when the file `kill_after` appears."""
-    line = [sys.executable, "-m", "midway_hub.cli", command, "videos", "-o", OUTPUTS[command], "-m", MODEL]
-    line += ["--size", str(SIDE), "--device", "cpu"]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
+    sys.stdout.flush()
     started = time.perf_counter()
-    with (folder / "log.txt").open("w") as log:
-        processes = [
-            subprocess.Popen([*line, f"--shard={shard}/{shards}"], cwd=folder, env=environment, stdout=log, stderr=log)
-            for shard in range(shards)
-        ]
-
+    pids = [start_shard(command, folder, f"{shard}/{shards}") for shard in range(shards)]
     if kill_after is not None:
-        first = processes[0].pid
-        while not kill_after.exists() and not os.waitid(os.P_PID, first, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-            time.sleep(0.01)
-        os.kill(first, signal.SIGKILL)
+        while not kill_after.exists() and not os.waitid(os.P_PID, pids[0], os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            time.sleep(0.02)
+        os.kill(pids[0], signal.SIGKILL)
 
-    usages = []
-    for process in processes:
-        _, status, usage = os.wait4(process.pid, 0)
-        process.returncode = os.waitstatus_to_exitcode(status)
-        usages.append(usage)
+    _, statuses, usages = zip(*(os.wait4(pid, 0) for pid in pids), strict=True)
     expected = [0 if kill_after is None else -signal.SIGKILL] + [0] * (shards - 1)
-    if [process.returncode for process in processes] != expected:
+    if [*map(os.waitstatus_to_exitcode, statuses)] != expected:
         raise RuntimeError(f"{command} failed:\n{(folder / 'log.txt').read_text()}")
     return Cost(
-        shards=shards,
         wall=time.perf_counter() - started,
         cpu=sum(usage.ru_utime + usage.ru_stime for usage in usages),
         memory=max(usage.ru_maxrss for usage in usages) / 1024,
@@ -95,27 +103,24 @@ def run_shards(command: str, folder: Path, shards: int, kill_after: Path | None 
 def part_of(command: str, folder: Path, name: str) -> Path:
     """Return the file that a command writes for one video."""
     if command == "embed":
-        return folder / "embeddings.parts" / f"{name}.safetensors"
-    return folder.joinpath("index", "videos", *folder.parts[1:], "videos", f"{name}.safetensors")
+        return (folder / OUTPUTS[command]).with_suffix(embeddings.PARTS_SUFFIX) / f"{name}.safetensors"
+    return folder.joinpath(OUTPUTS[command], search.PARTS, *folder.parts[1:], "videos", f"{name}.safetensors")
 
 
 def check_table(command: str, folder: Path, names: list[str]) -> None:
     """Raise a RuntimeError unless the table has the rows of each video exactly once."""
-    from pyarrow import parquet
-    from safetensors import safe_open
-
     if command == "embed":
         files = parquet.read_table(folder / OUTPUTS[command], columns=["file"])["file"].to_pylist()
         is_right = Counter(files) == dict.fromkeys(names, FRAMES)
     else:
-        with safe_open(folder / "index" / "windows.safetensors", framework="numpy") as table:
+        with safe_open(folder / OUTPUTS[command] / search.TABLE, framework="numpy") as table:
             files = [Path(path).name for path in json.loads(table.metadata()["videos"])]
             is_right = files == names and table.get_tensor("video").tolist() == [*range(len(names))]
     if not is_right:
         raise RuntimeError(f"the table of {command} does not have each of the {len(names)} videos once")
 
 
-def measure(command: str, folder: Path, names: list[str], start_up: Cost) -> tuple[float, float]:
+def measure(command: str, folder: Path, names: list[str], start_up: float) -> tuple[float, float]:
     """Print the costs of one collection, and return the CPU seconds per video and the peak memory in MiB."""
     halfway = names[len(names) // 2 // SHARDS * SHARDS]
     killed = run_shards(command, folder, SHARDS, kill_after=part_of(command, folder, halfway))
@@ -123,24 +128,20 @@ def measure(command: str, folder: Path, names: list[str], start_up: Cost) -> tup
     check_table(command, folder, names)
     idle = run_shards(command, folder, SHARDS)
 
-    def working(cost: Cost) -> float:
-        return cost.cpu - cost.shards * start_up.cpu / start_up.shards
-
     print(f"{command}, {len(names):,} videos: each is in the table once")
     for name, cost in {"one shard killed": killed, "resumed": resumed, "nothing to do": idle}.items():
-        print(
-            f"  {name:<17}{cost.wall:7.1f} s wall {cost.cpu:7.1f} s CPU {working(cost):7.1f} s CPU without start-up "
-            f"{cost.memory:6.0f} MiB"
-        )
+        print(f"  {name:<17}{cost.wall:7.1f} s wall {cost.cpu:7.1f} s CPU {cost.memory:6.0f} MiB")
 
     # The killed and the resumed run together do the work of one whole run.
-    work = working(killed) + working(resumed)
+    cpu = killed.cpu + resumed.cpu
+    wall = killed.wall + resumed.wall
+    with_start_up = (idle.cpu + SHARDS * start_up) / (cpu + SHARDS * start_up)
+    print(f"  per video: {1e3 * wall / len(names):.1f} ms wall, {1e3 * cpu / len(names):.1f} ms CPU")
     print(
-        f"  {1e3 * work / len(names):.1f} ms CPU per video; nothing to do takes {idle.cpu / (work + start_up.cpu):.3f} "
-        f"of a whole run, or {working(idle) / work:.3f} without start-up",
-        flush=True,
+        f"  nothing to do over a whole run: {idle.wall / wall:.3f} wall, {idle.cpu / cpu:.3f} CPU, "
+        f"{with_start_up:.3f} CPU with start-up"
     )
-    return work / len(names), max(killed.memory, resumed.memory)
+    return cpu / len(names), max(killed.memory, resumed.memory)
 
 
 def main() -> None:
@@ -149,16 +150,19 @@ def main() -> None:
     parser.add_argument("--commands", nargs="+", choices=OUTPUTS, default=[*OUTPUTS])
     arguments = parser.parse_args()
 
+    torch.set_num_threads(1)
+    MidwayNetwork.from_pretrained(MODEL)  # for the modules that it imports
+    start_up = time.process_time()
+    print(f"start-up of one process: {start_up:.1f} s CPU")
+
     with tempfile.TemporaryDirectory(prefix="midway-hub-") as temporary:
-        folders = {count: Path(temporary).resolve() / str(count) for count in (WARM_VIDEOS, *arguments.videos)}
+        folders = {count: Path(temporary).resolve() / str(count) for count in arguments.videos}
         names = {}
         for count, folder in folders.items():
             folder.mkdir()
             names[count] = write_videos(folder / "videos", count)
 
         for command in arguments.commands:
-            start_up = run_shards(command, folders[WARM_VIDEOS], SHARDS)
-            print(f"{command}, start-up: {start_up.wall:.1f} s wall, {start_up.cpu:.1f} s CPU", flush=True)
             costs = [measure(command, folders[count], names[count], start_up) for count in arguments.videos]
             seconds, memory = np.divide(costs[-1], costs[0])
             print(f"{command}, most over fewest videos: CPU per video {seconds:.2f}, peak memory {memory:.2f}")
