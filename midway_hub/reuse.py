@@ -251,28 +251,42 @@ def _merge(stored: Any, requested: Any, recursive: bool) -> Any:
 
 
 def cached(entry: Path, identity: Mapping[str, Any], compute: Callable[[], T]) -> T:
-    """Load a result from a cache, or compute and store it. A damaged file is replaced; an unwritable cache is skipped.
+    """Load a result from a cache, or compute and store it; the arguments are those of `load_cached`."""
+    result = load_cached(entry, identity)
+    if result is None:
+        result = compute()
+        store_cached(entry, identity, result)
+    return result
+
+
+def load_cached(entry: Path, identity: Mapping[str, Any]) -> Any:
+    """Return a result from a cache; None if it is missing or damaged.
 
     Args:
         entry: A file that is named by a hash of the request: `.npy` for an array, `.json` for a dict. A hash of
             `identity` is appended to this name. A file without one is of an earlier release, and is renamed.
         identity: The identities of the network and the files.
     """
-    file = entry.with_stem(f"{entry.stem}-{_short_hash(identity)}")
-    is_array = file.suffix == ".npy"
+    file = _cache_file(entry, identity)
     with suppress(OSError):  # there is none, or the cache is read-only
         entry.replace(file)
     for candidate in (file, entry):
         with suppress(OSError, ValueError, EOFError):  # not cached, or damaged
-            stored: Any = np.load(candidate) if is_array else read_json(candidate)
-            return stored
+            return np.load(candidate) if file.suffix == ".npy" else read_json(candidate)
+    return None
 
-    result: Any = compute()
+
+def store_cached(entry: Path, identity: Mapping[str, Any], result: Any) -> None:
+    """Store a result for `load_cached`; an unwritable cache is skipped."""
+    file = _cache_file(entry, identity)
     with suppress(OSError):
         file.parent.mkdir(parents=True, exist_ok=True)
-        if is_array:
+        if file.suffix == ".npy":
             with whole_file(file) as partial:
                 np.save(partial, result)
         else:
             write_json(file, result)
-    return result
+
+
+def _cache_file(entry: Path, identity: Mapping[str, Any]) -> Path:
+    return entry.with_stem(f"{entry.stem}-{_short_hash(identity)}")

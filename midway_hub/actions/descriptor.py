@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._batching import Batcher, Marked, Row, mark_first
+from midway_hub._batching import Batcher, Marked, Row
 from midway_hub._iterators import with_keys
 from midway_hub.inference.features import input_sizes
 from midway_hub.inference.streaming import MotionEncoder, MotionFrames
@@ -103,14 +103,6 @@ def frame_features(
         frame if pair is None else replace(frame, displacements=pair[0], latents=pair[1])
         for frame, pair in with_keys(encoded, partial(batcher.map_pairs, infer))
     )
-
-
-def extract_frames(
-    net: MidwayNetwork, batches: Iterable[Tensor], *, with_latents: bool = False
-) -> Iterator[FrameFeatures]:
-    """Do as `frame_features` for one clip that is given as normalised batches (n, 3, H, W)."""
-    images = mark_first(image for batch in batches for image in batch)
-    return frame_features(net, Batcher(net.device), images, with_latents=with_latents)
 
 
 @torch.autocast("cpu", enabled=False)

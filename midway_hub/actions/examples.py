@@ -22,7 +22,7 @@ from midway_hub.media.clip import Clip, Reading, VideoClip
 from midway_hub.media.clip_lists import LABEL_COLUMNS
 from midway_hub.media.files import some_of
 from midway_hub.media.finding import SPLITS, entries, kind_of, natural_path_key
-from midway_hub.reuse import cached, files_identity, network_identity
+from midway_hub.reuse import files_identity, load_cached, network_identity, store_cached
 
 LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
 
@@ -184,13 +184,12 @@ class _EmbeddingCache:
 
         file = own_cache(None) / "clip_embeddings" / f"{hashlib.sha256(json.dumps(request).encode()).hexdigest()}.npy"
         identity = {"network": self._network, "files": files_identity(files)}
-        try:
-            return cached(file, identity, lambda: {}[clip])
-        except KeyError:
+        embedding = load_cached(file, identity)
+        if embedding is None:
             self._missing[clip] = (file, identity)
-            return None
+        return embedding
 
     def store(self, clip: Clip, embedding: np.ndarray) -> None:
         """Keep the embedding of a clip that `look_up` did not find."""
         if clip in self._missing:
-            cached(*self._missing.pop(clip), lambda: embedding)
+            store_cached(*self._missing.pop(clip), embedding)

@@ -30,6 +30,7 @@ def classify(
     ] = None,
     model: opt.BestModel = None,
     size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
+    batch: opt.Batch = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
@@ -71,6 +72,7 @@ def classify(
             window=window,
             model=net,
             size=opt.size_value(size),
+            batch=batch,
             progress=bars,
             **vars(frames),
         )

@@ -110,6 +110,7 @@ def flow(
             rich_help_panel=opt.INPUT_PANEL,
         ),
     ] = None,
+    batch: opt.Batch = None,
     shard: opt.Shard = None,
     *,
     frames: opt.FrameRange,
@@ -185,6 +186,7 @@ def flow(
         bidirectional=bidirectional,
         tile=opt.tile_of(tile),
         overlap=overlap,
+        batch=batch,
     )
     reading = frames.reading()
 

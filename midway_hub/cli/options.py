@@ -107,7 +107,10 @@ Dtype = Annotated[
     Option(help="float32, bfloat16, float16, int8 (a faster encoder on a CPU), or best (the fastest on this device)."),
 ]
 Compile = Annotated[bool, Option("--compile", help="Use torch.compile. Takes minutes; pays off in long runs on a GPU.")]
-Batch = Annotated[int, Option(max=MAX_BATCH, help="Batch size in frames.", rich_help_panel=MODEL_PANEL)]
+Batch = Annotated[
+    int | None,
+    Option(max=MAX_BATCH, help="Batch size in frames.", show_default="set by the device", rich_help_panel=MODEL_PANEL),
+]
 FlowEstimator = Annotated[
     str,
     Option(

@@ -32,7 +32,7 @@ def index(
         float,
         Option("--frame-interval", "--apart", help="Seconds between sampled frames; increase it for slow motion."),
     ] = 0.5,
-    batch: opt.Batch = 8,
+    batch: opt.Batch = None,
     size: opt.Size = None,
     reader: opt.Reader = "auto",
     stretch: opt.Stretch = False,

@@ -75,6 +75,7 @@ def segment(
     legend: opt.Legend = True,
     overwrite: opt.Overwrite = False,
     size: Annotated[str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {BEST_MODEL} and --examples")] = None,
+    batch: opt.Batch = None,
     shard: opt.Shard = None,
     *,
     frames: opt.FrameRange,
@@ -102,7 +103,7 @@ def segment(
     from midway_hub.visualization.labels import LabelStyle
 
     check_head_options(head=head, examples=examples, save_head=save_head)
-    options = SegmentOptions(opt.size_value(size), opt.slide_of(slide), keyframes)
+    options = SegmentOptions(opt.size_value(size), opt.slide_of(slide), keyframes, batch=batch)
     reading = frames.reading()
     look = LabelStyle(opacity=opacity, legend=legend, beside=side_by_side)
 
@@ -336,6 +337,7 @@ def segment_motion(
     method: Annotated[
         str | None, Option(help="background (subtraction, for a fixed camera) or features.", show_default="automatic")
     ] = None,
+    batch: opt.Batch = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.PrecisionRuntime,
@@ -352,7 +354,7 @@ def segment_motion(
     from midway_hub.inference.moving import MovingOptions, get_motion_model, write_moving_objects
     from midway_hub.media.clip import VideoClip
 
-    options = MovingOptions(steps, lr, seed, opt.size_value(size), keyframes, method)
+    options = MovingOptions(steps, lr, seed, opt.size_value(size), keyframes, method, batch=batch)
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
         with console.download_lines():
             net, name = get_motion_model(model, options, **vars(runtime), warn=console.warning)

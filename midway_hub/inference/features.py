@@ -10,14 +10,11 @@ from torch import Tensor
 from midway_hub._batching import Batcher, Marked, download
 from midway_hub.inference.motion_files import LATENTS
 from midway_hub.inference.sizes import Size, short_side
-from midway_hub.inference.streaming import FramePairs, MotionEncoder, MotionFrames
+from midway_hub.inference.streaming import MotionEncoder, MotionFrames
 from midway_hub.media.clip import Frame, size_of
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import need_finite
-
-BATCH = 8  # frames per forward pass, by default
-MAX_BATCH_PIXELS = 2**20  # a default batch ends early at this many, so that large frames need no more memory
 
 Rows = Mapping[str, np.ndarray]
 """Named arrays with equally many rows. The first is the main one, which a `.npy` file stores alone."""
@@ -38,75 +35,6 @@ def feature_processor(net: MidwayNetwork, size: Size) -> MidwayImageProcessor:
     if size is None and net.image_processor.fit != "pad":
         return net.image_processor
     return net.image_processor.with_short_side(short_side(size))
-
-
-class Batches:
-    """Turns frames into batches of model input, and records their sizes.
-
-    Args:
-        processor: Turns frames into model input.
-        device: Where the batches are made.
-
-    Attributes:
-        frame_size: (height, width) in pixels of the first frame, once it was read.
-        input_size: (height, width) in pixels of its model input, likewise.
-    """
-
-    def __init__(self, processor: MidwayImageProcessor, device: torch.device) -> None:
-        self._processor = processor
-        self._device = device
-        self.frame_size: tuple[int, int] | None = None
-        self.input_size: tuple[int, int] | None = None
-
-    def of(self, frames: Iterable[Frame], size: int | None) -> Iterator[Tensor]:
-        """Yield normalised batches (n, 3, H, W); only one is in memory.
-
-        Args:
-            frames: Their sizes may differ; a batch ends where that of the model input changes.
-            size: Frames per batch; None: `BATCH`, or fewer large ones.
-        """
-        batch: list[Tensor] = []
-        for frame in frames:
-            pixels = frame.pixels
-            if isinstance(pixels, np.ndarray):
-                pixels = torch.from_numpy(pixels).to(self._device).movedim(-1, 0)
-            inputs = self._processor([pixels.to(self._device)])["pixel_values"]
-            self.frame_size = self.frame_size or size_of(pixels)
-            self.input_size = self.input_size or size_of(inputs)
-
-            if batch and inputs.shape != batch[0].shape:
-                yield torch.cat(batch)
-                batch = []
-            batch.append(inputs)
-            is_large = size is None and len(batch) * inputs.shape[-2:].numel() >= MAX_BATCH_PIXELS
-            if is_large or len(batch) == (size or BATCH):
-                yield torch.cat(batch)
-                batch = []
-        if batch:
-            yield torch.cat(batch)
-
-
-def predict_features(net: MidwayNetwork, batches: Iterable[Tensor], options: FeatureOptions) -> Iterator[Rows]:
-    """Yield the features of every batch: what `keep` names, and `layer_{i}` for further blocks."""
-    for pixels in batches:
-        with torch.inference_mode():
-            features = net.encode(
-                pixels, layers=options.layers, output_format=options.output_format, network=options.network
-            )
-        tensors = {name: getattr(features, name) for name in options.keep}
-        tensors |= {f"layer_{index}": layer for index, layer in zip(options.layers, features.layers, strict=True)}
-        yield _as_rows(tensors)
-
-
-def predict_motion(net: MidwayNetwork, batches: Iterable[Tensor]) -> Iterator[Rows]:
-    """Yield the latents `latents_level_{l}`, finest first, of the pairs of consecutive frames that end in a batch."""
-    pairs = FramePairs(net, latents_only=True)
-    for pixels in batches:
-        with torch.inference_mode():
-            _, motion = pairs.push(pixels)
-        if motion is not None:  # the first frame alone has none
-            finest_first = zip(motion.levels[::-1], motion.latents[::-1], strict=True)
-            yield _as_rows({f"{LATENTS}{level}": latents for level, latents in finest_first})
 
 
 def model_inputs(
@@ -173,7 +101,3 @@ def main_rows(batches: Iterable[Rows], name: str) -> Iterator[np.ndarray]:
         values = next(iter(rows.values()))
         need_finite(values, name)
         yield from values.copy()  # a view would keep all tokens of the batch in memory
-
-
-def _as_rows(tensors: Mapping[str, Tensor]) -> Rows:
-    return {name: tensor.float().cpu().numpy() for name, tensor in tensors.items()}

@@ -7,7 +7,7 @@ import math
 import os
 import re
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
@@ -19,16 +19,17 @@ import torch.nn.functional as F
 from PIL import Image, ImageOps
 from torch import Tensor
 
+from midway_hub._batching import Batcher, Marked, mark_first
 from midway_hub._progress import duration
-from midway_hub.actions.descriptor import DESCRIPTOR, FrameFeatures, describe, extract_frames
+from midway_hub.actions.descriptor import DESCRIPTOR, FrameFeatures, describe, frame_features
 from midway_hub.inference.feature_files import read_metadata
-from midway_hub.inference.features import Rows
-from midway_hub.inference.jobs.arrays import Frames, Settings, run
+from midway_hub.inference.features import Rows, model_inputs
+from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings, run
 from midway_hub.inference.jobs.merging import STATE, merge_outputs
 from midway_hub.inference.jobs.provenance import network_digest
 from midway_hub.inference.jobs.records import claim_folder, recorded_request
 from midway_hub.inference.jobs.runner import Extraction, Progress
-from midway_hub.media.clip import Reading
+from midway_hub.media.clip import Frame, Reading
 from midway_hub.media.drawing import PAPER, captioned_sheet, stacked, strip
 from midway_hub.media.files import IS_WINDOWS, damaged, no_empty_folder, read_json
 from midway_hub.media.outputs import output_folder
@@ -94,7 +95,7 @@ class WindowSettings:
 
 
 @dataclass(frozen=True)
-class WindowJob:
+class WindowJob(Extractor):
     """Describes every window of a video; rows are as in `Described`, and `seconds` (W, 2) its start and end."""
 
     settings: Settings
@@ -111,11 +112,20 @@ class WindowJob:
             raise ValueError(TOO_SHORT.format(self.windows.apart))
         return len(self.windows.spans(len(frames)))
 
-    def rows(self, frames: Frames) -> Iterator[Rows]:
+    def compute(self, sources: Iterable[Iterable[Frame]]) -> Generator[Iterator[tuple[Frame, FrameFeatures]]]:
+        batcher = self.settings.batcher()
+
+        def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameFeatures]:
+            images = model_inputs(batcher, self.settings.processor, frames)
+            return frame_features(self.settings.net, batcher, images, with_latents=True)
+
+        return batcher.map_clips(encode, sources)
+
+    def rows(self, frames: Frames, results: Iterator[tuple[Frame, FrameFeatures]]) -> Iterator[Rows]:
         net = self.settings.net
         starts = {last: first for first, last in self.windows.spans(len(frames))}
         recent: deque[FrameFeatures] = deque(maxlen=self.windows.pairs + 1)
-        for last, frame in enumerate(extract_frames(net, frames.batches(self.settings.batch), with_latents=True)):
+        for last, (_, frame) in enumerate(results):
             recent.append(frame)
             if last in starts:
                 window = _describe_window(net, [*recent])
@@ -125,6 +135,12 @@ class WindowJob:
                     "strength": np.array([window.strength], dtype=np.float32),
                     "seconds": frames.timestamps[None, [starts[last], last]],
                 }
+
+
+def _encode_clip(net: MidwayNetwork, batches: Iterable[Tensor]) -> list[FrameFeatures]:
+    """Encode the frames of one clip, given as normalised batches (n, 3, H, W)."""
+    images = mark_first(image for batch in batches for image in batch)
+    return [*frame_features(net, Batcher(net.device), images, with_latents=True)]
 
 
 def _describe_window(net: MidwayNetwork, frames: Sequence[FrameFeatures]) -> Described:
@@ -147,7 +163,7 @@ def describe_frames(net: MidwayNetwork, batches: Iterable[Tensor]) -> Iterator[t
     They are the CLS tokens (T, D), and the flattened `FrameFeatures.latents` (T-1, K): zero between equal frames, and
     negated for reversed ones. Without dynamics, K is 1 and the motion is zero.
     """
-    yield _looks_and_moves([*extract_frames(net, batches, with_latents=True)])
+    yield _looks_and_moves(_encode_clip(net, batches))
 
 
 def pooled(looks: Sequence[Tensor] | Tensor, moves: Sequence[Tensor] | Tensor) -> Described:
@@ -182,7 +198,7 @@ def describe_moment(
         frames = torch.from_numpy(opened.get_frames(numbers, full_depth=True)).movedim(-1, 1)
         start, end = opened.timestamps[[numbers[0], numbers[-1]]].tolist()
     parts = (processor(part)["pixel_values"].to(net.device) for part in frames.split(8))
-    found = _describe_window(net, [*extract_frames(net, parts, with_latents=True)])
+    found = _describe_window(net, _encode_clip(net, parts))
     need_finite(found.looks, "the embedding of the query")
     return found, start, end
 
@@ -330,7 +346,7 @@ def build_index(
     *,
     windows: WindowSettings | None = None,
     model: str | None = None,
-    batch: int = 8,
+    batch: int | None = None,
     processor: MidwayImageProcessor | None = None,
     reader: str = "auto",
     stretch: bool = False,

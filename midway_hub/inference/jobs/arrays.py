@@ -2,7 +2,8 @@
 
 import json
 import os
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
@@ -10,17 +11,18 @@ from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
-from torch import Tensor
 
+from midway_hub._batching import Batcher, check_batch
 from midway_hub._version import __version__
 from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
-from midway_hub.inference.features import Batches, Rows
+from midway_hub.inference.features import Rows
 from midway_hub.inference.inputs import open_source
+from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import as_metadata, network_request, reading_request
 from midway_hub.inference.jobs.records import OutputExistsError, fingerprint_files
 from midway_hub.inference.jobs.runner import Extraction, Outcome, Progress, Report, Task, Written, run_job
 from midway_hub.inference.sizes import of_one_clip
-from midway_hub.media.clip import Reading, VideoClip, check_integer
+from midway_hub.media.clip import Frame, Reading, VideoClip, size_of
 from midway_hub.media.files import changes, fitting
 from midway_hub.media.finding import files_in, is_hidden
 from midway_hub.media.sources import Source, Sources, StrPath
@@ -42,13 +44,13 @@ class Settings:
 
     net: MidwayNetwork
     reading: Reading
-    batch: int
+    batch: int | None
     processor: MidwayImageProcessor
     format: Format
     apart: float | None = None  # seconds between frames, in place of `reading.every`
 
     def __post_init__(self) -> None:
-        check_integer("batch", self.batch, minimum=1)
+        check_batch(self.batch)
         if self.format not in FORMATS:
             raise ValueError(f"format must be one of {', '.join(FORMATS)}, got {self.format!r}")
         if self.reading.reader != "auto" and self.reading.reader not in READERS:
@@ -76,18 +78,23 @@ class Settings:
     def stored_dtype(self) -> type[np.floating]:
         return np.float32 if self.net.dtype == torch.float32 else np.float16
 
+    def batcher(self) -> Batcher:
+        """Return a batcher that decodes ahead."""
+        return Batcher(self.net.device, self.batch, networks=[self.net], read_ahead=True)
 
-class Frames(Batches):
-    """The frames of one source as model input.
+
+class Frames:
+    """The frames of one source. Iterating decodes them.
 
     Attributes:
         clip: The open clip.
         numbers: (T,) int64, of the frames in the video.
         timestamps: (T,) float64, their times in seconds since frame 0; 0 for images.
+        frame_size: (height, width) in pixels of the first frame, once it was read.
     """
 
     def __init__(self, source: Source, settings: Settings) -> None:
-        super().__init__(settings.processor, settings.net.device)
+        self.frame_size: tuple[int, int] | None = None
         self.clip = open_source(source, settings.reading)
         if source.kind == "video" and settings.apart is not None:
             self.clip = self.clip.part(slice(None, None, max(1, round(settings.apart * self.clip.fps))))
@@ -97,23 +104,31 @@ class Frames(Batches):
     def __len__(self) -> int:
         return len(self.numbers)
 
-    def batches(self, size: int) -> Iterator[Tensor]:
-        """Yield all frames in order, `size` at a time, (n, 3, H, W), normalised."""
-        return self.of(of_one_clip(self.clip.iterate(size)), size)
+    def __iter__(self) -> Iterator[Frame]:
+        for frame in of_one_clip(self.clip):
+            self.frame_size = self.frame_size or size_of(frame.pixels)
+            yield frame
 
 
 class Extractor(Protocol):
-    """Computes the arrays of one source."""
+    """Computes the arrays of sources."""
 
     @property
     def request(self) -> dict[str, Any]:
         """What the arrays depend on besides the `Settings`, as plain data."""
 
     def count(self, frames: Frames) -> int:
-        """Return how many rows the frames give."""
+        """Return how many rows the frames give; a ValueError refuses too few frames."""
 
-    def rows(self, frames: Frames) -> Iterator[Rows]:
-        """Yield the arrays, batch by batch."""
+    def compute(self, sources: Iterable[Iterable[Any]]) -> Generator[Iterator[Any]]:
+        """Run the network on what `read` returns for each source, and yield an iterator of results for each."""
+
+    def rows(self, frames: Frames, results: Iterator[Any]) -> Iterator[Rows]:
+        """Yield the arrays of one source row by row, each with a first axis of length 1."""
+
+    def read(self, frames: Frames) -> Iterable[Any]:
+        """Return what the network needs of a source; by default, every frame."""
+        return frames
 
 
 @dataclass(frozen=True)
@@ -149,7 +164,7 @@ def run(
     Returns:
         What this process did.
     """
-    array_job = ArrayJob(job, settings, sources, Path(output), overwrite=overwrite, make=make or _store_rows)
+    array_job = ArrayJob(job, settings, sources, Path(output), overwrite=overwrite, make=make)
     result = run_job(array_job, rank=rank, world_size=world_size, progress=progress)
     result.left_out = sources.left_out
     return result
@@ -159,7 +174,14 @@ class ArrayJob:
     """A `Job` whose outputs each record their own request, so that only those that differ are replaced."""
 
     def __init__(
-        self, extractor: Extractor, settings: Settings, sources: Sources, output: Path, *, overwrite: bool, make: Make
+        self,
+        extractor: Extractor,
+        settings: Settings,
+        sources: Sources,
+        output: Path,
+        *,
+        overwrite: bool,
+        make: Make | None,
     ) -> None:
         self._extractor = extractor
         self._settings = settings
@@ -223,7 +245,50 @@ class ArrayJob:
         return task.finished
 
     def process(self, tasks: Sequence[ArrayTask]) -> Generator[Outcome]:
-        return (partial(self._make, self._extractor, self._settings, task, self.folder) for task in tasks)
+        extractor = self._extractor
+        if self._make is not None:
+            return (partial(self._make, extractor, self._settings, task, self.folder) for task in tasks)
+        return batched_outcomes(
+            tasks, open_task=self._open, read=extractor.read, compute=extractor.compute, write=self._store
+        )
+
+    @contextmanager
+    def _open(self, task: ArrayTask) -> Iterator[Frames]:
+        frames = Frames(task.source, self._settings)
+        with frames.clip:
+            self._extractor.count(frames)  # so that nothing is computed for a source that is too short
+            yield frames
+
+    @torch.inference_mode()
+    def _store(self, task: ArrayTask, frames: Frames, results: Iterator[Any], report: Report) -> Written:
+        total = self._extractor.count(frames)
+        done = 0
+        report(total=total)
+        with Spool(self.folder) as spool:
+            for rows in self._extractor.rows(frames, results):
+                for name, values in rows.items():
+                    need_finite(values, name, where=f" in row {done}")
+                    spool.append(name, values)
+                done += 1
+                report(done=done, total=total)
+            spool.save(task.output, self._metadata(task, frames), cast(FileFormat, task.output.suffix[1:].lower()))
+        return Written(task.source, task.output, done, frames.clip.note)
+
+    def _metadata(self, task: ArrayTask, frames: Frames) -> dict[str, str]:
+        loaded = self._settings.net.load_report
+        size = frames.frame_size
+        return as_metadata(
+            task.request,
+            model="built in memory" if loaded is None else loaded.source,
+            weights_sha256={} if loaded is None else dict(loaded.sha256),
+            source_name=[path.resolve().name if path.is_dir() else path.name for path in task.source.paths],
+            reader=frames.clip.reader,
+            frame_size=size,
+            input_size=size and self._settings.processor._geometry([size], "images").model_size,
+            start_time=frames.clip.start_time,
+            note=frames.clip.note,
+            package_version=__version__,
+        )
 
 
 def _outputs_below(folder: Path) -> Iterator[Path]:
@@ -273,35 +338,3 @@ def _difference(output: Path, request: Mapping[str, Any]) -> str:
         return "" if stored == json.dumps(request) else describe_mismatch(json.loads(stored), request, changes)
     except (ValueError, KeyError) as error:
         return f"it is damaged, or was not written by this command ({error})"
-
-
-@torch.inference_mode()
-def _store_rows(extractor: Extractor, settings: Settings, task: ArrayTask, folder: Path, report: Report) -> Written:
-    net = settings.net
-    frames = Frames(task.source, settings)
-    with frames.clip as clip, Spool(folder) as spool:
-        total = extractor.count(frames)
-        done = 0
-        report(total=total)
-        for rows in extractor.rows(frames):
-            for name, values in rows.items():
-                need_finite(values, name, where=f" in rows {done} to {done + len(values) - 1}")
-                spool.append(name, values)
-            done += len(next(iter(rows.values())))
-            report(done=done, total=total)
-
-        loaded = net.load_report
-        metadata = as_metadata(
-            task.request,
-            model="built in memory" if loaded is None else loaded.source,
-            weights_sha256={} if loaded is None else dict(loaded.sha256),
-            source_name=[path.resolve().name if path.is_dir() else path.name for path in task.source.paths],
-            reader=clip.reader,
-            frame_size=frames.frame_size,
-            input_size=frames.input_size,
-            start_time=clip.start_time,
-            note=clip.note,
-            package_version=__version__,
-        )
-        spool.save(task.output, metadata, cast(FileFormat, task.output.suffix[1:].lower()))
-    return Written(task.source, task.output, done, clip.note)

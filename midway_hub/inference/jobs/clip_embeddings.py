@@ -1,6 +1,6 @@
 """The embeddings of many whole clips, as one Parquet table."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, get_args
@@ -10,11 +10,11 @@ import numpy as np
 from midway_hub.actions.descriptor import DESCRIPTOR
 from midway_hub.actions.embedding import ClipEncoder, Part, check_window, split_windows
 from midway_hub.inference.features import Rows
-from midway_hub.inference.jobs.arrays import Frames, Settings
+from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings
 from midway_hub.inference.jobs.embeddings import VECTORS, run_embedding_job
 from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.inference.sizes import Size, short_side
-from midway_hub.media.clip import ALL_FRAMES, Reading
+from midway_hub.media.clip import ALL_FRAMES, Clip, Reading
 from midway_hub.media.sources import StrPath, find_motion_sources
 from midway_hub.models.network import MidwayNetwork
 
@@ -28,7 +28,7 @@ def extract_clip_embeddings(
     part: Part = "both",
     size: Size = None,
     reading: Reading = ALL_FRAMES,
-    batch: int = 8,
+    batch: int | None = None,
     overwrite: bool = False,
     rank: int | None = None,
     world_size: int | None = None,
@@ -56,7 +56,7 @@ def extract_clip_embeddings(
         raise ValueError(f"expected videos, got the images {sources.items[0]}; for still images, use embed")
 
     return run_embedding_job(
-        _ClipExtractor(ClipEncoder(net, size), window, part),
+        _ClipExtractor(ClipEncoder(net, size, batch), window, part),
         Settings(net, reading, batch, net.image_processor, "safetensors"),
         sources,
         Path(output),
@@ -68,7 +68,7 @@ def extract_clip_embeddings(
 
 
 @dataclass(frozen=True)
-class _ClipExtractor:
+class _ClipExtractor(Extractor):
     """The `Extractor` of clip embeddings."""
 
     encoder: ClipEncoder
@@ -81,18 +81,24 @@ class _ClipExtractor:
         return {"kind": "clips", "descriptor": DESCRIPTOR, "size": size, "window": self.window, "part": self.part}
 
     def count(self, frames: Frames) -> int:
+        return len(self.read(frames))
+
+    def read(self, frames: Frames) -> list[Clip]:
         clip = frames.clip
         if len(frames) < 2:
             raise ValueError(f"a clip needs at least two frames, got {len(frames)}; for a still image, use embed")
         if self.window is not None and round(self.window * clip.fps) < 2:
             raise ValueError(f"window={self.window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
-        return len(split_windows(clip, self.window))
+        return split_windows(clip, self.window)
 
-    def rows(self, frames: Frames) -> Iterator[Rows]:
-        for window in split_windows(frames.clip, self.window):
+    def compute(self, sources: Iterable[Iterable[Clip]]) -> Generator[Iterator[tuple[Clip, np.ndarray]]]:
+        return self.encoder.embed_videos(sources, self.part)
+
+    def rows(self, frames: Frames, results: Iterator[tuple[Clip, np.ndarray]]) -> Iterator[Rows]:
+        for window, embedding in results:
             first = window.numbers[0]
             yield {
-                VECTORS: self.encoder(window, self.part)[None].astype(np.float32),
+                VECTORS: embedding[None].astype(np.float32),
                 "frame_indices": np.array([first], dtype=np.int64),
                 "timestamps": np.array([window.time(first)], dtype=np.float64),
             }

@@ -33,7 +33,7 @@ def extract_embeddings(
     *,
     size: Size = None,
     reading: Reading = ALL_FRAMES,
-    batch: int = 8,
+    batch: int | None = None,
     overwrite: bool = False,
     rank: int | None = None,
     world_size: int | None = None,

@@ -1,8 +1,9 @@
 """Features and motion of images and videos, one output file for each."""
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -10,12 +11,13 @@ from typing import Any
 import numpy as np
 import torch
 
+from midway_hub._batching import Batcher
 from midway_hub.config import normalise_layers
 from midway_hub.inference.feature_files import Format
-from midway_hub.inference.features import FeatureOptions, Rows, predict_features, predict_motion
-from midway_hub.inference.jobs.arrays import Frames, Settings, run
+from midway_hub.inference.features import FeatureOptions, Rows, features_of_frames, motion_of_frames
+from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings, run
 from midway_hub.inference.jobs.runner import Extraction, Progress
-from midway_hub.media.clip import Reading, VideoClip
+from midway_hub.media.clip import Frame, Reading, VideoClip
 from midway_hub.media.sources import StrPath, find_motion_sources, find_sources
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.processing import MidwayImageProcessor
@@ -37,7 +39,7 @@ def extract_features(
     every: int = 1,
     start: int = 0,
     end: int | None = None,
-    batch: int = 8,
+    batch: int | None = None,
     processor: MidwayImageProcessor | None = None,
     format: Format = "safetensors",
     reader: str = "auto",
@@ -54,7 +56,7 @@ def extract_features(
     float32 for a float32 network, else float16. `read_metadata` says how the file was made.
 
     Finished outputs are skipped, so the same call resumes an interrupted run. Several processes share the
-    sources. Only one batch is in memory, however long a video is.
+    sources. A batch may span several of them. Only a few batches are in memory, however long a video is.
 
     Args:
         net: The network, in eval mode, in the precision and on the device to compute with.
@@ -68,7 +70,7 @@ def extract_features(
         every: Keep every k-th frame of a clip.
         start: Number of the first frame of a clip.
         end: Number of the frame before which a clip stops.
-        batch: Frames per forward pass.
+        batch: Frames per forward pass; default: as many as suit the device.
         processor: Turns frames into model input; default: the checkpoint's, which usually keeps the original size and
             pads to whole patches.
         format: Of the files in a folder: `"safetensors"`, `"npz"` or `"parquet"`.
@@ -113,7 +115,7 @@ def extract_motion(
     every: int = 1,
     start: int = 0,
     end: int | None = None,
-    batch: int = 8,
+    batch: int | None = None,
     processor: MidwayImageProcessor | None = None,
     format: Format = "safetensors",
     reader: str = "auto",
@@ -137,7 +139,7 @@ def extract_motion(
         every: Keep every k-th frame of a clip. A pair is k frames apart.
         start: Number of the first frame of a clip.
         end: Number of the frame before which a clip stops.
-        batch: Frames per forward pass.
+        batch: Frames per forward pass; default: as many as suit the device.
         processor: Turns frames into model input; default: the checkpoint's, which usually keeps the original size and
             pads to whole patches.
         format: Of the files in a folder: `"safetensors"`, `"npz"` or `"parquet"`.
@@ -168,7 +170,7 @@ def extract_motion(
 
 @torch.inference_mode()
 def forecast_features(
-    net: MidwayNetwork, video: StrPath, *, batch: int = 8, limit: float = 60, **reading: Any
+    net: MidwayNetwork, video: StrPath, *, batch: int | None = None, limit: float = 60, **reading: Any
 ) -> tuple[float, int | None]:
     """Measure on its first frames how long the features of a video take at the original size.
 
@@ -180,7 +182,7 @@ def forecast_features(
     """
     with VideoClip.open(Path(video), Reading(**reading)) as clip:
         count = len(clip.numbers)
-        frames = [frame.array for frame in islice(clip, batch)]
+        frames = [frame.array for frame in islice(clip, Batcher(net.device, batch).size(clip.size))]
     own, patch = min(frames[0].shape[:2]), net.config.patch_size
 
     def seconds(size: int, some: Sequence[np.ndarray]) -> float:
@@ -203,7 +205,7 @@ def forecast_features(
 
 
 @dataclass(frozen=True)
-class FeatureExtractor:
+class FeatureExtractor(Extractor):
     """The `Extractor` of features."""
 
     settings: Settings
@@ -217,13 +219,19 @@ class FeatureExtractor:
     def count(self, frames: Frames) -> int:
         return len(frames)
 
-    def rows(self, frames: Frames) -> Iterator[Rows]:
-        features = predict_features(self.settings.net, frames.batches(self.settings.batch), self.options)
+    def compute(self, sources: Iterable[Iterable[Frame]]) -> Generator[Iterator[tuple[Frame, Rows]]]:
+        settings = self.settings
+        batcher = settings.batcher()
+        encode = partial(features_of_frames, settings.net, settings.processor, self.options, batcher)
+        return batcher.map_clips(encode, sources)
+
+    def rows(self, frames: Frames, results: Iterator[tuple[Frame, Rows]]) -> Iterator[Rows]:
+        features = (row for _, row in results)
         return _stored(features, self.settings, timestamps=frames.timestamps, frame_indices=frames.numbers)
 
 
 @dataclass(frozen=True)
-class _Motion:
+class _Motion(Extractor):
     """The `Extractor` of motion latents."""
 
     settings: Settings
@@ -239,18 +247,21 @@ class _Motion:
             )
         return len(frames) - 1
 
-    def rows(self, frames: Frames) -> Iterator[Rows]:
+    def compute(self, sources: Iterable[Iterable[Frame]]) -> Generator[Iterator[tuple[Frame, Rows | None]]]:
+        settings = self.settings
+        batcher = settings.batcher()
+        return batcher.map_clips(partial(motion_of_frames, settings.net, settings.processor, batcher), sources)
+
+    def rows(self, frames: Frames, results: Iterator[tuple[Frame, Rows | None]]) -> Iterator[Rows]:
         times, numbers = (np.stack([each[:-1], each[1:]], axis=1) for each in (frames.timestamps, frames.numbers))
-        latents = predict_motion(self.settings.net, frames.batches(self.settings.batch))
+        latents = (row for _, row in results if row is not None)
         return _stored(latents, self.settings, timestamps=times, pairs=numbers)
 
 
-def _stored(batches: Iterable[Rows], settings: Settings, **columns: np.ndarray) -> Iterator[Rows]:
-    """Convert every batch to the stored precision, and add its rows of further columns."""
-    done = 0
-    for batch in batches:
-        rows = slice(done, done + len(next(iter(batch.values()))))
-        done = rows.stop
+def _stored(rows: Iterable[Rows], settings: Settings, **columns: np.ndarray) -> Iterator[Rows]:
+    """Convert every row to the stored precision, and add its values of further columns."""
+    dtype = settings.stored_dtype
+    for position, row in enumerate(rows):
         with np.errstate(over="ignore"):  # what float16 cannot hold is refused when it is stored
-            arrays = {name: values.astype(settings.stored_dtype, copy=False) for name, values in batch.items()}
-        yield arrays | {name: column[rows] for name, column in columns.items()}
+            arrays = {name: values.astype(dtype, copy=False) for name, values in row.items()}
+        yield arrays | {name: column[position : position + 1] for name, column in columns.items()}

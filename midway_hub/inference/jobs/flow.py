@@ -2,8 +2,8 @@
 
 import logging
 from collections import Counter
-from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby
@@ -11,15 +11,16 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from midway_hub._progress import Progress, no_progress
-from midway_hub.inference.flow import FlowEstimate, FlowOptions, predict, predict_ahead
+from midway_hub.inference.flow import FlowEstimate, FlowOptions, predict_ahead, predict_clips
 from midway_hub.inference.inputs import first_frames, open_source
+from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files, recorded_sources
 from midway_hub.inference.jobs.runner import Outcome, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.jobs.truncation import is_complete
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
-from midway_hub.media.clip import Clip, Reading
+from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.files import read_json, write_json
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
@@ -177,6 +178,21 @@ class FlowTask(Task):
 
 
 @dataclass(frozen=True)
+class _Pairs:
+    """The pairs of a task's source."""
+
+    clip: Clip
+    names: Sequence[str]  # the stems of their files
+    missing: Sequence[range]  # the positions of those that have to be estimated, in runs without gaps
+
+    def frames(self, run: range) -> Clip:
+        return self.clip.part(slice(run.start, run.stop + 1))
+
+    def first_run(self) -> Iterable[Frame]:
+        return self.frames(self.missing[0]) if self.missing else ()
+
+
+@dataclass(frozen=True)
 class FlowJob:
     """The `Job` of `run_flow_job`, which describes the fields. A clip resumes at its first missing pair."""
 
@@ -234,14 +250,49 @@ class FlowJob:
         return task.pair_name is not None and self._is_written(task.output, task.pair_name)
 
     def process(self, tasks: Sequence[FlowTask]) -> Generator[Outcome]:
-        return (partial(self._process_one, task) for task in tasks)
+        compute = partial(predict_clips, self.net, options=self.options)
+        return batched_outcomes(tasks, open_task=self._open, read=_Pairs.first_run, compute=compute, write=self._store)
 
-    def _process_one(self, task: FlowTask, report: Report) -> Written:
-        if task.pair_name is None:
-            return self._process_clip(task, report)
-        (result,) = predict(self.net, open_source(task.source, self.reading), self.options)
-        self._write(task.output, task.pair_name, result, self.look.largest or common_scale([result.flow]))
-        return Written(task.source, task.output, count=1)
+    @contextmanager
+    def _open(self, task: FlowTask) -> Iterator[_Pairs]:
+        with open_source(task.source, self.reading) as clip:
+            if task.pair_name is not None:
+                yield _Pairs(clip, [task.pair_name], [range(1)])
+                return
+            names = first_frames(clip, "flow").names()
+            self._prepare_folder(task.output, names)
+            missing = [position for position, name in enumerate(names) if not self._is_written(task.output, name)]
+            yield _Pairs(clip, names, [*_consecutive(missing)])
+
+    def _store(self, task: FlowTask, pairs: _Pairs, results: Iterator[FlowResult], report: Report) -> Written:
+        if task.pair_name is not None:
+            (result,) = results
+            self._write(task.output, task.pair_name, result, self.look.largest or common_scale([result.flow]))
+            return Written(task.source, task.output, count=1)
+
+        if pairs.clip.note:
+            self.result.notes.append(f"{task.source}: {pairs.clip.note}")
+        total = len(pairs.names)
+        count = sum(map(len, pairs.missing))
+        done = total - count
+        self.result.skipped += done
+        report(done=done, total=total)
+
+        with closing(self._runs(pairs, results)) as runs:
+            for run, estimated in runs:
+                for name, result, largest in self._with_scales(estimated, pairs.names, run, task.output / COLOURS):
+                    self._write(task.output, name, result, largest)
+                    done += 1
+                    report(done=done, total=total)
+        return Written(task.source, task.output, count, pairs.clip.note)
+
+    def _runs(self, pairs: _Pairs, first: Iterator[FlowResult]) -> Generator[tuple[range, Iterator[FlowResult]]]:
+        """Yield each run of missing pairs with its flow. Only lost or damaged files leave more than one run."""
+        if pairs.missing:
+            yield pairs.missing[0], first
+        for run in pairs.missing[1:]:
+            with closing(predict_ahead(self.net, pairs.frames(run), self.options)) as results:
+                yield run, results
 
     def _request(self) -> dict[str, Any]:
         """Return what the files depend on besides their frames. Formats are left out, so that more can be added."""
@@ -261,29 +312,9 @@ class FlowJob:
     def _draws(self) -> bool:
         return not all(self.suffixes.values())
 
-    def _process_clip(self, task: FlowTask, report: Report) -> Written:
-        with open_source(task.source, self.reading) as clip:
-            if clip.note:
-                self.result.notes.append(f"{task.source}: {clip.note}")
-            names = first_frames(clip, "flow").names()
-            self._prepare_folder(task.output, names)
-
-            missing = [position for position, name in enumerate(names) if not self._is_written(task.output, name)]
-            done = len(names) - len(missing)
-            self.result.skipped += done
-            report(done=done, total=len(names))
-
-            for positions in _consecutive(missing):
-                with closing(self._estimate(clip, names, positions, task.output / COLOURS)) as results:
-                    for name, result, largest in results:
-                        self._write(task.output, name, result, largest)
-                        done += 1
-                        report(done=done, total=len(names))
-        return Written(task.source, task.output, len(missing), clip.note)
-
-    def _estimate(
-        self, clip: Clip, names: Sequence[str], positions: range, colours: Path
-    ) -> Generator[tuple[str, FlowResult, float]]:
+    def _with_scales(
+        self, results: Iterable[FlowResult], names: Sequence[str], positions: range, colours: Path
+    ) -> Iterator[tuple[str, FlowResult, float]]:
         """Yield name, flow and colour scale of consecutive pairs. The scale continues from the pairs before."""
         steps: dict[str, float] = {}
         with suppress(OSError, ValueError):  # none yet, or damaged: the scale starts from scratch
@@ -293,15 +324,13 @@ class FlowJob:
         if self._draws:
             write_json(colours, steps)  # drops the scale of files that are being replaced
 
-        frames = clip.part(slice(positions.start, positions.stop + 1))
-        with closing(predict_ahead(self.net, frames, self.options)) as results:
-            for name, result in zip(names[positions.start :], results, strict=False):
-                largest = scale.of(result.flow, reliable=bool(result.reliable)) if self._draws else 0.0
-                if self._draws and scale.largest > recorded:
-                    recorded = scale.largest
-                    steps[name] = recorded
-                    write_json(colours, {each: steps[each] for each in names if each in steps})
-                yield name, result, largest
+        for result, name in zip(results, names[positions.start : positions.stop], strict=True):
+            largest = scale.of(result.flow, reliable=bool(result.reliable)) if self._draws else 0.0
+            if self._draws and scale.largest > recorded:
+                recorded = scale.largest
+                steps[name] = recorded
+                write_json(colours, {each: steps[each] for each in names if each in steps})
+            yield name, result, largest
 
     def _write(self, folder: Path, name: str, result: FlowResult, largest: float) -> None:
         forward, backward = self._files(folder, name)

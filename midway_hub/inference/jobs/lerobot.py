@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from midway_hub._batching import upload
 from midway_hub.inference.jobs.arrays import ArrayTask, Settings, output_of, run
 from midway_hub.inference.jobs.provenance import as_metadata
 from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
@@ -108,7 +109,7 @@ def extract_lerobot(
     output: StrPath,
     *,
     gap: int = 1,
-    batch: int = 8,
+    batch: int | None = None,
     processor: MidwayImageProcessor | None = None,
     reader: str = "auto",
     overwrite: bool = False,
@@ -127,7 +128,7 @@ def extract_lerobot(
         dataset: The dataset's folder, which is not changed.
         output: The folder for the new dataset. The same call resumes an interrupted run.
         gap: Frames from the first of a pair to its second.
-        batch: Frames per forward pass.
+        batch: Frames per forward pass; default: as many as suit the device.
         processor: Turns frames into model input; default: the checkpoint's.
         reader: The video reader, as for `open_video`.
         overwrite: Replace files that were made with other settings, instead of raising an error.
@@ -236,9 +237,10 @@ def _described(settings: Settings, gap: int, video: FrameReader, numbers: np.nda
     latents, features = [], []
     pairs = FramePairs(settings.net, gap, latents_only=True)
     wanted = np.append(numbers, np.repeat(numbers[-1], gap))
-    for start in range(0, len(wanted), settings.batch):
-        frames = torch.from_numpy(video.get_frames(wanted[start : start + settings.batch]))
-        seen, motion = pairs.push(settings.processor(frames.to(settings.net.device).movedim(-1, 1))["pixel_values"])
+    batch = settings.batcher().size((video.height, video.width))
+    for start in range(0, len(wanted), batch):
+        frames = upload([*video.get_frames(wanted[start : start + batch])], settings.net.device)
+        seen, motion = pairs.push(settings.processor(frames)["pixel_values"])
         features.append(seen.cls.float().cpu())
         if motion is not None:
             latents.append(motion.latents[-1].flatten(1).float().cpu())

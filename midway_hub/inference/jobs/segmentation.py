@@ -1,19 +1,24 @@
 """The segmentation of many images and videos, one file each, in a folder that a later run can resume."""
 
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import groupby
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from midway_hub._progress import Progress, no_progress
+from midway_hub.inference.inputs import open_source
+from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files, recorded_request
 from midway_hub.inference.jobs.runner import Outcome, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.keyframes import keyframe_interval
 from midway_hub.inference.labels import SegmentOptions, caps_size
-from midway_hub.inference.segmentation import write_segmentation
-from midway_hub.media.clip import Reading
+from midway_hub.inference.results import SegmentationResult
+from midway_hub.inference.segmentation import predict_clips
+from midway_hub.inference.writers import write_label_image, write_label_video
+from midway_hub.media.clip import Clip, Reading
 from midway_hub.media.outputs import output_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
@@ -176,22 +181,28 @@ class LabelJob:
         return not self.overwrite and all(path.exists() for path in (task.output, task.labels) if path)
 
     def process(self, tasks: Sequence[LabelTask]) -> Generator[Outcome]:
-        return (partial(self._write, task) for task in tasks)
+        for kind, group in groupby(tasks, lambda task: task.source.kind):
+            options = replace(self.options, keyframes=1) if kind == "image" else self.options
+            yield from batched_outcomes(
+                [*group],
+                open_task=lambda task: open_source(task.source, self.reading),
+                read=iter,
+                compute=partial(predict_clips, self.net, options=options),
+                write=self._write,
+            )
 
-    def _write(self, task: LabelTask, report: Report) -> Written:
+    def _write(self, task: LabelTask, clip: Clip, results: Iterator[SegmentationResult], report: Report) -> Written:
         for path in filter(None, (task.output, task.labels)):
             path.parent.mkdir(parents=True, exist_ok=True)
-        facts = write_segmentation(
-            self.net,
-            task.source,
-            task.output,
-            self.options,
-            self.reading,
-            labels_out=task.labels,
-            look=self.look,
-            progress=lambda step, done, total: report(done=done, total=total),
-        )
-        return Written(task.source, task.output, facts.get("frames", 1), facts.get("note", ""))
+        if task.source.kind == "image":
+            write_label_image(results, clip.files, task.output, self.look, labels_out=task.labels)
+            return Written(task.source, task.output, count=1)
+
+        def progress(step: str, done: int, total: int) -> None:
+            report(done=done, total=total)
+
+        facts = write_label_video(results, clip, task.output, self.look, labels_out=task.labels, progress=progress)
+        return Written(task.source, task.output, facts["frames"], clip.note)
 
     def _tasks(self) -> list[LabelTask]:
         """Name the outputs; a ValueError refuses two of one name."""

@@ -70,6 +70,15 @@ def test_pandas_and_datasets_read_the_table(net, tmp_path):
     assert dataset[4] == {"file": "b.mp4", "frame": 0, "time": 0, "vector": column("vector")[4]}
 
 
+def test_a_batch_spans_videos_around_a_broken_one(net, videos, monkeypatch):
+    videos[1].write_bytes(b"no video")
+    sizes = []
+    encode = net.encode
+    monkeypatch.setattr(net, "encode", lambda pixels, **options: sizes.append(len(pixels)) or encode(pixels, **options))
+    result = extract_embeddings(net, "videos", TABLE, size=32, batch=6)
+    assert (sizes, len(result.done), len(result.failed)) == ([6, 2], 2, 1)
+
+
 def test_the_table_spans_row_groups(net, monkeypatch):
     monkeypatch.setattr("midway_hub.inference.jobs.embeddings.ROW_GROUP_SOURCES", 2)
     extract_embeddings(net, "videos", TABLE, size=32)

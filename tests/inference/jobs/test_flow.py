@@ -60,7 +60,12 @@ def frames_of(clip):
 def counting(monkeypatch):
     """Note every pair that flow is estimated of."""
     counted = []
-    monkeypatch.setattr("midway_hub.inference.flow.is_unreliable", lambda *tensors: bool(counted.append(1)))
+
+    def count(source, target, flow):
+        counted.extend([1] * len(flow))
+        return [False] * len(flow)
+
+    monkeypatch.setattr("midway_hub.inference.flow.unreliable_pairs", count)
     return counted
 
 
@@ -281,7 +286,7 @@ def test_a_damaged_record_is_said(tmp_path, run, clip):
 def test_the_scale_of_pictures_goes_on_after_an_interruption(tmp_path, net, clip, monkeypatch):
     lengths = iter([0.5, 3.0, 3.0, 3.0, 0.2, *[0.2] * 9])
     monkeypatch.setattr("midway_hub.visualization.flow.moving_length", lambda flow: next(lengths))
-    monkeypatch.setattr("midway_hub.inference.flow.is_unreliable", lambda *tensors: False)
+    counting(monkeypatch)  # which makes every pair reliable
     sources = find_flow_sources([clip])
     write_flow_folder(net, sources, tmp_path / "out", formats=["png"])
     assert json.loads((tmp_path / "out" / "colours.json").read_text()) == {"00000": 1.0, "00001": 2.0, "00002": 3.0}

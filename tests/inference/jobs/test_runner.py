@@ -170,7 +170,7 @@ def test_features_that_are_not_finite_are_never_stored(minimal_net, videos, tmp_
         minimal_net.teacher.norm.bias[3] = torch.nan
     result = extract_features(minimal_net, videos, tmp_path / "out", keep=["cls"], batch=2)
     assert [failure.reason.split(".")[0] for failure in result.failed] == [
-        "cls contains 2 values that are NaN or infinite in rows 0 to 1"
+        "cls contains 1 values that are NaN or infinite in row 0"
     ] * 3
     assert files(tmp_path / "out") == []
 
@@ -229,7 +229,10 @@ def test_two_processes_share_the_sources_and_make_the_same_files_as_one(minimal_
     extract_features(minimal_net, videos, tmp_path / "one")
     shares = [extract_features(minimal_net, videos, tmp_path / "two", rank=rank, world_size=2) for rank in (1, 0)]
     assert [[written.source.name for written in share.done] for share in shares] == [["b.mp4"], ["a.mp4", "day/c.mp4"]]
-    assert content(tmp_path / "two") == content(tmp_path / "one")
+    assert files(tmp_path / "two") == files(tmp_path / "one")
+    for name in outputs(*NAMES):
+        assert read_metadata(tmp_path / "two" / name) == read_metadata(tmp_path / "one" / name)
+        assert_same(load_file(tmp_path / "two" / name), load_file(tmp_path / "one" / name))
 
 
 def test_more_processes_than_sources_leave_some_without_work(minimal_net, videos, tmp_path):
