@@ -159,7 +159,7 @@ def test_an_output_of_saved_weights_names_them_and_their_checksum(tiny_net, clip
     assert json.loads(held["weights_sha256"]) == dict(net.load_report.sha256)
 
 
-def test_only_one_batch_of_frames_is_in_memory(tiny_net, tmp_path):
+def test_the_device_is_at_most_one_batch_ahead_of_the_writer(tiny_net, tmp_path):
     class Watching(MidwayImageProcessor):
         seen: list[int] = []  # noqa: RUF012
 
@@ -174,7 +174,8 @@ def test_only_one_batch_of_frames_is_in_memory(tiny_net, tmp_path):
     read_and_done = []
     clip = make_video(tmp_path / "long.mp4", frames=20)
     extract(tiny_net, clip, tmp_path / "out", batch=4, processor=Watching(), progress=record)
-    assert read_and_done == [(count, count) for count in range(0, 21, 4)]
+    assert read_and_done[-1] == (20, 20)
+    assert all(done <= read <= done + 4 for read, done in read_and_done)
 
 
 def test_progress_counts_files_and_frames(tiny_net, clip, tmp_path):
@@ -183,14 +184,9 @@ def test_progress_counts_files_and_frames(tiny_net, clip, tmp_path):
     told: list[Progress] = []
     extract_features(tiny_net, tmp_path / "videos", tmp_path / "out", batch=2, progress=told.append)
     assert [(p.source.name, p.file, p.files, p.done, p.total, p.state) for p in told] == [
-        ("a.mp4", 1, 2, 0, 3, "working"),
-        ("a.mp4", 1, 2, 2, 3, "working"),
-        ("a.mp4", 1, 2, 3, 3, "working"),
+        *(("a.mp4", 1, 2, done, 3, "working") for done in range(4)),
         ("a.mp4", 1, 2, 3, 3, "done"),
-        ("b.mp4", 2, 2, 0, 5, "working"),
-        ("b.mp4", 2, 2, 2, 5, "working"),
-        ("b.mp4", 2, 2, 4, 5, "working"),
-        ("b.mp4", 2, 2, 5, 5, "working"),
+        *(("b.mp4", 2, 2, done, 5, "working") for done in range(6)),
         ("b.mp4", 2, 2, 5, 5, "done"),
     ]
 

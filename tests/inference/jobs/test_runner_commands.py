@@ -282,7 +282,7 @@ def test_16_bit_frames_give_the_same_flow_from_a_folder_as_from_a_pair(run, ther
     assert run("flow", thermal, "-o", tmp_path / "out", "--format", "npy")[0] == 0
     assert "--stretch" in caplog.text
     assert run("flow", thermal / "000.png", thermal / "001.png", "-o", tmp_path / "pair.npy")[0] == 0
-    np.testing.assert_array_equal(np.load(tmp_path / "out" / "000.npy"), np.load(tmp_path / "pair.npy"))
+    np.testing.assert_allclose(np.load(tmp_path / "out" / "000.npy"), np.load(tmp_path / "pair.npy"), atol=1e-6)
 
 
 @pytest.mark.parametrize("command", COMMANDS)

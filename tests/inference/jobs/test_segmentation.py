@@ -138,7 +138,7 @@ def test_no_frame_of_a_video_is_segmented_twice(tmp_path, net, monkeypatch):
     segmented = []
     segment = net.segment
     monkeypatch.setattr(
-        net, "segment", lambda *arguments, **options: (segmented.append(1), segment(*arguments, **options))[1]
+        net, "segment", lambda pixels, **options: segmented.extend(pixels) or segment(pixels, **options)
     )
     write_video_labels(net, clip, tmp_path / "out.mp4", labels_out=tmp_path / "maps")
     assert len(segmented) == 9
