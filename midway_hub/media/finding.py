@@ -56,7 +56,7 @@ _SHOWN, _SHOWN_ENDINGS = 10, 6
 
 def kind_of(path: str | PurePath) -> Kind | None:
     """Tell an image from a video by its extension; None for anything else. A multi-page TIFF file is a video."""
-    suffix = PurePath(path).suffix.lower()
+    suffix = (path if isinstance(path, PurePath) else PurePath(path)).suffix.lower()
     if suffix in IMAGE_SUFFIXES:
         return "video" if suffix in TIFF_SUFFIXES and is_tiff_stack(Path(path)) else "image"
     return "video" if suffix in VIDEO_SUFFIXES else None

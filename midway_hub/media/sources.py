@@ -262,7 +262,8 @@ def _is_list(path: Path) -> bool:
 
 def _files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
     """Return name and path of all files below a folder, in natural order."""
-    found = ((path.relative_to(folder).as_posix(), path) for path in finding.files_below(folder, links_last=links_last))
+    depth = len(folder.parts)  # `relative_to` would take as long as the rest of the search
+    found = (("/".join(path.parts[depth:]), path) for path in finding.files_below(folder, links_last=links_last))
     return sorted(found, key=lambda item: finding.natural_path_key(item[0]))
 
 

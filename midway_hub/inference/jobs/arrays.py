@@ -315,8 +315,8 @@ def names_a_file(output: Path) -> bool:
 
 def output_of(name: str, folder: Path, format: Format) -> Path:
     """Return the path of the output for a source of that name."""
-    below, _, last = name.rpartition("/")
-    return folder / below / fitting(last, f".{format}", folder)
+    below, slash, last = name.rpartition("/")
+    return folder / (below + slash + fitting(last, f".{format}", folder))
 
 
 def _describe_files(source: Source) -> list[dict[str, int | str]]:
