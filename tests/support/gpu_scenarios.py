@@ -18,11 +18,12 @@ import numpy as np
 import torch
 from commands import invoke
 from PIL import Image
-from pretend_gpu import pretend_gpu
+from pretend_gpu import counted, pretend_gpu
 from safetensors.torch import load_file
 from tiny_networks import make_tiny_net
 from training_runs import without_plots
 
+import midway_hub
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
 from midway_hub.analysis.pca import PcaBasis, motion_path
@@ -51,6 +52,7 @@ FINETUNING = (
     f"{SCENES} data.batch_size=2 start.model.depth=2 start.model.levels=[0] start.model.midway_depth=1 "
     "start.model.predictor_depth=1"
 )
+UNTRAINED = f"{FINETUNING} start.weights=null start.model.embed_dim=48 start.model.num_heads=4 data.source=world"
 OWN_SETTINGS = {
     "densecl": f"{NETWORK} method.queue=64",
     "latent_dynamics": "model.levels=[1]",
@@ -97,6 +99,30 @@ def analysis():
         assert motion_path(torch.rand(3, 2, 4).cuda()).points.shape == (3, 2)
 
 
+@torch.inference_mode()
+def counting():
+    """Two copies and a product are counted; views and allocations are free."""
+    with counted() as cost:
+        matrix = torch.ones(2, 3).cuda()
+        torch.empty_like(matrix)
+        (matrix @ matrix.T).cpu()
+    assert (cost.kernels.total(), cost.waits.total()) == (3, 2)
+    assert cost.flop == 2 * 2 * 3 * 2
+    assert cost.transferred == 4 * (6 + 4)
+
+
+def task_waits(task, options):
+    """Return the waits that 8 more frames cause, which are one more batch."""
+    with open_video(sample_clip()) as video:
+        clip = video.get_frames(range(60, 77))[:, ::8, ::10].copy()
+    waits = []
+    for count in (2, 9, 17):  # the first run loads the model
+        SEEN.waits.clear()
+        getattr(midway_hub, task)(clip[:count], device="cuda", batch=8, progress=False, **options)
+        waits.append(SEEN.waits.copy())
+    return dict(waits[2] - waits[1])
+
+
 def prepare_step(recipe, overrides):
     kind_of_run = kind(kind_of(recipe))
     training = kind_of_run(kind_of_run.load(recipe, f"{ENGINE} {overrides}".split()), Path("unused"))
@@ -104,7 +130,7 @@ def prepare_step(recipe, overrides):
     training.open()
     stepper = OptimizerStep(training)
     stepper.wrap(False)
-    return stepper, Feed(training.batches, 0, 1)
+    return stepper, Feed(training.batches, 0, training.plan.run_length.steps)
 
 
 def step(recipe, overrides):
@@ -172,11 +198,21 @@ STEPS = {
     **{name: (f"small/{name}", f"{SCENES} {PAIRS} {OWN_SETTINGS.get(name, NETWORK)}") for name in sorted(METHODS)},
     "paper": ("paper/bdd_vits", PAPER),
     "paper, augmented on the device": ("paper/bdd_vits", f"{PAPER} data.augment=device"),
+    "flow": ("paper/flow_vits", f"{UNTRAINED} data.parts=[] data.crop=[64,64]"),
+    "segmentation": ("paper/segmentation_bdd_linear_vits", f"{UNTRAINED} data.dataset=null"),
     "unsupervised flow": ("small/flow_unsupervised", f"{FINETUNING} task.unsupervised.occlusion_from=0"),
 }
+BATCHED_TASKS = {
+    "flow": {},
+    "segment": {"model": "midway_pico", "keyframes": 4},
+    "embed": {"model": "midway_pico", "size": 32},
+    "motion": {"model": "midway_pico", "size": 32},
+}
 SCENARIOS = {
+    **{f"waits of {name}": partial(task_waits, name, options) for name, options in BATCHED_TASKS.items()},
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
+    "counting": counting,
     **{f"command {name}": partial(run, hub_commands, f"{line} --device cuda") for name, line in COMMANDS.items()},
     **{
         f"evaluate {name}": partial(run, training_commands, f"evaluate {line} {EVALUATE_ON} -o out/evaluate_{name}")
