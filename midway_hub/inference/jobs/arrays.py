@@ -1,26 +1,30 @@
 """The job that writes one file of arrays per source, as for features and motion latents."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+import os
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
-from torch import Tensor
 
+from midway_hub._batching import Batcher, check_batch
 from midway_hub._version import __version__
 from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
-from midway_hub.inference.features import Batches, Rows
+from midway_hub.inference.features import Rows
 from midway_hub.inference.inputs import open_source
+from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import as_metadata, network_request, reading_request
 from midway_hub.inference.jobs.records import OutputExistsError, fingerprint_files
-from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Task, Written, run_job
+from midway_hub.inference.jobs.runner import Extraction, Outcome, Progress, Report, Task, Written, run_job
 from midway_hub.inference.sizes import of_one_clip
-from midway_hub.media.clip import Reading, VideoClip, check_integer
+from midway_hub.media.clip import Frame, Reading, VideoClip, size_of
 from midway_hub.media.files import changes, fitting
-from midway_hub.media.finding import files_in
+from midway_hub.media.finding import files_in, is_hidden
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import READERS
 from midway_hub.models.network import MidwayNetwork
@@ -40,13 +44,13 @@ class Settings:
 
     net: MidwayNetwork
     reading: Reading
-    batch: int
+    batch: int | None
     processor: MidwayImageProcessor
     format: Format
     apart: float | None = None  # seconds between frames, in place of `reading.every`
 
     def __post_init__(self) -> None:
-        check_integer("batch", self.batch, minimum=1)
+        check_batch(self.batch)
         if self.format not in FORMATS:
             raise ValueError(f"format must be one of {', '.join(FORMATS)}, got {self.format!r}")
         if self.reading.reader != "auto" and self.reading.reader not in READERS:
@@ -54,7 +58,7 @@ class Settings:
         if self.net.training:
             raise ValueError("the network is in training mode, where results are random; call net.eval() first")
 
-    @property
+    @cached_property
     def request(self) -> dict[str, Any]:
         """What the result depends on, as plain data; batch size and device change nothing."""
         reading = reading_request(self.reading)
@@ -74,18 +78,23 @@ class Settings:
     def stored_dtype(self) -> type[np.floating]:
         return np.float32 if self.net.dtype == torch.float32 else np.float16
 
+    def batcher(self) -> Batcher:
+        """Return a batcher that decodes ahead."""
+        return Batcher(self.net.device, self.batch, networks=[self.net], read_ahead=True)
 
-class Frames(Batches):
-    """The frames of one source as model input.
+
+class Frames:
+    """The frames of one source. Iterating decodes them.
 
     Attributes:
         clip: The open clip.
         numbers: (T,) int64, of the frames in the video.
         timestamps: (T,) float64, their times in seconds since frame 0; 0 for images.
+        frame_size: (height, width) in pixels of the first frame, once it was read.
     """
 
     def __init__(self, source: Source, settings: Settings) -> None:
-        super().__init__(settings.processor, settings.net.device)
+        self.frame_size: tuple[int, int] | None = None
         self.clip = open_source(source, settings.reading)
         if source.kind == "video" and settings.apart is not None:
             self.clip = self.clip.part(slice(None, None, max(1, round(settings.apart * self.clip.fps))))
@@ -95,23 +104,31 @@ class Frames(Batches):
     def __len__(self) -> int:
         return len(self.numbers)
 
-    def batches(self, size: int) -> Iterator[Tensor]:
-        """Yield all frames in order, `size` at a time, (n, 3, H, W), normalised."""
-        return self.of(of_one_clip(self.clip.iterate(size)), size)
+    def __iter__(self) -> Iterator[Frame]:
+        for frame in of_one_clip(self.clip):
+            self.frame_size = self.frame_size or size_of(frame.pixels)
+            yield frame
 
 
 class Extractor(Protocol):
-    """Computes the arrays of one source."""
+    """Computes the arrays of sources."""
 
     @property
     def request(self) -> dict[str, Any]:
         """What the arrays depend on besides the `Settings`, as plain data."""
 
     def count(self, frames: Frames) -> int:
-        """Return how many rows the frames give."""
+        """Return how many rows the frames give; a ValueError refuses too few frames."""
 
-    def rows(self, frames: Frames) -> Iterator[Rows]:
-        """Yield the arrays, batch by batch."""
+    def compute(self, sources: Iterable[Iterable[Any]]) -> Generator[Iterator[Any]]:
+        """Run the network on what `read` returns for each source, and yield an iterator of results for each."""
+
+    def rows(self, frames: Frames, results: Iterator[Any]) -> Iterator[Rows]:
+        """Yield the arrays of one source row by row, each with a first axis of length 1."""
+
+    def read(self, frames: Frames) -> Iterable[Any]:
+        """Return what the network needs of a source; by default, every frame."""
+        return frames
 
 
 @dataclass(frozen=True)
@@ -147,7 +164,7 @@ def run(
     Returns:
         What this process did.
     """
-    array_job = ArrayJob(job, settings, sources, Path(output), overwrite=overwrite, make=make or _store_rows)
+    array_job = ArrayJob(job, settings, sources, Path(output), overwrite=overwrite, make=make)
     result = run_job(array_job, rank=rank, world_size=world_size, progress=progress)
     result.left_out = sources.left_out
     return result
@@ -157,7 +174,14 @@ class ArrayJob:
     """A `Job` whose outputs each record their own request, so that only those that differ are replaced."""
 
     def __init__(
-        self, extractor: Extractor, settings: Settings, sources: Sources, output: Path, *, overwrite: bool, make: Make
+        self,
+        extractor: Extractor,
+        settings: Settings,
+        sources: Sources,
+        output: Path,
+        *,
+        overwrite: bool,
+        make: Make | None,
     ) -> None:
         self._extractor = extractor
         self._settings = settings
@@ -172,10 +196,10 @@ class ArrayJob:
                 f"-o {output.with_suffix('')}"
             )
 
-    def plan(self) -> list[ArrayTask]:
+    def plan(self, share: slice) -> list[ArrayTask]:
         shared = {**self._settings.request, **self._extractor.request}
         tasks, conflicts = [], []
-        for source in self._sources:
+        for source in self._sources[share]:
             identity = {**shared[IDENTITY], "files": {"": files_identity(source.paths)}}
             request = {**shared, "source": _describe_files(source), IDENTITY: identity}
             output = self._file or output_of(source.name, self.folder, self._settings.format)
@@ -194,15 +218,18 @@ class ArrayJob:
                 "Use another folder, or replace them with --overwrite (overwrite=True)"
             )
         if self._file is None:
-            self._check_precision({task.output for task in tasks})
-        remove_leftovers(self.folder)
+            self._check_precision(tasks)
+        remove_leftovers(self.folder, warn=len(tasks) == len(self._sources))
         return tasks
 
-    def _check_precision(self, replaced: set[Path]) -> None:
+    def _check_precision(self, tasks: Sequence[ArrayTask]) -> None:
         """Refuse to mix int8 results with others in a folder. Since none is mixed, one further file tells."""
+        if all(task.finished for task in tasks):
+            return
         precision = self._settings.net.precision
-        for file in self.folder.rglob("*"):
-            if file in replaced or file.suffix[1:] not in FORMATS:
+        replaced = {output_of(source.name, self.folder, self._settings.format) for source in self._sources}
+        for file in _outputs_below(self.folder):
+            if file in replaced:
                 continue
             try:
                 stored = read_metadata(file)["dtype"]
@@ -217,8 +244,58 @@ class ArrayJob:
     def is_finished(self, task: ArrayTask) -> bool:
         return task.finished
 
-    def process(self, task: ArrayTask, report: Report) -> Written:
-        return self._make(self._extractor, self._settings, task, self.folder, report)
+    def process(self, tasks: Sequence[ArrayTask]) -> Generator[Outcome]:
+        extractor = self._extractor
+        if self._make is not None:
+            return (partial(self._make, extractor, self._settings, task, self.folder) for task in tasks)
+        return batched_outcomes(
+            tasks, open_task=self._open, read=extractor.read, compute=extractor.compute, write=self._store
+        )
+
+    @contextmanager
+    def _open(self, task: ArrayTask) -> Iterator[Frames]:
+        frames = Frames(task.source, self._settings)
+        with frames.clip:
+            self._extractor.count(frames)  # so that nothing is computed for a source that is too short
+            yield frames
+
+    @torch.inference_mode()
+    def _store(self, task: ArrayTask, frames: Frames, results: Iterator[Any], report: Report) -> Written:
+        total = self._extractor.count(frames)
+        done = 0
+        report(total=total)
+        with Spool(self.folder) as spool:
+            for rows in self._extractor.rows(frames, results):
+                for name, values in rows.items():
+                    need_finite(values, name, where=f" in row {done}")
+                    spool.append(name, values)
+                done += 1
+                report(done=done, total=total)
+            spool.save(task.output, self._metadata(task, frames), cast(FileFormat, task.output.suffix[1:].lower()))
+        return Written(task.source, task.output, done, frames.clip.note)
+
+    def _metadata(self, task: ArrayTask, frames: Frames) -> dict[str, str]:
+        loaded = self._settings.net.load_report
+        size = frames.frame_size
+        return as_metadata(
+            task.request,
+            model="built in memory" if loaded is None else loaded.source,
+            weights_sha256={} if loaded is None else dict(loaded.sha256),
+            source_name=[path.resolve().name if path.is_dir() else path.name for path in task.source.paths],
+            reader=frames.clip.reader,
+            frame_size=size,
+            input_size=size and self._settings.processor._geometry([size], "images").model_size,
+            start_time=frames.clip.start_time,
+            note=frames.clip.note,
+            package_version=__version__,
+        )
+
+
+def _outputs_below(folder: Path) -> Iterator[Path]:
+    """Yield the files of arrays in a folder, without the temporary ones that other processes create and remove."""
+    for parent, folders, files in os.walk(folder):
+        folders[:] = [name for name in folders if not is_hidden(name)]
+        yield from (Path(parent, name) for name in files if name.rpartition(".")[2] in FORMATS)
 
 
 def names_a_file(output: Path) -> bool:
@@ -238,8 +315,8 @@ def names_a_file(output: Path) -> bool:
 
 def output_of(name: str, folder: Path, format: Format) -> Path:
     """Return the path of the output for a source of that name."""
-    below, _, last = name.rpartition("/")
-    return folder / below / fitting(last, f".{format}", folder)
+    below, slash, last = name.rpartition("/")
+    return folder / (below + slash + fitting(last, f".{format}", folder))
 
 
 def _describe_files(source: Source) -> list[dict[str, int | str]]:
@@ -257,38 +334,7 @@ def _describe_files(source: Source) -> list[dict[str, int | str]]:
 def _difference(output: Path, request: Mapping[str, Any]) -> str:
     """Say how an existing output differs from a request; empty if it is intact and was made by the same."""
     try:
-        return describe_mismatch(json.loads(read_metadata(output)["request"]), request, changes)
+        stored = read_metadata(output)["request"]
+        return "" if stored == json.dumps(request) else describe_mismatch(json.loads(stored), request, changes)
     except (ValueError, KeyError) as error:
         return f"it is damaged, or was not written by this command ({error})"
-
-
-@torch.inference_mode()
-def _store_rows(extractor: Extractor, settings: Settings, task: ArrayTask, folder: Path, report: Report) -> Written:
-    net = settings.net
-    frames = Frames(task.source, settings)
-    with frames.clip as clip, Spool(folder) as spool:
-        total = extractor.count(frames)
-        done = 0
-        report(total=total)
-        for rows in extractor.rows(frames):
-            for name, values in rows.items():
-                need_finite(values, name, where=f" in rows {done} to {done + len(values) - 1}")
-                spool.append(name, values)
-            done += len(next(iter(rows.values())))
-            report(done=done, total=total)
-
-        loaded = net.load_report
-        metadata = as_metadata(
-            task.request,
-            model="built in memory" if loaded is None else loaded.source,
-            weights_sha256={} if loaded is None else dict(loaded.sha256),
-            source_name=[path.resolve().name if path.is_dir() else path.name for path in task.source.paths],
-            reader=clip.reader,
-            frame_size=frames.frame_size,
-            input_size=frames.input_size,
-            start_time=clip.start_time,
-            note=clip.note,
-            package_version=__version__,
-        )
-        spool.save(task.output, metadata, cast(FileFormat, task.output.suffix[1:].lower()))
-    return Written(task.source, task.output, done, clip.note)

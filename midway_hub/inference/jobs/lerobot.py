@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from midway_hub._batching import upload
 from midway_hub.inference.jobs.arrays import ArrayTask, Settings, output_of, run
 from midway_hub.inference.jobs.provenance import as_metadata
 from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
@@ -108,10 +109,12 @@ def extract_lerobot(
     output: StrPath,
     *,
     gap: int = 1,
-    batch: int = 8,
+    batch: int | None = None,
     processor: MidwayImageProcessor | None = None,
     reader: str = "auto",
     overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
     progress: Callable[[Progress], None] | None = None,
 ) -> Extraction:
     """Write a copy of a LeRobot dataset (v3.0) with the features and latent actions of every frame.
@@ -125,10 +128,12 @@ def extract_lerobot(
         dataset: The dataset's folder, which is not changed.
         output: The folder for the new dataset. The same call resumes an interrupted run.
         gap: Frames from the first of a pair to its second.
-        batch: Frames per forward pass.
+        batch: Frames per forward pass; default: as many as suit the device.
         processor: Turns frames into model input; default: the checkpoint's.
         reader: The video reader, as for `open_video`.
         overwrite: Replace files that were made with other settings, instead of raising an error.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
         progress: Called as the work proceeds.
 
     Returns:
@@ -147,7 +152,17 @@ def extract_lerobot(
     job = _Columns(Episodes.open(root), gap)
     settings = Settings(net, Reading(reader=reader), batch, processor or net.image_processor, "parquet")
     files = job.episodes.files()
-    result = run(job, settings, files, out, overwrite=overwrite, progress=progress, make=_add_columns)
+    result = run(
+        job,
+        settings,
+        files,
+        out,
+        overwrite=overwrite,
+        rank=rank,
+        world_size=world_size,
+        progress=progress,
+        make=_add_columns,
+    )
     made = [output_of(source.name, out, "parquet") for source in files.items]
     if not result.failed and all(path.exists() for path in made):
         _finish(job.episodes, out, made)
@@ -222,9 +237,10 @@ def _described(settings: Settings, gap: int, video: FrameReader, numbers: np.nda
     latents, features = [], []
     pairs = FramePairs(settings.net, gap, latents_only=True)
     wanted = np.append(numbers, np.repeat(numbers[-1], gap))
-    for start in range(0, len(wanted), settings.batch):
-        frames = torch.from_numpy(video.get_frames(wanted[start : start + settings.batch]))
-        seen, motion = pairs.push(settings.processor(frames.to(settings.net.device).movedim(-1, 1))["pixel_values"])
+    batch = settings.batcher().size((video.height, video.width))
+    for start in range(0, len(wanted), batch):
+        frames = upload([*video.get_frames(wanted[start : start + batch])], settings.net.device)
+        seen, motion = pairs.push(settings.processor(frames)["pixel_values"])
         features.append(seen.cls.float().cpu())
         if motion is not None:
             latents.append(motion.latents[-1].flatten(1).float().cpu())
