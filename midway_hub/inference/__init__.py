@@ -11,6 +11,8 @@ from midway_hub import _import
 if TYPE_CHECKING:
     from midway_hub.inference.feature_files import FeatureTable, StorageError, load_features, read_metadata
     from midway_hub.inference.flow import FlowEstimate, FlowOptions, estimate_flow
+    from midway_hub.inference.jobs.clip_embeddings import extract_clip_embeddings
+    from midway_hub.inference.jobs.embeddings import extract_embeddings
     from midway_hub.inference.jobs.features import extract_features, extract_motion
     from midway_hub.inference.jobs.flow import run_flow_job
     from midway_hub.inference.jobs.lerobot import extract_lerobot
@@ -37,6 +39,8 @@ if TYPE_CHECKING:
 _NAMES = {
     "inference.feature_files": "FeatureTable StorageError load_features read_metadata",
     "inference.flow": "FlowEstimate FlowOptions estimate_flow",
+    "inference.jobs.clip_embeddings": "extract_clip_embeddings",
+    "inference.jobs.embeddings": "extract_embeddings",
     "inference.jobs.features": "extract_features extract_motion",
     "inference.jobs.flow": "run_flow_job",
     "inference.jobs.lerobot": "extract_lerobot",

@@ -3,7 +3,6 @@
 import torch
 
 from midway_hub._launch import current_launch
-from midway_hub._launch import whole_number as whole_number
 from midway_hub._moved import moved_names
 
 __getattr__ = moved_names(__name__)

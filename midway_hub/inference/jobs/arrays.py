@@ -80,7 +80,7 @@ class Settings:
 
     def batcher(self) -> Batcher:
         """Return a batcher that decodes ahead."""
-        return Batcher(self.net.device, self.batch, networks=[self.net], read_ahead=True)
+        return Batcher(self.net.device, self.batch, read_ahead=True)
 
 
 class Frames:

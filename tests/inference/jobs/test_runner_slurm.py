@@ -25,7 +25,7 @@ def videos(tmp_path):
 
 
 def save_script(job_name, folder):
-    blocks = (block.code for page in DOCS.glob("clusters*.md") for block in blocks_of(page))
+    blocks = (block.code for block in blocks_of(DOCS / "clusters.md"))
     (script,) = (code for code in blocks if f"#SBATCH --job-name={job_name}\n" in code)
     path = folder / f"{job_name}.sbatch"
     path.write_text(script)
