@@ -317,7 +317,7 @@ def track(
     net, name = get_model(model, fallback=FLOW_MODEL, **loading)
     encoder = None if features is None else get_model(features, **loading)[0]
 
-    options = tracking.TrackingOptions(points, grid, mask, query_frame, backward, size, tracker, encoder)
+    options = tracking.TrackingOptions(points, grid, mask, query_frame, backward, size, tracker, encoder, batch)
     results = _named(_reported(tracking.predict(net, clip, options), clip, "track", progress), name)
     return results if stream else _collected(results, clip)
 
@@ -422,6 +422,7 @@ def propagate(
         query_frame=query_frame,
         backward=backward,
         offline=offline,
+        batch=batch,
     )
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
     net, name = get_model(model, device, dtype=dtype, offline=offline)

@@ -11,6 +11,7 @@ from typing import Any, get_args
 import numpy as np
 import torch
 
+from midway_hub._batching import Batcher, check_batch
 from midway_hub._progress import Progress, no_progress
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL, clip_keyframes, propagate_by_keyframes
 from midway_hub.inference.loading import model_name
@@ -18,7 +19,7 @@ from midway_hub.inference.prompts import Schedule, read_prompts, schedule_prompt
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.trackers import ObjectTracker
-from midway_hub.inference.tracking import query_positions
+from midway_hub.inference.tracking import decoded_ahead, query_positions
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.segmentation.labels.prompts import ObjectMask, Planes, read_stored_ids
@@ -60,8 +61,10 @@ class PropagateOptions:
     offline: bool = False
     tracker: bool = False
     mask_planes: Planes | None = None
+    batch: int | None = None
 
     def __post_init__(self) -> None:
+        check_batch(self.batch)
         if self.keyframes is not None:
             check_integer("keyframes", self.keyframes, minimum=1)
         if self.protocol is not None:
@@ -174,10 +177,11 @@ def _track_objects(
     net: MidwayNetwork, clip: Clip, schedule: Schedule, options: PropagateOptions, progress: Progress
 ) -> Iterator[tuple[Frame, np.ndarray]]:
     """Track backward if requested, then forward, and merge the label maps of both passes."""
-    new_tracker = partial(ObjectTracker, net, size=options.size, offline=options.offline)
+    new_tracker = partial(_ClipTracker, net, size=options.size, offline=options.offline)
     starts = {object_id: number for number in sorted(schedule, reverse=True) for object_id in schedule[number]}
     last_start = clip.numbers.index(max(starts.values()))
-    frames = of_one_clip(clip)
+    batcher = Batcher.for_frames(clip, net.device, options.batch)
+    frames = of_one_clip(decoded_ahead(clip, batcher))
 
     # Going backward, an object starts at its first prompt. Label maps compress to a few kB.
     backward_maps: list[bytes] = []
@@ -193,12 +197,12 @@ def _track_objects(
             number: {key: prompt for key, prompt in prompts.items() if starts[key] == number > clip.numbers[0]}
             for number, prompts in schedule.items()
         }
-        for _, labels in _track_one_direction(new_tracker(), earlier, firsts):
+        for _, labels in new_tracker().track(earlier, firsts, batcher):
             backward_maps.append(zlib.compress(labels.tobytes()))
             progress("backward", len(backward_maps), last_start + 1)
 
     last_number = -1
-    for frame, labels in _track_one_direction(new_tracker(), frames, schedule):
+    for frame, labels in new_tracker().track(frames, schedule, batcher):
         if backward_maps:
             before = np.frombuffer(zlib.decompress(backward_maps.pop()), np.uint8).reshape(labels.shape)
             np.copyto(labels, before, where=labels == 0)
@@ -208,13 +212,17 @@ def _track_objects(
         raise ValueError(f"query frame {max(schedule)} is past the end: the clip ends with frame {last_number}")
 
 
-def _track_one_direction(
-    tracker: ObjectTracker, frames: Iterable[Frame], schedule: Schedule
-) -> Iterator[tuple[Frame, np.ndarray]]:
-    for frame in frames:
-        for object_id, prompt in schedule.get(frame.origin.frame, {}).items():
-            tracker.add(box=prompt.box, points=prompt.points, exclude=prompt.exclude, mask=prompt.mask, id=object_id)
-        yield frame, np.asarray(tracker.step(frame.pixels).labels)
+class _ClipTracker(ObjectTracker):
+    """An object tracker whose frames and prompts are known in advance."""
+
+    def track(
+        self, frames: Iterable[Frame], schedule: Schedule, batcher: Batcher
+    ) -> Iterator[tuple[Frame, np.ndarray]]:
+        """Yield the label map of every frame."""
+        for frame in self._flow.read_ahead(frames, batcher):
+            for object_id, prompt in schedule.get(frame.origin.frame, {}).items():
+                self.add(box=prompt.box, points=prompt.points, exclude=prompt.exclude, mask=prompt.mask, id=object_id)
+            yield frame, np.asarray(self.step(frame.pixels).labels)
 
 
 def propagate_mask(
@@ -233,10 +241,11 @@ def propagate_mask(
     """
     mask = checked_mask(options.mask, binary=options.binary_masks)
     objects = Objects.of(mask.ids, mask.names, mask.colours)
+    batcher = Batcher.for_frames(clip, torch.device(device), options.batch)
     propagated = with_frames(
-        clip,
+        decoded_ahead(clip, batcher),
         lambda pixels: propagate_by_keyframes(
-            encode, pixels, mask.labels, protocol, interval=options.keyframes or 1, device=device
+            encode, pixels, mask.labels, protocol, interval=options.keyframes or 1, device=device, batcher=batcher
         ),
     )
     return (

@@ -16,7 +16,7 @@ from midway_hub.models.heads import IGNORE
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
 from midway_hub.tracking.object_prompts import Prompt, PromptSegmenter, load_sam
-from midway_hub.tracking.object_scene import Scene
+from midway_hub.tracking.object_scene import Scene, SceneFlow
 from midway_hub.tracking.object_track import ObjectTrack, resolve_overlaps, without_others
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.points import BasePointTracker, make_backend
@@ -98,8 +98,6 @@ class ObjectTracker:
         ...     print(tracker.step(frame).mask(dog).sum())
     """
 
-    _previous: torch.Tensor | None = None  # the frame of the last step
-
     def __init__(
         self,
         model: Model = None,
@@ -112,7 +110,7 @@ class ObjectTracker:
     ) -> None:
         short_side(size)
         self._net, self._model = get_model(model, device, dtype=dtype, offline=offline)
-        self._flow_net, _ = get_model(FLOW_MODEL, self._net.device)
+        self._flow = SceneFlow(get_model(FLOW_MODEL, self._net.device)[0])
         self._size = size
         self._offline = offline
         self._bgr = bgr
@@ -184,7 +182,7 @@ class ObjectTracker:
         check_size(self._number, size, self._frame_size or size)
         side = None if self._size is None else short_side(self._size) or min(size)
         with torch.autocast(self._net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
-            labels = self._label(Scene(as_image(loaded.pixels), self._net, self._flow_net, side))
+            labels = self._label(Scene(as_image(loaded.pixels), self._net, self._flow, side))
         self._frame_size = size
         self._number += 1
         objects = Objects.of(self.ids)
@@ -195,10 +193,10 @@ class ObjectTracker:
         """Return the label map of a frame, and learn from it."""
         segment = PromptSegmenter(scene.frame, self._net.device, offline=self._offline)
         prompted = {object_id: segment(prompt) for object_id, prompt in self._pending.items()}
-        if self._tracks and self._previous is not None and not scene.continues(self._previous):
+        previous = self._flow.advance(scene.frame)
+        if self._tracks and previous is not None and not scene.continues(previous):
             for track in self._tracks.values():
-                track.cut(scene, self._previous)
-        self._previous = scene.frame
+                track.cut(scene, previous)
         claims = {key: track.detect(scene) for key, track in self._tracks.items() if key not in prompted}
 
         # A pixel belongs to one object. Prompts come first, and small ones before those that may contain them.

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from midway_hub._batching import Batcher, check_batch
 from midway_hub._parallel import with_workers
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.queries import query_points, spread_points
@@ -41,6 +42,10 @@ class TrackingOptions:
     size: Size = None
     tracker: TrackOptions = field(default_factory=TrackOptions)
     encoder: MidwayNetwork | None = None
+    batch: int | None = None
+
+    def __post_init__(self) -> None:
+        check_batch(self.batch)
 
 
 def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterator[TrackResult]:
@@ -64,14 +69,15 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
     tracker = options.tracker.for_network(net)
     side = short_side(options.size)
     positions = query_positions(query_frames, clip)
+    batcher = Batcher.for_frames(clip, net.device, options.batch, [net, options.encoder])
 
     def track(frames: Iterable[Any]) -> Iterator[TrackedFrame]:
-        queries: dict[str, Any] = {"query_frames": positions, "backward": options.backward}
+        queries: dict[str, Any] = {"query_frames": positions, "backward": options.backward, "batcher": batcher}
         if options.backward and clip.count is not None:  # read in either direction, instead of keeping the frames
             frames = FrameSequence(clip, forward=frames)
         return track_points(net, frames, points, size=side, encoder=options.encoder, **queries, **asdict(tracker))
 
-    steps: Iterator[tuple[Frame, TrackedFrame]] = with_frames(clip, track)
+    steps: Iterator[tuple[Frame, TrackedFrame]] = with_frames(decoded_ahead(clip, batcher), track)
     if tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
         steps = with_workers(steps, clip, net.device, [net, options.encoder])
 
@@ -99,6 +105,11 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
         )
         for frame, step in steps
     )
+
+
+def decoded_ahead(clip: Clip, batcher: Batcher) -> Iterator[Frame]:
+    """Yield the frames of a clip. Files are decoded a batch ahead, while a tracker goes through the previous one."""
+    return (frame for frame, _ in batcher.map_clip(iter, clip))
 
 
 def query_positions(query_frames: np.ndarray, clip: Clip) -> list[int]:

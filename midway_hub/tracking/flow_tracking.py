@@ -3,7 +3,7 @@
 This module runs the flow head. `online_tracker` handles cuts, and `point_filter` updates each point.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, pairwise
@@ -15,20 +15,24 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub._parallel import interruptible, parallel_map
+from midway_hub._batching import Batcher, Row, gather, mark_first
+from midway_hub._parallel import interruptible
 from midway_hub.hub.weight_files import WEIGHTS
-from midway_hub.models.flow_inference import FlowEstimator, FlowStream
-from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network, Tokens
+from midway_hub.media.clip import Frame, FrameOrigin, size_of
+from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, FlowStream
+from midway_hub.models.frames import Encode, EncodedFrame, Network, Tokens
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
-from midway_hub.processing import MidwayImageProcessor
-from midway_hub.processing.geometry import place
+from midway_hub.processing import IMAGENET, load_frame
+from midway_hub.processing.arrays import pixels_from_array
+from midway_hub.processing.geometry import Size, place, to_model
 from midway_hub.registry import BEST_MODEL, bundled_folder, config_of, get_entry
+from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.online_tracker import OnlineTracker
-from midway_hub.tracking.point_features import encoder_input, feature_blocks, network_input, pretrained_encoder
+from midway_hub.tracking.point_features import FeatureMap, encode_frames, network_input, pretrained_encoder
 from midway_hub.tracking.tracks import TrackedFrame
 
 FLOW_SCALE = 0.5  # of the size that frames are tracked at; flow only proposes, and alignment gives the precision
@@ -72,41 +76,38 @@ class StreamingFlow:
             updates = min(max_updates, head.config.updates)
         self._estimator = FlowEstimator(net, updates=updates)
 
-    def advance(
-        self, previous: Tensor, frame: Tensor, encoded: tuple[EncodedFrame | None, EncodedFrame | None] = (None, None)
-    ) -> Tensor:
-        """Return the flow (1, 2, h, w) to the next frame; the head prepares each frame once.
-
-        Args:
-            encoded: Encoder passes over both frames, of any size, which the head reads instead of running its own.
-        """
+    def advance(self, previous: Tensor, frame: Tensor) -> Tensor:
+        """Return the flow (1, 2, h, w) to the next frame; the head prepares each frame once."""
         with torch.autocast(self._net.device.type, enabled=False):
             if self._stream is None:
                 self._stream = FlowStream(self._estimator, warm_start=True, encode=self._encode)
-                self._stream.push(self._input(previous, encoded[0]))
-            output = self._stream.push(self._input(frame, encoded[1]), polished=self._polished)
+                self._stream.push(self._pixels(previous))
+            output = self._stream.push(self._pixels(frame), polished=self._polished)
         assert output is not None
         return output.flow.float()
 
     def between(self, source: Tensor, target: Tensor) -> Tensor:
         """Return the flow (1, 2, h, w) between any two frames."""
-        return self._estimator.flow(self.prepare(source), self.prepare(target))
+        return self._estimator.flow(*(self._estimator.frame(self._pixels(frame)) for frame in (source, target)))
 
-    def prepare(self, frame: Tensor, encoded: EncodedFrame | None = None) -> EncodedFrame:
-        """Run the per-frame part of the head, for `of_pair`."""
+    def prepare(self, frames: Tensor, encoded: EncodedFrame | None = None) -> FlowFrames:
+        """Run the per-frame part of the head on a batch, for `of_pairs`.
+
+        Args:
+            encoded: An encoder pass over the frames, of any size, which the head reads instead of running its own.
+        """
         encode = None if encoded is None else partial(_resized_tokens, encoded)
-        return self._estimator.frame(self._pixels(frame), encode)
+        frame = self._estimator.frame(self._pixels(frames), encode)
+        return FlowFrames(frame.pixels, frame.prepared)
 
-    def of_pair(self, source: EncodedFrame, target: EncodedFrame) -> Tensor:
-        """Do as `advance` in any order and in any thread, if the head's pairs are independent."""
-        return self._estimator.flow(source, target, polished=self._polished)
+    def of_pairs(self, sources: FlowFrames, targets: FlowFrames) -> Tensor:
+        """Do as `advance` for a batch, in any order and in any thread, if the head's pairs are independent."""
+        estimator = self._estimator
+        return estimator.flow(estimator.encoded(sources), estimator.encoded(targets), polished=self._polished)
 
     def restart(self) -> None:
         """Forget the previous frame and its flow, as after a cut."""
         self._stream = None
-
-    def _input(self, frame: Tensor, encoded: EncodedFrame | None = None) -> Frames:
-        return self._pixels(frame) if encoded is None else self.prepare(frame, encoded)
 
     def _pixels(self, frame: Tensor) -> Tensor:
         height, width = frame.shape[-2:]
@@ -147,9 +148,10 @@ class LoadedFrame:
     """What a `FlowTracker` computes of a frame without knowing the points."""
 
     pixels: Tensor  # (1, 3, h, w), as it is tracked
-    size: tuple[int, int]  # the original height and width
-    encoded: EncodedFrame | None  # the encoder's pass, which runs when it is first read
-    flow: Tensor | None = None  # from the previous frame, if it has been estimated ahead
+    features: FeatureMap | None = None  # of a keyframe
+    prepared: Row[FlowFrames] | None = None  # for a flow head whose pairs are independent
+    flow: Tensor | None = None  # (1, 2, h', w') from the previous frame, by such a head
+    motion: FrameMotion | None = None  # comes with the flow
 
 
 class FlowTracker:
@@ -162,6 +164,7 @@ class FlowTracker:
         encoder: Its features identify the points; default: the network's own, see `pretrained_encoder`.
         when_lost: As for `TrackOptions`.
         keyframes: As for `midway_hub.track`.
+        batcher: For `load_ahead`; default: batches of one frame.
 
     Attributes:
         interval: Frames from one keyframe to the next.
@@ -175,6 +178,7 @@ class FlowTracker:
         encoder: MidwayNetwork | None = None,
         when_lost: str = "search",
         keyframes: int | None = None,
+        batcher: Batcher | None = None,
     ) -> None:
         net.require_flow_head()
         self.net = net
@@ -184,73 +188,54 @@ class FlowTracker:
         flow_net = flow_network(net, keyframes)
         head = self._head = flow_net.flow_head
         self.interval = 1 if self.encoder is None or head.layers else keyframes or KEYFRAME_INTERVAL
-        reads_any_tokens = bool(head.layers) and head.takes_resized_tokens
+        reads_any_tokens = bool(head.layers) and head.takes_resized_tokens and head.pairs_are_independent()
         self._shares_pass = reads_any_tokens and self.encoder is net and net.config.has_one_encoder
         scale = FLOW_SCALE if flow_net is net else SUBSTITUTE_SCALE
         # Points are aligned one by one, so polishing the flow costs time and gains nothing.
         self._flow = StreamingFlow(flow_net, scale=1.0 if size is None else scale, polished=False)
 
-        self._processor = MidwayImageProcessor().with_short_side(size, multiple=1)
-        self._normaliser = MidwayImageProcessor(multiple=1)
         self._size = size
+        self._batcher = batcher or Batcher(net.device, 1)
         self._tracker: OnlineTracker | None = None
-        self._previous = torch.empty(0)
-        self._previous_encoded: EncodedFrame | None = None
+        self._frame_size: Size | None = None  # the original height and width
+        self._frames_read = 0
+        self._previous = LoadedFrame(torch.empty(0))
         self._has_points = False
         self._age = 0  # frames since the first point joined
 
-    def load_ahead(self, frames: Iterable[Any]) -> Iterator[Any]:
-        """Pass on the frames for `step`, from that of the first query, with what workers can compute in advance."""
+    def load_ahead(self, frames: Iterable[Any]) -> Iterator[LoadedFrame]:
+        """Pass on the frames for `step`, from that of the first query, with all that can be computed in batches.
+
+        Raises:
+            ValueError: As for `step`.
+        """
+        batcher = self._batcher
+        loaded = batcher.map(self._prepare, enumerate(self._resized(frames)), lambda aged: [size_of(aged[1])])
         if not self._head.pairs_are_independent():
-            return iter(frames)
-
-        @torch.inference_mode()
-        def load(numbered: tuple[int, Any]) -> tuple[LoadedFrame, EncodedFrame]:
-            age, frame = numbered
-            loaded = self._load(frame)
-            with full_precision(self.net.device):
-                if loaded.encoded is not None and age % self.interval == 0:
-                    with interruptible():
-                        loaded.encoded.tokens("teacher", loaded.encoded.layers)
-                return loaded, self._flow.prepare(loaded.pixels, loaded.encoded if self._shares_pass else None)
-
-        @torch.inference_mode()
-        def add_flow(pair: tuple[Any, Any]) -> LoadedFrame:
-            (previous, source), (loaded, target) = pair
-            if previous is None or previous.size != loaded.size:
-                return loaded
-            with full_precision(self.net.device):
-                return replace(loaded, flow=self._flow.of_pair(source, target))
-
-        loaded = parallel_map(load, enumerate(frames), ahead=KEYFRAME_INTERVAL // 2)
-        return parallel_map(add_flow, pairwise(chain([(None, None)], loaded)))
+            return loaded
+        return batcher.map(self._link, pairwise(chain([None], loaded)), lambda pair: [size_of(pair[1].pixels)])
 
     @torch.inference_mode()
     def step(self, frame: Any) -> None:
-        """Advance to the next frame, given as for `MidwayImageProcessor` or by `load_ahead`.
+        """Advance to the next frame, given as for `load_frame` or by `load_ahead`.
 
         Raises:
             ValueError: Its size differs from that of the frames before.
         """
-        loaded = frame if isinstance(frame, LoadedFrame) else self._load(frame)
-        size = loaded.size
+        age = self._age + 1 if self._has_points else 0
+        loaded = frame if isinstance(frame, LoadedFrame) else self._load_one(frame, age)
         if self._tracker is None:
-            self._tracker = OnlineTracker(size, self._flow.between, encoder=self.encoder, when_lost=self.when_lost)
-        if size != self._tracker.size:
-            now, first = (f"{height}×{width}" for height, width in (size, self._tracker.size))
-            raise ValueError(
-                f"frame {self._tracker.number + 1} is {now} pixels (height×width), the first {first}; all frames "
-                "must have the same size"
-            )
+            assert self._frame_size is not None
+            between = self._flow.between
+            self._tracker = OnlineTracker(self._frame_size, between, encoder=self.encoder, when_lost=self.when_lost)
 
-        shared = loaded.encoded if self._shares_pass else None
         flow = loaded.flow
         if self._has_points and flow is None:
-            flow = self._flow.advance(self._previous, loaded.pixels, (self._previous_encoded, shared))
-        self._age = self._age + 1 if self._has_points else 0
-        self._tracker.step(loaded.pixels, flow, loaded.encoded, is_keyframe=self._age % self.interval == 0)
-        self._previous = loaded.pixels
-        self._previous_encoded = shared
+            flow = self._flow.advance(self._previous.pixels, loaded.pixels)
+        is_keyframe = age % self.interval == 0
+        self._tracker.step(loaded.pixels, flow, motion=loaded.motion, features=loaded.features, is_keyframe=is_keyframe)
+        self._age = age
+        self._previous = loaded
         if self._tracker.at_cut:
             self._flow.restart()
 
@@ -273,24 +258,82 @@ class FlowTracker:
         assert self._tracker is not None
         return self._tracker.report()
 
-    def _load(self, frame: Any) -> LoadedFrame:
-        pixels, size = self._resize(frame)
-        encoder = self.encoder
-        if encoder is None:
-            return LoadedFrame(pixels, size, encoded=None)
-        blocks = sorted({*feature_blocks(encoder), *(self._head.layers if self._shares_pass else ())})
-        encoded = EncodedFrame(encoder, encoder_input(encoder, pixels).to(encoder.dtype), blocks)
-        return LoadedFrame(pixels, size, encoded)
+    def _load_one(self, frame: Any, age: int) -> LoadedFrame:
+        """Run the stages of `load_ahead` on one frame. The networks run only while there are points."""
+        (pixels,) = self._resized([frame])
+        if not self._has_points:
+            return LoadedFrame(pixels)
+        (loaded,) = self._prepare([(age, pixels)])
+        if not self._head.pairs_are_independent():
+            return loaded
+        previous = self._previous
+        if previous.prepared is None:
+            (previous,) = self._prepare([(None, previous.pixels)])
+        return self._link([(previous, loaded)])[0]
 
-    def _resize(self, frame: Any) -> tuple[Tensor, tuple[int, int]]:
-        """Return a frame (1, 3, h, w) as it is tracked, and its original height and width."""
-        is_decoded = isinstance(frame, np.ndarray) and frame.dtype == np.uint8 and frame.shape[2:] == (3,)
-        if is_decoded and self._size is not None and min(frame.shape[:2]) > self._size:
-            # Reducing a decoded frame while it is still uint8 is several times faster than doing so in float32.
-            size = (frame.shape[0], frame.shape[1])
-            placement, _ = place(size, "shortest", (self._size, self._size), 1)
-            image = torch.from_numpy(frame.copy())[None].permute(0, 3, 1, 2)
-            small = F.interpolate(image, placement.resized, mode="bicubic", antialias=True)
-            return self._normaliser(small)["pixel_values"].to(self.net.device), size
-        inputs = self._processor([frame])
-        return inputs["pixel_values"].to(self.net.device), inputs.geometry.sizes[0]
+    def _resized(self, frames: Iterable[Any]) -> Iterator[Tensor]:
+        """Yield frames (1, 3, h, w) on the device, as they are tracked."""
+        return (image[None] for _, image in self._batcher.load(self._resize, mark_first(map(self._read, frames))))
+
+    def _read(self, image: Any) -> Frame:
+        is_decoded = isinstance(image, np.ndarray) and image.dtype == np.uint8 and image.shape[2:] == (3,)
+        pixels = image if is_decoded and image.size else load_frame(image)
+        size = size_of(pixels)
+        self._frame_size = self._frame_size or size
+        if size != self._frame_size:
+            now, first = (f"{height}×{width}" for height, width in (size, self._frame_size))
+            raise ValueError(
+                f"frame {self._frames_read} is {now} pixels (height×width), the first {first}; all frames must have "
+                "the same size"
+            )
+        self._frames_read += 1
+        return Frame(FrameOrigin(file=None, frame=self._frames_read - 1, time=0.0), pixels)
+
+    def _resize(self, images: Tensor) -> Tensor:
+        """Resize and normalise the result of `upload`."""
+        size = size_of(images)
+        if self._size is None:
+            return IMAGENET(pixels_from_array(images, "frames"))
+        placement, model_size = place(size, "shortest", (self._size, self._size), 1)
+        if images.dtype == torch.uint8 and images.is_cpu and min(size) > self._size:
+            # Reducing frames in uint8 is several times faster than doing so in float32, but only a CPU can do it.
+            images = F.interpolate(images, placement.resized, mode="bicubic", antialias=True)
+            return IMAGENET(pixels_from_array(images, "frames"))
+        return IMAGENET(to_model(pixels_from_array(images, "frames"), placement, model_size, "bicubic"))
+
+    @torch.inference_mode()
+    def _prepare(self, batch: Sequence[tuple[int | None, Tensor]]) -> list[LoadedFrame]:
+        """Run the encoder and the flow head's per-frame part on frames with their ages; None: it is no keyframe."""
+        images = [image for _, image in batch]
+        keys = [index for index, (age, _) in enumerate(batch) if age is not None and age % self.interval == 0]
+        features: dict[int, FeatureMap] = {}
+        shared = None
+        with full_precision(self.net.device):
+            pixels = torch.cat(images)
+            if self._shares_pass:  # every frame is then a keyframe
+                shared = encode_frames(self.net, pixels, self._head.layers)
+            if self.encoder is not None and keys:
+                keyframes = torch.cat([images[index] for index in keys])
+                with interruptible():
+                    maps = FeatureMap.of_encoded(shared or encode_frames(self.encoder, keyframes), keyframes)
+                features = dict(zip(keys, maps, strict=True))
+            prepared = self._flow.prepare(pixels, shared) if self._head.pairs_are_independent() else None
+
+        rows = [prepared and Row(prepared, index, len(batch), [size_of(pixels)]) for index in range(len(batch))]
+        return [LoadedFrame(image, features.get(index), rows[index]) for index, image in enumerate(images)]
+
+    @torch.inference_mode()
+    def _link(self, pairs: Sequence[tuple[LoadedFrame | None, LoadedFrame]]) -> list[LoadedFrame]:
+        """Add the flow and the motion to the second frame of each pair. The first of all frames has no predecessor."""
+        unpaired = [target for source, target in pairs if source is None]
+        sources = [source for source, _ in pairs if source is not None]
+        targets = [target for source, target in pairs if source is not None]
+        if not sources:
+            return unpaired
+        with full_precision(self.net.device):
+            prepared = (gather([frame.prepared for frame in side if frame.prepared]) for side in (sources, targets))
+            flows = self._flow.of_pairs(*prepared)
+            before, after = (torch.cat([frame.pixels for frame in side]) for side in (sources, targets))
+            motions = FrameMotion.measure_batch(before, after, flows)
+        linked = zip(targets, flows.split(1), motions, strict=True)
+        return unpaired + [replace(frame, flow=flow, motion=motion) for frame, flow, motion in linked]

@@ -1,12 +1,25 @@
 """Optical flow between two frames, checked against their pixels, whichever head estimated it."""
 
+import math
 from dataclasses import dataclass
 from typing import Self
 
 import torch
 from torch import Tensor
 
-from midway_hub.tracking.patch_matching import NOISE, RADIUS, cell_centres, compare, inside, patches, sample
+from midway_hub._batching import to_device
+from midway_hub.models.layers.flow import sample as sample_grid
+from midway_hub.tracking.patch_matching import (
+    NOISE,
+    RADIUS,
+    cached_constant,
+    cell_centres,
+    compare,
+    inside,
+    patches_of_batch,
+    sample,
+    sampling_grid,
+)
 
 PROBES = 256  # about as many patches per frame test the flow
 MIN_PROBES = 16  # that a change of exposure is estimated from
@@ -38,6 +51,9 @@ class ExposureChange:
         is_significant = gain > 0 and residual < (after - before).abs().median() / 2
         return cls(gain, offset) if is_significant else None
 
+    def to(self, device: torch.device) -> Self:
+        return type(self)(to_device(self.gain, device), to_device(self.offset, device))
+
     def __call__(self, images: Tensor) -> Tensor:
         """Return images (B, C, H, W) as they appear after the change."""
         return self.gain * images + self.offset[:, None, None]
@@ -50,7 +66,9 @@ class FrameMotion:
     source: Tensor  # (1, C, H, W), normalised, with the exposure of the target
     target: Tensor  # (1, C, H, W)
     flow: Tensor  # (1, 2, h, w) of any resolution, in pixels of the frames
-    anchors: Tensor  # (K, 2), textured positions of the source whose flow is confirmed
+    probes: Tensor  # (K, 2), positions on a grid over the source
+    probe_flow: Tensor  # (K, 2)
+    is_anchor: Tensor  # (K,) bool, the probes that are textured and whose flow is confirmed
     continuity: float  # about 1 if the flow explains the target, about 0 if the frames are unrelated or blank
     exposure: ExposureChange | None = None
 
@@ -60,29 +78,60 @@ class FrameMotion:
 
         The flow (1, 2, h, w) is in pixels of its own resolution. None stands for a known cut.
         """
-        if flow is None:
-            return cls(source, target, source.new_zeros(1, 2, 1, 1), source.new_zeros(0, 2), continuity=0.0)
-        height, width = source.shape[-2:]
-        flow = flow * flow.new_tensor([width / flow.shape[-1], height / flow.shape[-2]])[:, None, None]
+        if flow is not None:
+            return cls.measure_batch(source, target, flow)[0]
+        zero = source.new_zeros(1, 2)
+        return cls(source, target, zero[..., None, None], zero, zero, zero[:, 0].bool(), continuity=0.0)
+
+    @classmethod
+    def measure_batch(cls, sources: Tensor, targets: Tensor, flows: Tensor) -> list[Self]:
+        """Do as `measure` for pairs of frames (B, C, H, W), with one copy to the host for all of them."""
+        device = sources.device
+        height, width = size = sources.shape[-2], sources.shape[-1]
+        flows = flows * cached_constant((width / flows.shape[-1], height / flows.shape[-2]), device)[:, None, None]
         step = (height * width / PROBES) ** 0.5
-        probes = cell_centres((max(1, round(height / step)), max(1, round(width / step))), (height, width), source)
-        ends = probes + sample(flow, probes, (height, width))
-        before, after = patches(source, probes, RADIUS), patches(target, ends, RADIUS)
+        probes = cell_centres((max(1, round(height / step)), max(1, round(width / step))), size, device)
+        starts = probes.expand(len(sources), -1, -1)
+        probe_flows = sample_grid(flows, sampling_grid(starts, size)[:, None], outside="border")[:, :, 0].mT
+        ends = starts + probe_flows
+        before = patches_of_batch(sources, starts, RADIUS)
+        after = patches_of_batch(targets, ends, RADIUS)
         similarity = compare(before, after)
 
         # Flat patches match anything and noise matches nothing, so they have no say. Correlation ignores exposure.
-        noise = NOISE_MARGIN * similarity.variance.sort().values[len(probes) // 4]  # `quantile` needs float64
+        noise = NOISE_MARGIN * similarity.variance.sort().values[:, len(probes) // 4, None]  # `quantile` needs float64
         signal = (1 - noise / similarity.variance.clamp_min(1e-6)).clamp_min(MIN_SIGNAL)
-        weights = signal * similarity.texture * inside(ends, (height, width))
-        continuity = (weights * similarity.correlation).sum() / weights.sum().clamp_min(1e-6)
+        weights = signal * similarity.texture * inside(ends, size)
+        are_anchors = similarity.distinctive > VERIFIED
 
-        # Everything else compares brightness too, so bring the source to the exposure of the target.
-        matched = similarity.correlation > VERIFIED
-        exposure = ExposureChange.fit(before[matched].mean((2, 3)), after[matched].mean((2, 3)))
-        if exposure is not None:
-            source = exposure(source)
-            similarity = compare(exposure(before), after)
-        return cls(source, target, flow, probes[similarity.distinctive > VERIFIED], float(continuity), exposure)
+        # The decisions about each pair need only a few numbers per probe, and are made on the host.
+        scores = torch.stack([weights, similarity.correlation], 2)
+        statistics = torch.cat([scores, before.mean((3, 4)), after.mean((3, 4))], 2).cpu()
+        motions = []
+        for index, of_pair in enumerate(statistics):
+            weight, correlation = of_pair[:, :2].T
+            continuity = float((weight * correlation).sum() / weight.sum().clamp_min(1e-6))
+            exposure = ExposureChange.fit(*of_pair[correlation > VERIFIED, 2:].chunk(2, 1))
+
+            # Everything else compares brightness too, so bring the source to the exposure of the target.
+            source = sources[index, None]
+            is_anchor = are_anchors[index]
+            if exposure is not None:
+                exposure = exposure.to(device)
+                source = exposure(source)
+                is_anchor = compare(exposure(before[index]), after[index]).distinctive > VERIFIED
+            motion = cls(
+                source=source,
+                target=targets[index, None],
+                flow=flows[index, None],
+                probes=probes,
+                probe_flow=probe_flows[index],
+                is_anchor=is_anchor,
+                continuity=continuity,
+                exposure=exposure,
+            )
+            motions.append(motion)
+        return motions
 
     @property
     def size(self) -> tuple[int, int]:
@@ -112,12 +161,10 @@ class FrameMotion:
             The motion (P, 2), and whether something that moves differently covers the point (P,).
         """
         own = self.at(positions)
-        if not len(self.anchors):
-            return own, torch.zeros_like(own[:, 0], dtype=torch.bool)
-        flows = self.at(self.anchors)
-        nearby = flows[(torch.cdist(velocity, flows) + torch.cdist(positions, self.anchors) / REACH).argmin(1)]
+        distances = torch.cdist(velocity, self.probe_flow).add_(torch.cdist(positions, self.probes), alpha=1 / REACH)
+        nearby = self.probe_flow[distances.masked_fill_(~self.is_anchor, math.inf).argmin(1)]
 
         # Flows agree within a pixel and a tenth of their length (Sundaram, Brox and Keutzer 2010, section 3).
         differs = (own - nearby).square().sum(1) > 1 + 0.01 * (own.square() + nearby.square()).sum(1)
-        covered = differs & ((nearby - velocity).norm(dim=1) < (own - velocity).norm(dim=1))
+        covered = differs & self.is_anchor.any() & ((nearby - velocity).norm(dim=1) < (own - velocity).norm(dim=1))
         return torch.where(covered[:, None], nearby, own), covered

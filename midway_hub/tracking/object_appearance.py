@@ -13,6 +13,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._batching import to_device
+from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.validation import need_finite
@@ -48,7 +50,8 @@ class View:
         """Encode a window of a frame (3, H, W). An early block gives outlines, and later ones tell things apart."""
         image = window.crop(frame, window.grid(num_patches, net.config.patch_size))
         blocks = sorted({outline_block(net), *feature_blocks(net)})
-        layers = net.encode(net.image_processor.normalisation(image).to(net.device), layers=blocks).layers
+        inputs = to_device(net.image_processor.normalisation(image), net.device).to(net.dtype)
+        layers = net.encode(EncodedFrame(net, inputs), layers=blocks).layers  # checking a tensor would wait for a GPU
         features = F.normalize(torch.cat(layers).float().cpu(), dim=1).flatten(2).permute(2, 0, 1)
         need_finite(features, "a frame's feature map")
         pixels = F.interpolate(image, window.grid(num_patches, CELLS), mode="bilinear", antialias=True)

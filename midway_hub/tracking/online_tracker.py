@@ -2,13 +2,14 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Self
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._batching import to_device
 from midway_hub._parallel import parallel_map
-from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.point_candidates import Points
@@ -18,8 +19,25 @@ from midway_hub.tracking.point_network import MEMORY_DIM, bundled_network
 from midway_hub.tracking.tracks import TrackedFrame, checked_inside
 
 CHUNK = 512  # points that are updated at a time; bounds memory
+ACCELERATOR_CHUNK = 4096  # the same on a GPU, where each chunk costs as many kernels, whatever its size
 SURE = 0.9  # confidence from which a point that was found after a cut no longer waits for its shot
 RESUME_PERIOD = 4  # frames between attempts to resume from the shot before a cut
+
+
+@dataclass(frozen=True)
+class _Status:
+    """The fields of `Points` that results and decisions need. They come to the host in one copy per frame."""
+
+    positions: np.ndarray
+    confidence: np.ndarray
+    lost: np.ndarray
+    adrift: np.ndarray
+
+    @classmethod
+    def of(cls, points: Points) -> Self:
+        columns = torch.stack([*points.positions.unbind(1), points.confidence, points.lost, points.adrift], 1)
+        values = columns.cpu().numpy()
+        return cls(positions=values[:, :2], confidence=values[:, 2], lost=values[:, 3] > 0, adrift=values[:, 4] > 0)
 
 
 @dataclass(frozen=True)
@@ -29,6 +47,7 @@ class _Shot:
     frame: Tensor
     number: int
     points: Points
+    status: _Status
 
 
 class OnlineTracker:
@@ -63,37 +82,43 @@ class OnlineTracker:
         self._encoder = encoder
         self._when_lost = when_lost
         self._frame = torch.empty(0)
-        self._encoded: EncodedFrame | None = None
         self._features: CarriedFeatures | None = None
         self._points: Points | None = None
+        self._status: _Status | None = None  # of the points
         self._shot: _Shot | None = None
 
     @torch.inference_mode()
     def step(
-        self, frame: Tensor, flow: Tensor | None, encoded: EncodedFrame | None = None, *, is_keyframe: bool = True
+        self,
+        frame: Tensor,
+        flow: Tensor | None,
+        *,
+        motion: FrameMotion | None = None,
+        features: FeatureMap | None = None,
+        is_keyframe: bool = True,
     ) -> None:
         """Advance to the next frame.
 
         Args:
             flow: From the previous frame; None: this one does not continue it.
-            encoded: As for `FeatureMap.of_encoder`.
+            motion: The result of `FrameMotion.measure` for that flow, if it has been computed ahead.
+            features: The encoder's, if they have been computed ahead.
             is_keyframe: Otherwise the flow carries the previous features here, except across a cut.
         """
-        self._encoded = encoded
         previous = self._frame
         previous_features = self._features
         self._frame = frame.contiguous()
-        self._features = None
+        self._features = None if features is None else CarriedFeatures(features)
         self.number += 1
         self.at_cut = False
-        if self._points is None:
+        if self._points is None or self._status is None:
             return
         with torch.autocast(frame.device.type, enabled=False):
-            motion = FrameMotion.measure(previous, self._frame, flow)
+            motion = motion or FrameMotion.measure(previous, self._frame, flow)
             self.at_cut = motion.is_cut
             if previous_features is not None and flow is not None and not (is_keyframe or self.at_cut):
                 self._features = previous_features.advanced(flow)
-            self._points = self._update(self._points, motion)
+            self._update(self._points, self._status, motion)
 
     @torch.inference_mode()
     def join(self, points: np.ndarray) -> None:
@@ -101,76 +126,87 @@ class OnlineTracker:
         if not len(points):
             return
         checked_inside(points, self.size)
-        positions = torch.from_numpy((points + 0.5) * self._scale() - 0.5).float().to(self._frame.device)
+        positions = to_device(torch.from_numpy((points + 0.5) * self._scale() - 0.5).float(), self._frame.device)
         if self._features is not None and self._features.backward is not None:
             self._features = None  # a point keeps its descriptor for good, so carried features are not enough
         with torch.autocast(positions.device.type, enabled=False):
             new = Points.start(self._frame, positions, self._feature_map().describe(positions), MEMORY_DIM)
-        self._points = new if self._points is None else Points.concatenate([self._points, new])
+        self._set_points(new if self._points is None else Points.concatenate([self._points, new]))
 
     def keep(self, kept: Tensor) -> None:
         """Drop all points but some, (P,) bool."""
         if self._points is None or kept.all():
             return
         kept = kept.to(self._frame.device)
-        self._points = self._points[kept] if kept.any() else None
+        self._set_points(self._points[kept] if kept.any() else None)
         if self._shot is not None:
             points = self._shot.points[kept[: len(self._shot.points)]]
-            self._shot = _Shot(self._shot.frame, self._shot.number, points) if len(points) else None
+            self._shot = _Shot(self._shot.frame, self._shot.number, points, _Status.of(points)) if len(points) else None
 
     def report(self) -> TrackedFrame:
         """Return where the points are in the current frame."""
-        if self._points is None:
+        if self._status is None:
             return TrackedFrame(self.number, np.empty((0, 2), np.float32), np.empty(0, np.float32), np.empty(0, bool))
-        positions = (self._points.positions.cpu().numpy() + 0.5) / self._scale() - 0.5
+        positions = (self._status.positions + 0.5) / self._scale() - 0.5
         return TrackedFrame(
             number=self.number,
             positions=positions.clip(0, [self.size[1] - 1, self.size[0] - 1]).astype(np.float32),
-            confidence=self._points.confidence.cpu().numpy().copy(),
-            lost=self._points.lost.cpu().numpy() & (self._when_lost != "ignore"),
+            confidence=self._status.confidence.copy(),
+            lost=self._status.lost & (self._when_lost != "ignore"),
         )
 
-    def _update(self, before: Points, motion: FrameMotion) -> Points:
-        """Return the state of the points in the current frame."""
+    def _set_points(self, points: Points | None) -> None:
+        self._points = points
+        self._status = None if points is None else _Status.of(points)
+
+    def _update(self, before: Points, status: _Status, motion: FrameMotion) -> None:
+        """Bring the points from the previous frame to the current one."""
         if motion.is_cut:
-            self._remember_shot(before, motion.source)
-        points = self._advance(before.set_adrift() if motion.is_cut else before, motion)
+            self._remember_shot(before, status, motion.source)
+        points = self._advance(before.set_adrift() if motion.is_cut else before, motion, status.lost | motion.is_cut)
 
         if self._when_lost == "stop":
-            stopped = before.lost.nonzero()[:, 0]
+            stopped = self._indices(status.lost)
             points[stopped] = before[stopped]
-        elif self._shot is not None:
-            self._resume_shot(points, self._shot)
-        return points
+        self._set_points(points)
+        if self._when_lost != "stop" and self._shot is not None:
+            self._resume_shot(self._shot)
 
-    def _advance(self, points: Points, motion: FrameMotion) -> Points:
-        if motion.is_blank and motion.is_cut:
+    def _advance(self, points: Points, motion: FrameMotion, lost: np.ndarray) -> Points:
+        """Return the state of points in the current frame; `lost` is the host's copy of their field of that name."""
+        if motion.is_cut and motion.is_blank:
             return Points.concatenate([points])  # an encoder would recognise points in its position embedding
         network = bundled_network(self._frame.device)
         features = self._feature_map()
+        length = CHUNK if self._frame.is_cpu else ACCELERATOR_CHUNK
 
         @torch.inference_mode()
         def advance_chunk(start: int) -> Points:
-            return advance(network, points[start : start + CHUNK], motion, features)[0]
+            chunk = slice(start, start + length)
+            return advance(network, points[chunk], motion, features, self._indices(lost[chunk]))[0]
 
-        if len(points) <= CHUNK:
+        if len(points) <= length:
             return advance_chunk(0)
-        return Points.concatenate([*parallel_map(advance_chunk, range(0, len(points), CHUNK))])
+        return Points.concatenate([*parallel_map(advance_chunk, range(0, len(points), length))])
 
-    def _remember_shot(self, points: Points, frame: Tensor) -> None:
+    def _remember_shot(self, points: Points, status: _Status, frame: Tensor) -> None:
         """Keep the frame before a cut, unless more points are waiting for an earlier one."""
         waiting = 0
         if self._shot is not None:
-            waiting = int((points.adrift[: len(self._shot.points)] & ~self._shot.points.adrift).sum())
-        if (~points.adrift).sum() > waiting:
-            self._shot = _Shot(frame, self.number - 1, points)
+            waiting = int((status.adrift[: len(self._shot.points)] & ~self._shot.status.adrift).sum())
+        if (~status.adrift).sum() > waiting:
+            self._shot = _Shot(frame, self.number - 1, points, status)
 
-    def _resume_shot(self, points: Points, shot: _Shot) -> None:
-        """Carry points over a gap, in place, if flow links the frame before the cut with the current one."""
+    def _resume_shot(self, shot: _Shot) -> None:
+        """Carry points over a gap, if flow links the frame before the cut with the current one."""
+        points = self._points
+        assert points is not None
+        assert self._status is not None
+
         # Points that were found again without it may be on a look-alike, or lack precision.
-        unsure = (points.adrift | (points.confidence < SURE))[: len(shot.points)]
-        waiting = (unsure & ~shot.points.adrift).nonzero()[:, 0]
-        if not len(waiting):
+        unsure = (self._status.adrift | (self._status.confidence < SURE))[: len(shot.points)]
+        is_waiting = unsure & ~shot.status.adrift
+        if not is_waiting.any():
             self._shot = None
             return
 
@@ -180,16 +216,22 @@ class OnlineTracker:
             return
         motion = FrameMotion.measure(shot.frame, self._frame, self._estimate_flow(shot.frame, self._frame))
         if not motion.is_cut:
-            resumed = self._advance(shot.points[waiting], motion)
+            waiting = self._indices(is_waiting)
+            resumed = self._advance(shot.points[waiting], motion, shot.status.lost[is_waiting])
             resumed.velocity /= gap
             better = ~resumed.lost | points.lost[waiting]
             points[waiting[better]] = resumed[better]
+            self._set_points(points)
             self._shot = None
+
+    def _indices(self, chosen: np.ndarray) -> Tensor:
+        """Return the indices of some points, given as (P,) bool, on the device."""
+        return to_device(torch.from_numpy(np.flatnonzero(chosen)), self._frame.device)
 
     def _feature_map(self) -> FeatureMap:
         """Describe the current frame, at most once."""
         if self._features is None and self._encoder is not None:
-            self._features = CarriedFeatures(FeatureMap.of_encoder(self._encoder, self._frame, self._encoded))
+            self._features = CarriedFeatures(FeatureMap.of_encoder(self._encoder, self._frame))
         elif self._features is None:
             self._features = CarriedFeatures(FeatureMap.of_pixels(self._frame))
         return self._features.current

@@ -5,12 +5,14 @@ warp (P, 2, 2) maps offsets within a patch to offsets in the frame, which accoun
 """
 
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, lru_cache
+from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._batching import to_device
 from midway_hub.models.layers.flow import sample as sample_grid
 
 RADIUS = 5  # pixels from the centre to the edge of a template
@@ -27,6 +29,7 @@ ALIGN_STEPS = 2
 POSITION_PRIOR = 0.0005  # keeps a patch without texture at its prediction; squared gradient of normalised pixels
 WARP_PRIOR = 0.1  # the same for the warp
 MAX_CORRECTION = 3.0  # pixels; an alignment that moves farther has diverged
+CACHED_CONSTANTS = 256  # per function; some depend on the size of the frames
 
 
 @dataclass(frozen=True)
@@ -43,46 +46,75 @@ class Similarity:
 
 @dataclass(frozen=True)
 class Match:
-    """Where templates are in a frame, and their `Similarity` there."""
+    """Where templates are in a frame."""
 
     positions: Tensor  # (P, 2)
     warp: Tensor  # (P, 2, 2)
-    whole: Tensor  # (P,)
-    half: Tensor  # (P,)
-    distinctive: Tensor  # (P,)
+
+
+@lru_cache(CACHED_CONSTANTS)
+def cached_constant(values: tuple[Any, ...], device: torch.device) -> Tensor:
+    """Return nested tuples as a float32 tensor, which stays on the device and must not be modified."""
+    return to_device(torch.tensor(values, dtype=torch.float32, device="cpu"), device)
+
+
+def identity_warp(device: torch.device) -> Tensor:
+    """Return the warp (2, 2) that changes nothing; it must not be modified."""
+    return cached_constant(((1, 0), (0, 1)), device)
 
 
 def inside(positions: Tensor, size: tuple[int, int]) -> Tensor:
-    """Return which positions (P,) are in a frame of a height and width."""
-    return ((positions >= -0.5) & (positions <= positions.new_tensor([size[1] - 0.5, size[0] - 0.5]))).all(1)
+    """Return which positions (..., 2) are in a frame of a height and width."""
+    limits = cached_constant((size[1] - 0.5, size[0] - 0.5), positions.device)
+    return ((positions >= -0.5) & (positions <= limits)).all(-1)
 
 
-def cell_centres(grid: tuple[int, int], size: tuple[int, int], like: Tensor) -> Tensor:
+@lru_cache(CACHED_CONSTANTS)
+def cell_centres(grid: tuple[int, int], size: tuple[int, int], device: torch.device) -> Tensor:
     """Return the centres (h * w, 2) of a grid (h, w) over a frame of a height and width, row by row."""
     rows, columns = (
-        (torch.arange(cells, device=like.device, dtype=like.dtype) + 0.5) * side / cells - 0.5
+        (torch.arange(cells, device=device, dtype=torch.float32) + 0.5) * side / cells - 0.5
         for cells, side in zip(grid, size, strict=True)
     )
     return torch.cartesian_prod(rows, columns).flip(1)
 
 
+def sampling_grid(positions: Tensor, size: tuple[int, int]) -> Tensor:
+    """Convert positions (..., 2) in a frame of a height and width to the range from -1 to 1."""
+    scale = cached_constant((2 / size[1], 2 / size[0]), positions.device)
+    origin = cached_constant((1 / size[1] - 1, 1 / size[0] - 1), positions.device)
+    return torch.addcmul(origin, positions, scale)
+
+
 def sample(maps: Tensor, positions: Tensor, size: tuple[int, int]) -> Tensor:
     """Interpolate maps (1, C, h, w) that cover a frame of a height and width at positions (P, 2), to (P, C)."""
-    grid = (positions + 0.5) * positions.new_tensor([2 / size[1], 2 / size[0]]) - 1
-    return sample_grid(maps, grid[None, None], outside="border")[0, :, 0].T
+    return sample_grid(maps, sampling_grid(positions, size)[None, None], outside="border")[0, :, 0].T
 
 
 def patches(frame: Tensor, positions: Tensor, radius: int, warp: Tensor | None = None) -> Tensor:
     """Cut patches (P, C, n, n), n = 2 * radius + 1, out of a frame, whose border is repeated."""
     count, side = len(positions), 2 * radius + 1
-    if warp is None:
-        warp = torch.eye(2, device=frame.device, dtype=torch.float32).expand(count, 2, 2)
-    affine = torch.cat([positions[..., None] + 0.5, warp], 2)
-    affine *= frame.new_tensor([[2 / frame.shape[-1]], [2 / frame.shape[-2]]])
-    affine[..., 0] -= 1
-    grid = (affine @ _window(radius, frame.device).basis.T).mT
+    grid = _patch_grid(frame, positions, radius, warp)
     values = sample_grid(frame.expand(count, -1, -1, -1), grid[:, None], outside="border")
     return values.view(count, frame.shape[1], side, side)
+
+
+def patches_of_batch(frames: Tensor, positions: Tensor, radius: int) -> Tensor:
+    """Do as `patches` for frames (B, C, H, W) and positions (B, P, 2) in each; returns (B, P, C, n, n)."""
+    side = 2 * radius + 1
+    grid = _patch_grid(frames, positions.flatten(0, 1), radius, None).unflatten(0, positions.shape[:2])
+    return sample_grid(frames, grid, outside="border").transpose(1, 2).contiguous().unflatten(3, (side, side))
+
+
+def _patch_grid(frame: Tensor, positions: Tensor, radius: int, warp: Tensor | None) -> Tensor:
+    """Return the coordinates (P, n * n, 2) of the pixels of patches, from -1 to 1."""
+    height, width = frame.shape[-2:]
+    if warp is None:
+        warp = identity_warp(frame.device).expand(len(positions), 2, 2)
+    scale = cached_constant(((2 / width,), (2 / height,)), frame.device)
+    origin = cached_constant(((1 / width - 1, 0, 0), (1 / height - 1, 0, 0)), frame.device)
+    affine = torch.addcmul(origin, torch.cat([positions[..., None], warp], 2), scale)
+    return (affine @ _window(radius, frame.device).basis.T).mT
 
 
 def crop(patch: Tensor, radius: int) -> Tensor:
@@ -160,15 +192,14 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     Returns:
         The match; where the steps diverge, it is the start.
     """
-    inner = crop(template, RADIUS)
-    target = inner.flatten(2)
+    target = crop(template, RADIUS).flatten(2)
     dx, dy = _gradients(template)
     structure = torch.stack([_product(dx, dx), _product(dx, dy), _product(dy, dy)], 1)
     basis = _window(RADIUS, frame.device).basis  # what each parameter moves a pixel by
     products = (basis[:, :, None] * basis[:, None]).flatten(1)
-    prior = frame.new_tensor([POSITION_PRIOR, WARP_PRIOR, WARP_PRIOR] * 2)
+    prior = cached_constant((POSITION_PRIOR, WARP_PRIOR, WARP_PRIOR) * 2, frame.device)
     window = _window(RADIUS, frame.device).weights
-    identity = torch.eye(2, device=frame.device, dtype=torch.float32)
+    identity = identity_warp(frame.device)
 
     moved, warped = positions, warp
     total = frame.new_zeros(len(positions), 6)
@@ -184,7 +215,8 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
         xx, xy, yy = ((structure * weights[:, None]) @ products).unflatten(2, (3, 3)).unbind(1)
         hessian = torch.cat([torch.cat([xx, xy], 2), torch.cat([xy, yy], 2)], 1) + prior.diag()
         gradient = (torch.stack([_product(dx, residual), _product(dy, residual)], 1) * weights[:, None]) @ basis
-        step = (torch.linalg.inv(hessian) @ (gradient.flatten(1) - prior * total)[..., None])[..., 0]
+        inverse = torch.linalg.inv_ex(hessian).inverse  # `inv` would wait for a GPU, to check the result
+        step = (inverse @ (gradient.flatten(1) - prior * total)[..., None])[..., 0]
         total = total + step
 
         change = step.view(-1, 2, 3)
@@ -194,8 +226,7 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     converged = (moved - positions).norm(dim=1) < MAX_CORRECTION
     moved = torch.where(converged[:, None], moved, positions)
     warped = torch.where(converged[:, None, None], warped, warp)
-    similarity = compare(inner, patches(frame, moved, RADIUS, warped))
-    return Match(moved, warped, similarity.whole, similarity.half, similarity.distinctive)
+    return Match(moved, warped)
 
 
 def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
@@ -229,4 +260,4 @@ def _window(radius: int, device: torch.device) -> _Window:
     weights = ((x * x + y * y) / (-2 * (WINDOW_WIDTH * radius) ** 2)).softmax(0)
     halves = torch.stack([x <= radius, x <= 1, x >= -1, y <= 1, y >= -1], 1) * weights[:, None]
     basis = torch.stack([torch.ones_like(x), x, y], 1)
-    return _Window(basis.to(device), weights.to(device), (halves / halves.sum(0)).to(device))
+    return _Window(*(to_device(each, device) for each in (basis, weights, halves / halves.sum(0))))

@@ -17,9 +17,11 @@ from midway_hub.tracking.patch_matching import (
     NOISE,
     RADIUS,
     align,
+    cached_constant,
     compare,
     crop,
     gradient_energies,
+    identity_warp,
     inside,
     patches,
     search,
@@ -72,7 +74,7 @@ class Points:
             adrift=frame.new_zeros(count, dtype=torch.bool),
             confidence=frame.new_ones(count),
             templates=patches(frame, positions, RADIUS + 1)[:, None].repeat(1, 3, 1, 1, 1),
-            warp=torch.eye(2, device=frame.device, dtype=torch.float32).repeat(count, 1, 1),
+            warp=identity_warp(frame.device).repeat(count, 1, 1),
             descriptor=descriptor,
             memory=frame.new_zeros(count, memory_dim),
         )
@@ -110,8 +112,8 @@ class Candidates:
     point_cues: Tensor  # (P, POINT_CUES)
 
 
-def propose(points: Points, motion: FrameMotion, features: FeatureMap) -> Candidates:
-    """Find the candidates for points in the target frame of a motion, which `features` describe."""
+def propose(points: Points, motion: FrameMotion, features: FeatureMap, lost: Tensor) -> Candidates:
+    """Find the candidates for points in the target frame of a motion; the arguments are those of `advance`."""
     frame, count = motion.target, len(points)
     query, earlier, latest = points.templates.unbind(1)
     moving = ~points.adrift[:, None]
@@ -125,35 +127,43 @@ def propose(points: Points, motion: FrameMotion, features: FeatureMap) -> Candid
     previous = patches(motion.source, points.positions, CORE_RADIUS)
     stepped = search(frame, previous, followed)
     behind = search(frame, crop(latest, RADIUS - 1), expected, points.warp)
-    recent = align(frame, latest.repeat(2, 1, 1, 1), torch.cat([stepped, behind]), points.warp.repeat(2, 1, 1))
+    templates = latest.repeat(2, 1, 1, 1)
+    recent = align(frame, templates, torch.cat([stepped, behind]), points.warp.repeat(2, 1, 1))
 
-    # Align the older templates, which have not drifted, at the better match
-    better = (recent.whole + recent.half).view(2, count).argmax(0) * count + torch.arange(count, device=frame.device)
-    start, warp = recent.positions[better], recent.warp[better]
-    nearby = search(frame, crop(query, RADIUS - 1), start, warp)
-    older = align(frame, torch.cat([earlier, query, query]), torch.cat([start, start, nearby]), warp.repeat(3, 1, 1))
+    # Continue from the better match
+    similarity = compare(crop(templates, RADIUS), patches(frame, recent.positions, RADIUS, recent.warp))
+    scores = (similarity.whole + similarity.half).view(2, count)
+    is_behind = scores[1] > scores[0]
+    start = torch.where(is_behind[:, None], recent.positions[count:], recent.positions[:count])
+    warp = torch.where(is_behind[:, None, None], recent.warp[count:], recent.warp[:count])
 
-    # Look for lost points in the whole frame
-    anywhere, anywhere_warp = start.clone(), warp.clone()
-    if points.lost.any():
-        template = query[points.lost]
-        guess = search(frame, crop(template, RADIUS - 1), features.best_match(points.descriptor[points.lost]))
-        match = align(
-            frame, template, guess, torch.eye(2, device=frame.device, dtype=torch.float32).repeat(len(guess), 1, 1)
-        )
-        anywhere[points.lost], anywhere_warp[points.lost] = match.positions, match.warp
+    # Search for the query's template around there, and for that of a lost point in the whole frame too
+    sought, centres, search_warps = query, start, warp
+    if len(lost):
+        sought = torch.cat([query, query[lost]])
+        centres = torch.cat([start, features.best_match(points.descriptor[lost])])
+        search_warps = torch.cat([warp, identity_warp(frame.device).expand(len(lost), 2, 2)])
+    guesses = search(frame, crop(sought, RADIUS - 1), centres, search_warps)
+
+    # Align the older templates, which have not drifted, at the better match and at the results of that search
+    templates = torch.cat([earlier, query, sought])
+    older = align(frame, templates, torch.cat([start, start, guesses]), torch.cat([warp, warp, search_warps]))
+    *older_positions, found = older.positions.split([count, count, count, len(lost)])
+    *older_warps, found_warp = older.warp.split([count, count, count, len(lost)])
+    anywhere = start.index_put((lost,), found)
+    anywhere_warp = warp.index_put((lost,), found_warp)
     located = features.locate(points.descriptor, start) if features.is_pretrained else start
 
-    aligned = (*recent.positions.split(count), *older.positions.split(count))
+    aligned = (*recent.positions.split(count), *older_positions)
     positions = torch.stack([followed, expected, stepped, *aligned, anywhere, located], 1)
-    aligned_warps = (*recent.warp.split(count), *older.warp.split(count))
+    aligned_warps = (*recent.warp.split(count), *older_warps)
     warps = torch.stack([points.warp, points.warp, points.warp, *aligned_warps, anywhere_warp, warp], 1)
     valid = torch.ones_like(positions[..., 0], dtype=torch.bool)
     valid[:, CANDIDATES.index("query anywhere")] = points.lost
-    valid[:, CANDIDATES.index("features")] = features.is_pretrained
+    valid[:, CANDIDATES.index("features")].fill_(features.is_pretrained)
 
     cues = _candidate_cues(points, motion, features, positions, warps, valid)
-    point_cues = _point_cues(points, motion, features, followed, stepped, covered)
+    point_cues = _point_cues(points, motion, features, previous, torch.stack([followed, stepped], 1), covered)
     return Candidates(positions, warps, valid, cues, point_cues)
 
 
@@ -191,17 +201,22 @@ def _candidate_cues(
 
 
 def _point_cues(
-    points: Points, motion: FrameMotion, features: FeatureMap, followed: Tensor, stepped: Tensor, covered: Tensor
+    points: Points, motion: FrameMotion, features: FeatureMap, previous: Tensor, ends: Tensor, covered: Tensor
 ) -> Tensor:
-    """Describe points by their state, their texture, and the flow around them."""
-    previous = patches(motion.source, points.positions, CORE_RADIUS)
-    ends = torch.stack([patches(motion.target, end, CORE_RADIUS) for end in (followed, stepped)], 1)
-    step_similarity = _sharpened(compare(previous[:, None], ends).whole)
+    """Describe points by their state, their texture, and the flow around them.
+
+    Args:
+        previous: (P, C, n, n), their patches in the source frame.
+        ends: (P, 2, 2), the candidates "flow" and "step".
+    """
+    end_patches = patches(motion.target, ends.flatten(0, 1), CORE_RADIUS).unflatten(0, ends.shape[:2])
+    step_similarity = _sharpened(compare(previous[:, None], end_patches).whole)
 
     # Flow that converges on a point announces an occlusion
-    offsets = points.positions.new_tensor([[1, 0], [0, 1], [-1, 0], [0, -1]]) * RADIUS
-    around = motion.at((points.positions[:, None] + offsets).flatten(0, 1)).view(len(points), 4, 2)
-    around = around - motion.at(points.positions)[:, None]
+    cross = cached_constant(((0, 0), (RADIUS, 0), (0, RADIUS), (-RADIUS, 0), (0, -RADIUS)), covered.device)
+    flows = motion.at((points.positions[:, None] + cross).flatten(0, 1)).view(len(points), len(cross), 2)
+    offsets = cross[1:]
+    around = flows[:, 1:] - flows[:, :1]
     divergence = (around * offsets).sum(2) / RADIUS
 
     scalars = [
@@ -215,10 +230,11 @@ def _point_cues(
         _length(around).amax(1),
         divergence.mean(1).asinh(),
         divergence.amin(1).asinh(),
-        (points.warp - torch.eye(2, device=covered.device, dtype=torch.float32)).flatten(1).norm(dim=1),
-        features.peaks(points.descriptor) if features.is_pretrained else 0 * followed[:, 0],
+        (points.warp - identity_warp(covered.device)).flatten(1).norm(dim=1),
+        features.peaks(points.descriptor) if features.is_pretrained else 0 * ends[:, 0, 0],
     ]
-    energies = gradient_energies(points.templates[:, [QUERY, LATEST]].flatten(0, 1)).view(len(points), 4)
+    templates = torch.stack([points.templates[:, QUERY], points.templates[:, LATEST]], 1)
+    energies = gradient_energies(templates.flatten(0, 1)).view(len(points), 4)
     return torch.cat([torch.stack(scalars, 1), step_similarity, (energies + NOISE / 10).log() / 3 + 1.5], 1)
 
 

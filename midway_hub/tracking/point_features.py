@@ -1,5 +1,6 @@
 """Descriptors that recognise a tracked point anywhere in a frame, long after its query."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Self
@@ -15,7 +16,7 @@ from midway_hub.models.layers.flow import sample as sample_grid
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.pixel_flow import PixelFlow
 from midway_hub.processing import IMAGENET
-from midway_hub.tracking.patch_matching import MIN_LOGIT, NOISE, cell_centres, sample
+from midway_hub.tracking.patch_matching import MIN_LOGIT, NOISE, cell_centres, sample, sampling_grid
 
 MIN_WIDTH = 384  # that of ViT-S; the narrower bundled encoders do not identify points in real footage
 MAX_ROWS = 16  # patches along the short side of the encoder's input
@@ -39,19 +40,18 @@ class FeatureMap:
     is_pretrained: bool = True  # whether they are an encoder's, not pixels
 
     @classmethod
-    def of_encoder(cls, encoder: MidwayNetwork, frame: Tensor, encoded: EncodedFrame | None = None) -> Self:
-        """Describe a frame by two blocks of a pretrained encoder.
+    def of_encoder(cls, encoder: MidwayNetwork, frame: Tensor) -> Self:
+        """Describe a frame (1, 3, H, W) with ImageNet's normalisation by two blocks of a pretrained encoder."""
+        return cls.of_encoded(encode_frames(encoder, frame), frame)[0]
 
-        Args:
-            frame: (1, 3, H, W) with ImageNet's normalisation.
-            encoded: The encoder's pass over its `encoder_input`, if that is shared with another reader.
-        """
-        height, width = frame.shape[-2:]
-        inputs = encoder_input(encoder, frame) if encoded is None else encoded
-        layers = torch.cat(encoder.encode(inputs, layers=feature_blocks(encoder)).layers)
-        layers = layers.float().to(frame.device)
-        layers = F.normalize(layers - layers.mean((2, 3), keepdim=True), dim=1)
-        return cls(F.normalize(layers.flatten(0, 1), dim=0)[None], (height, width))
+    @classmethod
+    def of_encoded(cls, encoded: EncodedFrame, frames: Tensor) -> list[Self]:
+        """Do as `of_encoder` for frames (B, 3, H, W), given the result of `encode_frames`."""
+        layers = torch.stack(encoded.net.encode(encoded, layers=feature_blocks(encoded.net)).layers, 1)
+        layers = layers.float().to(frames.device)
+        layers = F.normalize(layers - layers.mean((3, 4), keepdim=True), dim=2)
+        features = F.normalize(layers.flatten(1, 2), dim=1)
+        return [cls(each, (frames.shape[-2], frames.shape[-1])) for each in features.split(1)]
 
     @classmethod
     def of_pixels(cls, frame: Tensor) -> Self:
@@ -101,8 +101,7 @@ class FeatureMap:
     def responses(self, filters: Tensor, positions: Tensor) -> Tensor:
         """Return the responses (P, K) of filters (P, D), each at its own positions (P, K, 2)."""
         maps = (filters @ self.features[0].flatten(1)).unflatten(1, self.features.shape[-2:])
-        grid = (positions + 0.5) * positions.new_tensor([2 / self.size[1], 2 / self.size[0]]) - 1
-        return sample_grid(maps[:, None], grid[:, None], outside="border")[:, 0, 0]
+        return sample_grid(maps[:, None], sampling_grid(positions, self.size)[:, None], outside="border")[:, 0, 0]
 
     def locate(self, filters: Tensor, predicted: Tensor) -> Tensor:
         """Return the most likely positions (P, 2), given filters (P, D) and predictions."""
@@ -118,7 +117,7 @@ class FeatureMap:
     def _centres(self, density: int) -> Tensor:
         """Return positions (N, 2) in pixels, row by row, `density` per cell along each axis."""
         rows, columns = self.features.shape[-2:]
-        return cell_centres((density * rows, density * columns), self.size, self.features)
+        return cell_centres((density * rows, density * columns), self.size, self.features.device)
 
     def _distances(self, positions: Tensor, centres: Tensor) -> Tensor:
         """Return the distances (P, N) in cells."""
@@ -164,16 +163,21 @@ def outline_block(encoder: MidwayNetwork) -> int:
     return max(0, encoder.config.depth // 4 - 1)
 
 
-def encoder_input(encoder: MidwayNetwork, frame: Tensor) -> Tensor:
-    """Do as `network_input`, to whole patches and at most `MAX_ROWS` of them along the short side."""
+def encode_frames(encoder: MidwayNetwork, frames: Tensor, blocks: Sequence[int] = ()) -> EncodedFrame:
+    """Return the encoder's pass over frames (B, 3, H, W) with ImageNet's normalisation; it runs when it is first read.
+
+    The frames are resized to whole patches, at most `MAX_ROWS` of them along the short side. The pass keeps the tokens
+    of the `feature_blocks`, and of other `blocks`.
+    """
     patch = encoder.config.patch_size
-    scale = min(1 / patch, MAX_ROWS / min(frame.shape[-2:]))
-    height, width = (max(2, round(side * scale)) * patch for side in frame.shape[-2:])
-    return network_input(encoder, frame, (height, width))
+    scale = min(1 / patch, MAX_ROWS / min(frames.shape[-2:]))
+    height, width = (max(2, round(side * scale)) * patch for side in frames.shape[-2:])
+    pixels = network_input(encoder, frames, (height, width)).to(encoder.dtype)
+    return EncodedFrame(encoder, pixels, sorted({*feature_blocks(encoder), *blocks}))
 
 
 def network_input(net: MidwayNetwork | PixelFlow, frame: Tensor, size: tuple[int, int]) -> Tensor:
-    """Resize a frame (1, 3, H, W) with ImageNet's normalisation, and normalise it as a network needs it."""
+    """Resize frames (B, 3, H, W) with ImageNet's normalisation, and normalise them as a network needs it."""
     if frame.shape[-2:] != size:
         frame = F.interpolate(frame, size, mode="bilinear", antialias=True)
     normalisation = IMAGENET if isinstance(net, PixelFlow) else net.image_processor.normalisation

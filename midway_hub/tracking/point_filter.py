@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 
 from midway_hub.tracking.frame_motion import FrameMotion
-from midway_hub.tracking.patch_matching import RADIUS, inside, patches
-from midway_hub.tracking.point_candidates import CANDIDATES, EARLIER, LATEST, Candidates, Points, propose
+from midway_hub.tracking.patch_matching import RADIUS, cached_constant, inside, patches
+from midway_hub.tracking.point_candidates import CANDIDATES, Candidates, Points, propose
 from midway_hub.tracking.point_features import FeatureMap
 from midway_hub.tracking.point_network import PointNetwork
 
@@ -17,7 +17,7 @@ MAX_STRETCH = 0.35  # of a warp, relative to its scale
 
 
 def advance(
-    network: PointNetwork, points: Points, motion: FrameMotion, features: FeatureMap
+    network: PointNetwork, points: Points, motion: FrameMotion, features: FeatureMap, lost: Tensor
 ) -> tuple[Points, Candidates]:
     """Return the state of points in the target frame of a motion, and the candidates that it was chosen from.
 
@@ -26,10 +26,11 @@ def advance(
         points: Their state in the source frame, which is left unchanged.
         motion: The flow and both frames.
         features: Of the target frame.
+        lost: (L,) int64, the indices of the lost points. Finding them here would wait for a GPU.
     """
     if motion.exposure is not None and not motion.is_cut:
         points = replace(points, templates=motion.exposure(points.templates))
-    candidates = propose(points, motion, features)
+    candidates = propose(points, motion, features, lost)
     decision = network(candidates.positions, candidates.valid, candidates.cues, candidates.point_cues, points.memory)
 
     # A point that was lost at a cut waits where it is
@@ -42,10 +43,11 @@ def advance(
 
     # Renew the templates of visible points
     age = points.age + 1
-    templates = points.templates.clone()
-    templates[visible, LATEST] = patches(motion.target, positions, RADIUS + 1, warp)[visible]
     is_due = visible & (age % TEMPLATE_PERIOD == 0)
-    templates[is_due, EARLIER] = templates[is_due, LATEST]
+    current = patches(motion.target, positions, RADIUS + 1, warp)
+    query, earlier, latest = points.templates.unbind(1)
+    earlier = torch.where(is_due[:, None, None, None], current, earlier)
+    latest = torch.where(visible[:, None, None, None], current, latest)
 
     # A hidden point keeps moving with its surface
     expected = candidates.positions[:, CANDIDATES.index("surface")]
@@ -58,7 +60,7 @@ def advance(
         lost=~visible,
         adrift=adrift,
         confidence=confidence * visible,
-        templates=templates,
+        templates=torch.stack([query, earlier, latest], 1),
         warp=warp,
         descriptor=points.descriptor,
         memory=decision.memory,
@@ -68,7 +70,7 @@ def advance(
 
 def _limited(warp: Tensor) -> Tensor:
     """Limit the scale and the stretch of warps (P, 2, 2), so that errors of the alignment cannot collapse them."""
-    mirrored = warp.flip(1, 2) * warp.new_tensor([[1, -1], [-1, 1]])
+    mirrored = warp.flip(1, 2) * cached_constant(((1, -1), (-1, 1)), warp.device)
     turn, stretch = (warp + mirrored) / 2, (warp - mirrored) / 2
     scale, amount = (part[:, :1].norm(dim=2, keepdim=True).clamp_min(1e-6) for part in (turn, stretch))
     limited = turn + stretch * (MAX_STRETCH * scale / amount).clamp_max(1)

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._batching import Batcher
 from midway_hub._iterators import with_keys
 from midway_hub.media.clip import FrameSequence, VideoClip, check_integer
 from midway_hub.media.files import shown
@@ -87,11 +88,17 @@ class PointBackend(Protocol):
 
 
 def make_backend(
-    net: MidwayNetwork, options: TrackOptions, size: int | None, encoder: MidwayNetwork | None = None
+    net: MidwayNetwork,
+    options: TrackOptions,
+    size: int | None,
+    encoder: MidwayNetwork | None = None,
+    batcher: Batcher | None = None,
 ) -> PointBackend:
     """Return the method of resolved options, whose `step` takes a frame; see `track_points`."""
     if options.method == "flow":
-        return FlowTracker(net, size=size, encoder=encoder, when_lost=options.when_lost, keyframes=options.keyframes)
+        return FlowTracker(
+            net, size=size, encoder=encoder, when_lost=options.when_lost, keyframes=options.keyframes, batcher=batcher
+        )
     return PatchTracker(net, options, size)
 
 
@@ -198,11 +205,13 @@ def track_points(
     backward: bool = False,
     size: int | None = 224,
     encoder: MidwayNetwork | None = None,
+    batcher: Batcher | None = None,
     **options: Any,
 ) -> Iterator[TrackedFrame]:
     """Track points through a video; yields one `TrackedFrame` per frame, in order.
 
-    Tracking is online: frames are read one by one, and memory does not grow with the length of the video.
+    Tracking is online: memory does not grow with the length of the video, and an iterator gets each result before its
+    next frame is read.
 
     With the method `"flow"`, the confidence is the probability that a point is visible and within 2 pixels of its
     true position, at the size that it is tracked at.
@@ -222,6 +231,7 @@ def track_points(
             the last query are kept in memory for that.
         size: Short side in pixels that points are tracked at; None: the original size.
         encoder: A pretrained encoder whose features identify the points; default: the network's own, if it has one.
+        batcher: Runs the flow and the encoder of the method `"flow"` ahead; default: that of `Batcher.for_frames`.
         **options: As for `TrackOptions`.
 
     Returns:
@@ -240,7 +250,10 @@ def track_points(
     _check_count(len(query_points))
     warn_of_fractions(query_points)
     queries = PointQueries(query_points, checked_query_frames(query_frames, len(query_points)))
-    return track_queries(partial(make_backend, net, resolved, size, encoder), frames, queries, backward=backward)
+    batcher = batcher or Batcher.for_frames(frames, net.device, networks=[net, encoder])
+    return track_queries(
+        partial(make_backend, net, resolved, size, encoder, batcher), frames, queries, backward=backward
+    )
 
 
 def checked_query_frames(frames: int | Sequence[int] | np.ndarray | Tensor, count: int) -> np.ndarray:

@@ -26,7 +26,7 @@ def test_point_tracker_equals_track(method):
     assert tracker.add((30, 30)) == 0
     tracker.step(FRAMES[0])
     assert tracker.add([(117, 65)]) == [1]
-    np.testing.assert_array_equal([tracker.step(frame).tracks for frame in FRAMES[1:]], expected.tracks[1:])
+    np.testing.assert_allclose([tracker.step(frame).tracks for frame in FRAMES[1:]], expected.tracks[1:], atol=1e-3)
 
 
 def test_points_are_corrected_and_removed():

@@ -236,10 +236,11 @@ def test_a_turned_patch_is_aligned_to_a_fraction_of_a_pixel_and_found_from_farth
     pixels = torch.from_numpy(texture(2)).movedim(-1, 0)[None] * 4
     at, identity = torch.tensor([[60.0, 70.0], [100.25, 120.5]]), torch.eye(2).repeat(2, 1, 1)
     turned = torch.tensor([[1.0, -0.1], [0.1, 1.0]]).repeat(2, 1, 1)
-    match = align(pixels, patches(pixels, at, RADIUS + 1, turned), at + torch.tensor([0.8, -0.6]), identity)
+    template = patches(pixels, at, RADIUS + 1, turned)
+    match = align(pixels, template, at + torch.tensor([0.8, -0.6]), identity)
     torch.testing.assert_close(match.positions, at, atol=0.06, rtol=0)
     torch.testing.assert_close(match.warp, turned, atol=0.04, rtol=0)
-    assert match.whole.min() > 0.99
+    assert compare(crop(template, RADIUS), patches(pixels, match.positions, RADIUS, match.warp)).whole.min() > 0.99
     found = search(pixels, crop(patches(pixels, at, RADIUS), 3), at + torch.tensor([6.0, -5.0]))
     torch.testing.assert_close(found, at, atol=0.01, rtol=0)
 
@@ -358,7 +359,7 @@ def test_keyframes_replace_a_head_that_reads_the_encoder():
     scene = Scene([(2 * t, t) for t in range(4)])
     with patch.object(net.student, "tokens", wraps=net.student.tokens) as encode:
         tracks = Tracks.collect(track_points(net, map(scene.frame, range(4)), [(64, 50)], size=128, keyframes=3))
-    assert encode.call_count == 2
+    assert sum(len(call.args[0]) for call in encode.call_args_list) == 2
     np.testing.assert_allclose(tracks.positions[-1], [(70, 53)], atol=0.3)
 
 
@@ -377,16 +378,17 @@ def test_flow_and_points_share_one_encoder_pass(size):
         patch.object(StreamingFlow, "between", return_value=None),  # an untrained head's flow looks like a cut
     ):
         Tracks.collect(track_points(net, frames, GRID, size=size, method="flow"))
-    assert [call.args[0].shape[-2:] for call in encode.call_args_list] == [SIZE] * 3
+    assert [image.shape[-2:] for call in encode.call_args_list for image in call.args[0]] == [SIZE] * 3
 
 
 def test_shared_passes_of_the_same_size_give_the_same_flow():
     net = MidwayNetwork(MidwayConfig(**WARPING, flow_head=ALL_PAIRS | {"dynamics": True})).eval()
     frames = torch.randn(2, 1, 3, 64, 96)
     passes = tuple(map(net.encode_frame, frames))
-    expected = StreamingFlow(net).advance(*frames)
-    torch.testing.assert_close(StreamingFlow(net).advance(*frames, passes), expected)
-    assert not torch.allclose(StreamingFlow(net).advance(*frames, passes[::-1]), expected)
+    flow = StreamingFlow(net)
+    expected = flow.advance(*frames)
+    torch.testing.assert_close(flow.of_pairs(*map(flow.prepare, frames, passes)), expected)
+    assert not torch.allclose(flow.of_pairs(*map(flow.prepare, frames, passes[::-1])), expected)
 
 
 def test_autocast_and_chunks_change_nothing(net, monkeypatch):

@@ -77,7 +77,8 @@ def roll_out(
         points = points.set_adrift() if flow is None else _slip(points, source, generator)
 
         motion = FrameMotion.measure(source, shown[time].frame(time), flow)
-        points, candidates = advance(network, points, motion, shown[time].feature_map(time))
+        lost = points.lost.nonzero()[:, 0]
+        points, candidates = advance(network, points, motion, shown[time].feature_map(time), lost)
         steps.append(candidates)
 
     in_scene = torch.tensor([each is clip for each in shown[1:]])
