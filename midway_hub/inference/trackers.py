@@ -15,8 +15,9 @@ from midway_hub.media.clip import size_of
 from midway_hub.models.heads import IGNORE
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
+from midway_hub.tracking.object_flow import ObjectFlow
 from midway_hub.tracking.object_prompts import Prompt, PromptSegmenter, load_sam
-from midway_hub.tracking.object_scene import Scene, SceneFlow
+from midway_hub.tracking.object_scene import Scene
 from midway_hub.tracking.object_track import ObjectTrack, resolve_overlaps, without_others
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.points import BasePointTracker, make_backend
@@ -110,7 +111,7 @@ class ObjectTracker:
     ) -> None:
         short_side(size)
         self._net, self._model = get_model(model, device, dtype=dtype, offline=offline)
-        self._flow = SceneFlow(get_model(FLOW_MODEL, self._net.device)[0])
+        self._flow = ObjectFlow(get_model(FLOW_MODEL, self._net.device)[0])
         self._size = size
         self._offline = offline
         self._bgr = bgr

@@ -238,10 +238,11 @@ def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
 
 def _product(first: Tensor, second: Tensor) -> Tensor:
     """Multiply (..., C, N) and average over the channels; on a CPU this is much faster than `mean`."""
-    total = first[..., 0, :] * second[..., 0, :]
+    share = 1 / first.shape[-2]
+    total = torch.addcmul(cached_constant((0,), first.device), first[..., 0, :], second[..., 0, :], value=share)
     for channel in range(1, first.shape[-2]):
-        total.addcmul_(first[..., channel, :], second[..., channel, :])
-    return total.div_(first.shape[-2])
+        total.addcmul_(first[..., channel, :], second[..., channel, :], value=share)
+    return total
 
 
 @dataclass(frozen=True)

@@ -83,9 +83,7 @@ class FeatureMap:
         parts, such as the other legs of an animal. Plain feature similarity confuses them.
         """
         cells = self.features[0].flatten(1).T
-        wanted = (
-            (self._distances(positions, self._centres(1)).square() / (-2 * PEAK_WIDTH**2)).clamp_min(MIN_LOGIT).exp()
-        )
+        wanted = (self._squared_distances(positions, 1) / (-2 * PEAK_WIDTH**2)).clamp_min(MIN_LOGIT).exp()
         gram = cells @ cells.T + RIDGE * torch.eye(len(cells), device=cells.device, dtype=torch.float32)
         filters = wanted @ torch.linalg.inv(gram) @ cells
         return filters / (filters * self.at(positions)).sum(1, keepdim=True).clamp_min(1e-3)
@@ -108,9 +106,10 @@ class FeatureMap:
         maps = (self.features[0].flatten(1).T @ filters.T).T.unflatten(1, self.features.shape[-2:])
         responses = F.interpolate(maps[None], scale_factor=2, mode="bilinear")[0].flatten(1).contiguous()
         centres = self._centres(2)
-        logits = responses / TEMPERATURE - (self._distances(predicted, centres) / PRIOR_DISTANCE).clamp_max(MAX_PRIOR)
+        prior = (self._squared_distances(predicted, 2).sqrt_() / PRIOR_DISTANCE).clamp_max(MAX_PRIOR)
+        logits = responses / TEMPERATURE - prior
         highest, peak = logits.max(1)
-        logits = logits - highest[:, None] - (self._distances(centres[peak], centres) / WINDOW).square().square()
+        logits = logits - highest[:, None] - (self._squared_distances(centres[peak], 2) / WINDOW**2).square()
         weights = logits.clamp_min(MIN_LOGIT).softmax(1)
         return weights @ centres
 
@@ -119,9 +118,12 @@ class FeatureMap:
         rows, columns = self.features.shape[-2:]
         return cell_centres((density * rows, density * columns), self.size, self.features.device)
 
-    def _distances(self, positions: Tensor, centres: Tensor) -> Tensor:
-        """Return the distances (P, N) in cells."""
-        return torch.cdist(positions / self.cell_size, centres / self.cell_size)
+    def _squared_distances(self, positions: Tensor, density: int) -> Tensor:
+        """Return the squared distances (P, N) in cells from positions to the `_centres`."""
+        centres = self._centres(density).view(density * self.features.shape[-2], -1, 2)
+        across = ((positions[:, :1] - centres[0, :, 0]) / self.cell_size).square()
+        down = ((positions[:, 1:] - centres[:, 0, 1]) / self.cell_size).square()
+        return (down[:, :, None] + across[:, None]).flatten(1)
 
 
 @dataclass(frozen=True)

@@ -75,6 +75,11 @@ class Window(NamedTuple):
         """Its rows and columns."""
         return slice(self.top, self.bottom), slice(self.left, self.right)
 
+    def contains(self, other: "Window") -> bool:
+        """Return whether another window lies within it."""
+        is_within_columns = self.left <= other.left and other.right <= self.right
+        return is_within_columns and self.top <= other.top and other.bottom <= self.bottom
+
     def grid(self, count: float, multiple: int = 1) -> tuple[int, int]:
         """Return the rows and columns of about `count` square cells that cover it, each times `multiple`."""
         rows, columns = (max(2, round(side * math.sqrt(count / self.area))) for side in self.size)
