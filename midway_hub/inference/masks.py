@@ -180,7 +180,7 @@ def _track_objects(
     new_tracker = partial(_ClipTracker, net, size=options.size, offline=options.offline)
     starts = {object_id: number for number in sorted(schedule, reverse=True) for object_id in schedule[number]}
     last_start = clip.numbers.index(max(starts.values()))
-    batcher = Batcher.for_frames(clip, net.device, options.batch)
+    batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
     frames = of_one_clip(decoded_ahead(clip, batcher))
 
     # Going backward, an object starts at its first prompt. Label maps compress to a few kB.

@@ -76,4 +76,6 @@ class Scene:
         thumbnails = (thumbnails - thumbnails.mean((2, 3), keepdim=True)).flatten(1)
         if torch.cosine_similarity(*thumbnails, dim=0) > SAME_SHOT:
             return True
+        if self._flow.is_previous(earlier):
+            return not FrameMotion.measure(now, before, self._flow.to_previous(self.whole, self.whole, size)).is_cut
         return not FrameMotion.measure(before, now, self._flow.between(before, now)).is_cut

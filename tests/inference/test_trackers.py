@@ -29,6 +29,22 @@ def test_point_tracker_equals_track(method):
     np.testing.assert_allclose([tracker.step(frame).tracks for frame in FRAMES[1:]], expected.tracks[1:], atol=1e-3)
 
 
+@pytest.mark.parametrize(("task", "prompt"), [("track", [(30, 30)]), ("propagate", LABELS[0] == 1)])
+@pytest.mark.parametrize(("batch", "frames_read"), [(None, 2), (3, 3)])
+def test_stream_is_read_ahead_only_on_request(task, prompt, batch, frames_read):
+    camera = iter(FRAMES)
+    results = getattr(mh, task)(camera, prompt, model=FLOW_MODEL, size=64, batch=batch, stream=True, progress=False)
+    next(results)
+    next(results)
+    assert len(FRAMES) - len(list(camera)) == frames_read
+
+
+@pytest.mark.parametrize(("task", "prompt"), [("track", [(30, 30)]), ("propagate", LABELS[0])])
+def test_invalid_batch(task, prompt):
+    with pytest.raises(ValueError, match=r"batch.*-3"):
+        getattr(mh, task)(FRAMES, prompt, model=FLOW_MODEL, batch=-3)
+
+
 def test_points_are_corrected_and_removed():
     tracker = mh.PointTracker(FLOW_MODEL, size=96)
     assert tracker.step(FRAMES[0]).plot().width >= 160

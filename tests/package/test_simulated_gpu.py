@@ -40,6 +40,12 @@ def test_a_step_synchronises_with_the_device_once(results, name):
     assert sum(waits.values()) == SYNCHRONISATIONS.get(name, 1), waits
 
 
+@pytest.mark.parametrize("task", ["track", "propagate"])
+def test_trackers_synchronise_once_per_frame(results, task):
+    waits = results[f"waits of {task}"]["waits"]
+    assert sum(waits.values()) <= 4 + 2, waits  # four frames, and two for the flow of their batch
+
+
 def test_only_the_documented_methods_use_nondeterministic_kernels(results):
     found = {
         name

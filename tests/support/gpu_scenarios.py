@@ -17,13 +17,14 @@ from pathlib import Path
 import numpy as np
 import torch
 from commands import invoke
+from disc_clips import disc_frames
 from PIL import Image
 from pretend_gpu import pretend_gpu
 from safetensors.torch import load_file
 from tiny_networks import make_tiny_net
 from training_runs import without_plots
 
-from midway_hub import MidwayNetwork, open_video
+from midway_hub import MidwayNetwork, open_video, propagate, track
 from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
 from midway_hub.analysis.pca import PcaBasis, motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
@@ -95,6 +96,18 @@ def analysis():
         features = net.encode(pixels).last
         assert PcaBasis.fit(features).colours(features[0]).dtype == torch.float32
         assert motion_path(torch.rand(3, 2, 4).cuda()).points.shape == (3, 2)
+
+
+def tracker(task, **options):
+    """Follow a disc through two batches of four frames; returns where the second synchronised with the device."""
+    clip, labels = disc_frames([{1: (30 + 4 * number, 30)} for number in range(8)])
+    prompt = labels[0] if task is propagate else [(30, 30), (100, 60)]
+    results = task(clip, prompt, size=64, batch=4, stream=True, device="cuda", progress=False, **options)
+    for _ in range(4):
+        next(results)
+    SEEN.waits.clear()
+    assert len(list(results)) == 4
+    return dict(SEEN.waits)
 
 
 def prepare_step(recipe, overrides):
@@ -177,6 +190,8 @@ STEPS = {
 SCENARIOS = {
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
+    "waits of track": partial(tracker, track, model="midway_pico_flow_v2", features="midway_pico", keyframes=2),
+    "waits of propagate": partial(tracker, propagate, model="midway_pico"),
     **{f"command {name}": partial(run, hub_commands, f"{line} --device cuda") for name, line in COMMANDS.items()},
     **{
         f"evaluate {name}": partial(run, training_commands, f"evaluate {line} {EVALUATE_ON} -o out/evaluate_{name}")

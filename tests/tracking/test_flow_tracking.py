@@ -11,6 +11,7 @@ from small_heads import ALL_PAIRS
 from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub._batching import Batcher
 from midway_hub.models.heads.flow import FlowHead, FlowSequence
 from midway_hub.models.heads.pyramid import PyramidHeadConfig
 from midway_hub.models.network import MissingHeadError
@@ -398,6 +399,19 @@ def test_autocast_and_chunks_change_nothing(net, monkeypatch):
         tracks, _ = edited(net, lambda t, frame: frame * (t != 3))
     np.testing.assert_allclose(tracks.positions, expected.positions, atol=0.01)
     np.testing.assert_array_equal(tracks.lost, expected.lost)
+
+
+def test_batches_change_nothing(net):
+    def dim_and_blink(number, frame):
+        return frame * (number != 3) * (0.6 if number > 6 else 1)
+
+    encoder = make_tiny_net()
+    alone, batched = (
+        edited(net, dim_and_blink, encoder=encoder, keyframes=2, batcher=Batcher(net.device, batch))[0]
+        for batch in (1, 4)
+    )
+    np.testing.assert_allclose(batched.positions, alone.positions, atol=0.01)
+    np.testing.assert_array_equal(batched.lost, alone.lost)
 
 
 def test_a_query_in_the_middle_is_tracked_both_ways(net):
