@@ -5,6 +5,7 @@ reads the flow of whole frames. A small one gets a wider window that moves at co
 leaves that. The windows never depend on the batch size, which only says how many frames are estimated in advance.
 """
 
+import math
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -25,6 +26,7 @@ FLOW_CELLS = 64  # in the input of the flow for a window
 FRAME_CELLS = 2.3 * FLOW_CELLS  # the same for a whole frame
 MIN_DETAIL = 0.5  # resolution of a path's flow, relative to that of a window of its own, from which an object reads it
 PATH_ZOOM = 1.6  # sides of a new path's window, relative to those of the object's
+HOST_REDUCTION = 4  # frames that wait on the host need little memory, so they count as if their sides were so reduced
 MAX_IDLE = 4  # frames for which a path is kept while no object reads it
 
 
@@ -83,8 +85,12 @@ class ObjectFlow:
         def with_upcoming(batch: list[Frame]) -> list[tuple[Frame, list[Frame]]]:
             return [(frame, batch[index + 1 :]) for index, frame in enumerate(batch)]
 
+        def sizes(frame: Frame) -> list[tuple[int, int]]:
+            height, width = size_of(frame.pixels)
+            return [(math.ceil(height / HOST_REDUCTION), math.ceil(width / HOST_REDUCTION))]
+
         self._batcher = batcher
-        for frame, upcoming in batcher.map(with_upcoming, frames, lambda frame: [size_of(frame.pixels)]):
+        for frame, upcoming in batcher.map(with_upcoming, frames, sizes):
             self._upcoming = upcoming
             yield frame
 

@@ -5,7 +5,7 @@ warp (P, 2, 2) maps offsets within a patch to offsets in the frame, which accoun
 """
 
 from dataclasses import dataclass
-from functools import cache, lru_cache
+from functools import cache, cached_property, lru_cache
 from typing import Any
 
 import torch
@@ -34,14 +34,49 @@ CACHED_CONSTANTS = 256  # per function; some depend on the size of the frames
 
 @dataclass(frozen=True)
 class Similarity:
-    """How well pairs of patches match: (P,) each, 1 if they are equal and about 0 if they are unrelated."""
+    """How well pairs of patches match. The scores are (P,) each, 1 if they are equal and about 0 if they are unrelated.
 
-    whole: Tensor
-    half: Tensor  # of the best half that contains the centre; an edge of another object leaves one half intact
-    distinctive: Tensor  # like `whole`, but 0 for patches without texture, which match in many positions
-    correlation: Tensor  # Pearson's coefficient, which ignores brightness and contrast
-    texture: Tensor  # from 0 if both patches are flat to 1
-    variance: Tensor  # the sum of both patches' variances
+    The fields are (P, 5), for the whole patch and its four halves. A score is computed only when it is read.
+    """
+
+    first_variance: Tensor
+    second_variance: Tensor
+    covariance: Tensor
+    spread: Tensor  # both variances, and a share of the squared difference in mean colour
+
+    @property
+    def whole(self) -> Tensor:
+        return self._scores[..., 0]
+
+    @property
+    def half(self) -> Tensor:
+        """The score of the best half that contains the centre; an edge of another object leaves one half intact."""
+        return self._scores.amax(-1)
+
+    @property
+    def distinctive(self) -> Tensor:
+        """Like `whole`, but 0 for patches without texture, which match in many positions."""
+        return 2 * self.covariance[..., 0] / (self.spread[..., 0] + NOISE / 4)
+
+    @property
+    def correlation(self) -> Tensor:
+        """Pearson's coefficient, which ignores brightness and contrast."""
+        deviations = (self.first_variance[..., 0] * self.second_variance[..., 0]).sqrt()
+        return self.covariance[..., 0] / (deviations + ROUNDING)
+
+    @property
+    def texture(self) -> Tensor:
+        """From 0 if both patches are flat to 1."""
+        return self.variance / (self.variance + 2 * NOISE)
+
+    @cached_property
+    def variance(self) -> Tensor:
+        """The sum of both patches' variances."""
+        return self.first_variance[..., 0] + self.second_variance[..., 0]
+
+    @cached_property
+    def _scores(self) -> Tensor:
+        return 2 * (self.covariance + NOISE) / (self.spread + 2 * NOISE)
 
 
 @dataclass(frozen=True)
@@ -134,19 +169,9 @@ def compare(first: Tensor, second: Tensor) -> Similarity:
     first_variance = (_product(first, first) @ windows - _product(first_mean, first_mean)).clamp_min(0)
     second_variance = (_product(second, second) @ windows - _product(second_mean, second_mean)).clamp_min(0)
     covariance = _product(first, second) @ windows - _product(first_mean, second_mean)
-    variance = first_variance + second_variance
     difference = first_mean - second_mean
-    spread = variance + BRIGHTNESS_WEIGHT * _product(difference, difference)
-
-    scores = 2 * (covariance + NOISE) / (spread + 2 * NOISE)
-    return Similarity(
-        whole=scores[..., 0],
-        half=scores.amax(-1),
-        distinctive=(2 * covariance / (spread + NOISE / 4))[..., 0],
-        correlation=(covariance / ((first_variance * second_variance).sqrt() + ROUNDING))[..., 0],
-        texture=(variance / (variance + 2 * NOISE))[..., 0],
-        variance=variance[..., 0],
-    )
+    spread = (first_variance + second_variance).add_(_product(difference, difference), alpha=BRIGHTNESS_WEIGHT)
+    return Similarity(first_variance, second_variance, covariance, spread)
 
 
 def gradient_energies(template: Tensor) -> Tensor:
@@ -172,11 +197,11 @@ def search(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor | No
     sums = F.conv2d(planes.flatten(0, 1)[None], kernels.flatten(0, 1)[:, None], groups=count * planes.shape[1])
     difference = sums.reshape(count, planes.shape[1], -1).sum(1) + (template.square() * weights).sum((1, 2, 3))[:, None]
 
-    offsets = _window(SEARCH_RADIUS, frame.device).basis[:, 1:]
-    cost = (difference.clamp_min(0) + NOISE).log() + SEARCH_PRIOR * offsets.norm(dim=1)
+    window = _window(SEARCH_RADIUS, frame.device)
+    cost = (difference.clamp_min(0) + NOISE).log().add_(window.distances, alpha=SEARCH_PRIOR)
     # Limiting the range keeps the weights from becoming denormal numbers, which are slow.
     logits = (cost.amin(1, keepdim=True) - cost) / SEARCH_TEMPERATURE
-    shift = logits.clamp_min(MIN_LOGIT).softmax(1) @ offsets
+    shift = logits.clamp_min(MIN_LOGIT).softmax(1) @ window.basis[:, 1:]
     return positions + (shift if warp is None else (warp @ shift[..., None])[..., 0])
 
 
@@ -195,9 +220,12 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     target = crop(template, RADIUS).flatten(2)
     dx, dy = _gradients(template)
     structure = torch.stack([_product(dx, dx), _product(dx, dy), _product(dy, dy)], 1)
+    gradients = torch.stack([dx, dy], 1)
+    energy = structure[:, 0] + structure[:, 2]
     basis = _window(RADIUS, frame.device).basis  # what each parameter moves a pixel by
     products = (basis[:, :, None] * basis[:, None]).flatten(1)
     prior = cached_constant((POSITION_PRIOR, WARP_PRIOR, WARP_PRIOR) * 2, frame.device)
+    prior_hessian = prior.diag()
     window = _window(RADIUS, frame.device).weights
     identity = identity_warp(frame.device)
 
@@ -209,12 +237,12 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
         residual = patches(frame, moved, RADIUS, warped).flatten(2) - target
         squares = _product(residual, residual)
         scale = ((squares + NOISE).log() @ window).exp()[:, None]
-        weights = window / (1 + squares / (2 * scale + structure[:, 0] + structure[:, 2]))
+        weights = window / (1 + squares / energy.add(scale, alpha=2))
         residual = residual - (residual @ weights[..., None]) / weights.sum(1)[:, None, None]
 
         xx, xy, yy = ((structure * weights[:, None]) @ products).unflatten(2, (3, 3)).unbind(1)
-        hessian = torch.cat([torch.cat([xx, xy], 2), torch.cat([xy, yy], 2)], 1) + prior.diag()
-        gradient = (torch.stack([_product(dx, residual), _product(dy, residual)], 1) * weights[:, None]) @ basis
+        hessian = torch.cat([torch.cat([xx, xy], 2), torch.cat([xy, yy], 2)], 1) + prior_hessian
+        gradient = (_product(gradients, residual[:, None]) * weights[:, None]) @ basis
         inverse = torch.linalg.inv_ex(hessian).inverse  # `inv` would wait for a GPU, to check the result
         step = (inverse @ (gradient.flatten(1) - prior * total)[..., None])[..., 0]
         total = total + step
@@ -250,6 +278,7 @@ class _Window:
     """Constants of the N pixels of a patch, row by row."""
 
     basis: Tensor  # (N, 3): 1 and the offset x, y from the centre
+    distances: Tensor  # (N,) from the centre
     weights: Tensor  # (N,), Gaussian, summing to 1
     halves: Tensor  # (N, 5), the weights of the whole patch and of its four halves, each summing to 1
 
@@ -261,4 +290,5 @@ def _window(radius: int, device: torch.device) -> _Window:
     weights = ((x * x + y * y) / (-2 * (WINDOW_WIDTH * radius) ** 2)).softmax(0)
     halves = torch.stack([x <= radius, x <= 1, x >= -1, y <= 1, y >= -1], 1) * weights[:, None]
     basis = torch.stack([torch.ones_like(x), x, y], 1)
-    return _Window(*(to_device(each, device) for each in (basis, weights, halves / halves.sum(0))))
+    fields = (basis, torch.hypot(x, y), weights, halves / halves.sum(0))
+    return _Window(*(to_device(field, device) for field in fields))

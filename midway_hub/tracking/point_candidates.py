@@ -179,8 +179,7 @@ def _candidate_cues(
     similarity = compare(sampled[:, :, None], templates[:, None])
     centres = crop(sampled, 1).flatten(2)[:, :, None] - crop(templates, 1).flatten(2)[:, None]
     resemblance = [
-        _sharpened(similarity.whole),
-        _sharpened(similarity.half),
+        _sharpened(torch.cat([similarity.whole, similarity.half], 2)),
         similarity.distinctive,
         _sharpened(similarity.correlation),
         (centres.square().mean(3) + NOISE).log() / 3 + 1,
@@ -240,7 +239,7 @@ def _point_cues(
 
 def _sharpened(similarity: Tensor) -> Tensor:
     """Spread the similarities near 1, where the differences matter."""
-    return -(1.01 - similarity.clamp_max(1)).log() / 2
+    return (1.01 - similarity.clamp_max(1)).log() / -2
 
 
 def _length(vectors: Tensor) -> Tensor:
