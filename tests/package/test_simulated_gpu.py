@@ -46,6 +46,12 @@ def test_trackers_synchronise_once_per_frame(results, task):
     assert sum(waits.values()) <= 4 + 2, waits  # four frames, and two for the flow of their batch
 
 
+@pytest.mark.parametrize(("name", "limit"), [("flow", 3), ("segment", 4), ("embed", 2), ("motion", 4)])
+def test_a_task_waits_per_batch_and_not_per_frame(results, name, limit):
+    waits = results[f"waits of {name}"]["waits"]
+    assert 0 < sum(waits.values()) <= limit, waits
+
+
 def test_only_the_documented_methods_use_nondeterministic_kernels(results):
     found = {
         name
