@@ -213,7 +213,8 @@ class FlowTracker:
         loaded = batcher.map(self._prepare, enumerate(self._resized(frames)), lambda aged: [size_of(aged[1])])
         if not self._head.pairs_are_independent():
             return loaded
-        return batcher.map(self._link, pairwise(chain([None], loaded)), lambda pair: [size_of(pair[1].pixels)])
+        pairs: Iterator[Any] = pairwise(chain([None], loaded))
+        return batcher.map(self._link, pairs, lambda pair: [size_of(pair[1].pixels)])
 
     @torch.inference_mode()
     def step(self, frame: Any) -> None:
@@ -319,7 +320,8 @@ class FlowTracker:
                 features = dict(zip(keys, maps, strict=True))
             prepared = self._flow.prepare(pixels, shared) if self._head.pairs_are_independent() else None
 
-        rows = [prepared and Row(prepared, index, len(batch), [size_of(pixels)]) for index in range(len(batch))]
+        sizes = [size_of(pixels)]
+        rows = [None if prepared is None else Row(prepared, index, len(batch), sizes) for index in range(len(batch))]
         return [LoadedFrame(image, features.get(index), rows[index]) for index, image in enumerate(images)]
 
     @torch.inference_mode()
