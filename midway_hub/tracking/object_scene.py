@@ -8,6 +8,7 @@ from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.object_appearance import View
+from midway_hub.tracking.object_flow import FLOW_CELL, FLOW_CELLS, FRAME_CELLS, ObjectFlow
 from midway_hub.tracking.regions import Region, Window
 
 DEFAULT_ROWS = 13  # patches along the side of a small, square window
@@ -16,7 +17,6 @@ MAX_ROWS = 26
 FRAME_ROWS = 1.6  # patches along a frame's short side, relative to those
 LARGE_WINDOW = 2.3  # its patches, relative to those of a small one
 WHOLE_FRAME = 5.0  # the same for a mask that is scattered over the frame
-FLOW_CELLS = 64  # of 16×16 pixels in the input of the flow
 MATCH_TOLERANCE = 0.3  # difference of normalised pixels at which trust in the flow falls by a factor of e
 SAME_SHOT = 0.8  # correlation of two thumbnails above which no flow is needed to rule out a cut
 
@@ -25,16 +25,17 @@ class Scene:
     """A frame (3, H, W), uint8 or in [0, 1], and what the networks compute on its windows.
 
     Args:
+        flow: It must be advanced to this frame before `carry` is called.
         side: Short side in pixels of the frame for the encoder; small windows are magnified further, and very large
             ones less. None: that which gives `DEFAULT_ROWS`.
     """
 
-    def __init__(self, frame: Tensor, encoder: MidwayNetwork, flow_net: MidwayNetwork, side: int | None) -> None:
+    def __init__(self, frame: Tensor, encoder: MidwayNetwork, flow: ObjectFlow, side: int | None) -> None:
         self.frame = frame
         self.size = (frame.shape[1], frame.shape[2])
         self.whole = Window(0, 0, frame.shape[2], frame.shape[1])
         self._encoder = encoder
-        self._flow_net = flow_net
+        self._flow = flow
         rows = DEFAULT_ROWS if side is None else side / encoder.config.patch_size / FRAME_ROWS
         self._num_patches = min(max(rows, MIN_ROWS), MAX_ROWS) ** 2
         self._views: dict[tuple[Window, float], View] = {}
@@ -53,13 +54,15 @@ class Scene:
         Returns:
             Two maps: the mask, and the trust in it from 0 to 1, which is low where the pixels do not match.
         """
-        size = target.grid(FLOW_CELLS * (LARGE_WINDOW if target == self.whole else 1), 16)
+        size = target.grid(FRAME_CELLS if target == self.whole else FLOW_CELLS, FLOW_CELL)
         key = (id(earlier), source, target)
         if key not in self._flows:
-            normalise = self._flow_net.image_processor.normalisation
-            now = normalise(target.crop(self.frame, size))
-            before = normalise(source.crop(earlier, size))
-            flow = self._flow(now, before)
+            now = self._flow.normalise(target.crop(self.frame, size))
+            before = self._flow.normalise(source.crop(earlier, size))
+            if self._flow.is_previous(earlier):
+                flow = self._flow.to_previous(source, target, size)
+            else:
+                flow = self._flow.between(now, before)
             error = (warp(before, flow, outside="border") - now).abs().mean(1, keepdim=True)
             self._flows[key] = flow, (F.avg_pool2d(error, 3, stride=1, padding=1) / -MATCH_TOLERANCE).exp()
         flow, trust = self._flows[key]
@@ -67,18 +70,12 @@ class Scene:
 
     def continues(self, earlier: Tensor) -> bool:
         """Return whether this frame is of the same shot as an earlier one, by the test that the point tracker uses."""
-        size = self.whole.grid(FLOW_CELLS, 16)
-        normalise = self._flow_net.image_processor.normalisation
-        before, now = (normalise(self.whole.crop(frame, size)) for frame in (earlier, self.frame))
+        size = self.whole.grid(FLOW_CELLS, FLOW_CELL)
+        before, now = (self._flow.normalise(self.whole.crop(frame, size)) for frame in (earlier, self.frame))
         thumbnails = F.avg_pool2d(torch.cat([before, now]), 4)
         thumbnails = (thumbnails - thumbnails.mean((2, 3), keepdim=True)).flatten(1)
         if torch.cosine_similarity(*thumbnails, dim=0) > SAME_SHOT:
             return True
-        return not FrameMotion.measure(before, now, self._flow(before, now)).is_cut
-
-    def _flow(self, source: Tensor, target: Tensor) -> Tensor:
-        stream = self._flow_net.flow_stream(updates=1)
-        stream.push(source.to(self._flow_net.device))
-        output = stream.push(target.to(self._flow_net.device), polished=False)
-        assert output is not None
-        return output.flow.cpu()
+        if self._flow.is_previous(earlier):
+            return not FrameMotion.measure(now, before, self._flow.to_previous(self.whole, self.whole, size)).is_cut
+        return not FrameMotion.measure(before, now, self._flow.between(before, now)).is_cut

@@ -5,12 +5,14 @@ warp (P, 2, 2) maps offsets within a patch to offsets in the frame, which accoun
 """
 
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property, lru_cache
+from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._batching import to_device
 from midway_hub.models.layers.flow import sample as sample_grid
 
 RADIUS = 5  # pixels from the centre to the edge of a template
@@ -27,62 +29,127 @@ ALIGN_STEPS = 2
 POSITION_PRIOR = 0.0005  # keeps a patch without texture at its prediction; squared gradient of normalised pixels
 WARP_PRIOR = 0.1  # the same for the warp
 MAX_CORRECTION = 3.0  # pixels; an alignment that moves farther has diverged
+CACHED_CONSTANTS = 256  # per function; some depend on the size of the frames
 
 
 @dataclass(frozen=True)
 class Similarity:
-    """How well pairs of patches match: (P,) each, 1 if they are equal and about 0 if they are unrelated."""
+    """How well pairs of patches match. The scores are (P,) each, 1 if they are equal and about 0 if they are unrelated.
 
-    whole: Tensor
-    half: Tensor  # of the best half that contains the centre; an edge of another object leaves one half intact
-    distinctive: Tensor  # like `whole`, but 0 for patches without texture, which match in many positions
-    correlation: Tensor  # Pearson's coefficient, which ignores brightness and contrast
-    texture: Tensor  # from 0 if both patches are flat to 1
-    variance: Tensor  # the sum of both patches' variances
+    The fields are (P, 5), for the whole patch and its four halves. A score is computed only when it is read.
+    """
+
+    first_variance: Tensor
+    second_variance: Tensor
+    covariance: Tensor
+    spread: Tensor  # both variances, and a share of the squared difference in mean colour
+
+    @property
+    def whole(self) -> Tensor:
+        return self._scores[..., 0]
+
+    @property
+    def half(self) -> Tensor:
+        """The score of the best half that contains the centre; an edge of another object leaves one half intact."""
+        return self._scores.amax(-1)
+
+    @property
+    def distinctive(self) -> Tensor:
+        """Like `whole`, but 0 for patches without texture, which match in many positions."""
+        return 2 * self.covariance[..., 0] / (self.spread[..., 0] + NOISE / 4)
+
+    @property
+    def correlation(self) -> Tensor:
+        """Pearson's coefficient, which ignores brightness and contrast."""
+        deviations = (self.first_variance[..., 0] * self.second_variance[..., 0]).sqrt()
+        return self.covariance[..., 0] / (deviations + ROUNDING)
+
+    @property
+    def texture(self) -> Tensor:
+        """From 0 if both patches are flat to 1."""
+        return self.variance / (self.variance + 2 * NOISE)
+
+    @cached_property
+    def variance(self) -> Tensor:
+        """The sum of both patches' variances."""
+        return self.first_variance[..., 0] + self.second_variance[..., 0]
+
+    @cached_property
+    def _scores(self) -> Tensor:
+        return 2 * (self.covariance + NOISE) / (self.spread + 2 * NOISE)
 
 
 @dataclass(frozen=True)
 class Match:
-    """Where templates are in a frame, and their `Similarity` there."""
+    """Where templates are in a frame."""
 
     positions: Tensor  # (P, 2)
     warp: Tensor  # (P, 2, 2)
-    whole: Tensor  # (P,)
-    half: Tensor  # (P,)
-    distinctive: Tensor  # (P,)
+
+
+@lru_cache(CACHED_CONSTANTS)
+def cached_constant(values: tuple[Any, ...], device: torch.device) -> Tensor:
+    """Return nested tuples as a float32 tensor, which stays on the device and must not be modified."""
+    return to_device(torch.tensor(values, dtype=torch.float32, device="cpu"), device)
+
+
+def identity_warp(device: torch.device) -> Tensor:
+    """Return the warp (2, 2) that changes nothing; it must not be modified."""
+    return cached_constant(((1, 0), (0, 1)), device)
 
 
 def inside(positions: Tensor, size: tuple[int, int]) -> Tensor:
-    """Return which positions (P,) are in a frame of a height and width."""
-    return ((positions >= -0.5) & (positions <= positions.new_tensor([size[1] - 0.5, size[0] - 0.5]))).all(1)
+    """Return which positions (..., 2) are in a frame of a height and width."""
+    limits = cached_constant((size[1] - 0.5, size[0] - 0.5), positions.device)
+    return ((positions >= -0.5) & (positions <= limits)).all(-1)
 
 
-def cell_centres(grid: tuple[int, int], size: tuple[int, int], like: Tensor) -> Tensor:
+@lru_cache(CACHED_CONSTANTS)
+def cell_centres(grid: tuple[int, int], size: tuple[int, int], device: torch.device) -> Tensor:
     """Return the centres (h * w, 2) of a grid (h, w) over a frame of a height and width, row by row."""
     rows, columns = (
-        (torch.arange(cells, device=like.device, dtype=like.dtype) + 0.5) * side / cells - 0.5
+        (torch.arange(cells, device=device, dtype=torch.float32) + 0.5) * side / cells - 0.5
         for cells, side in zip(grid, size, strict=True)
     )
     return torch.cartesian_prod(rows, columns).flip(1)
 
 
+def sampling_grid(positions: Tensor, size: tuple[int, int]) -> Tensor:
+    """Convert positions (..., 2) in a frame of a height and width to the range from -1 to 1."""
+    scale = cached_constant((2 / size[1], 2 / size[0]), positions.device)
+    origin = cached_constant((1 / size[1] - 1, 1 / size[0] - 1), positions.device)
+    return torch.addcmul(origin, positions, scale)
+
+
 def sample(maps: Tensor, positions: Tensor, size: tuple[int, int]) -> Tensor:
     """Interpolate maps (1, C, h, w) that cover a frame of a height and width at positions (P, 2), to (P, C)."""
-    grid = (positions + 0.5) * positions.new_tensor([2 / size[1], 2 / size[0]]) - 1
-    return sample_grid(maps, grid[None, None], outside="border")[0, :, 0].T
+    return sample_grid(maps, sampling_grid(positions, size)[None, None], outside="border")[0, :, 0].T
 
 
 def patches(frame: Tensor, positions: Tensor, radius: int, warp: Tensor | None = None) -> Tensor:
     """Cut patches (P, C, n, n), n = 2 * radius + 1, out of a frame, whose border is repeated."""
     count, side = len(positions), 2 * radius + 1
-    if warp is None:
-        warp = torch.eye(2, device=frame.device, dtype=torch.float32).expand(count, 2, 2)
-    affine = torch.cat([positions[..., None] + 0.5, warp], 2)
-    affine *= frame.new_tensor([[2 / frame.shape[-1]], [2 / frame.shape[-2]]])
-    affine[..., 0] -= 1
-    grid = (affine @ _window(radius, frame.device).basis.T).mT
+    grid = _patch_grid(frame, positions, radius, warp)
     values = sample_grid(frame.expand(count, -1, -1, -1), grid[:, None], outside="border")
     return values.view(count, frame.shape[1], side, side)
+
+
+def patches_of_batch(frames: Tensor, positions: Tensor, radius: int) -> Tensor:
+    """Do as `patches` for frames (B, C, H, W) and positions (B, P, 2) in each; returns (B, P, C, n, n)."""
+    side = 2 * radius + 1
+    grid = _patch_grid(frames, positions.flatten(0, 1), radius, None).unflatten(0, positions.shape[:2])
+    return sample_grid(frames, grid, outside="border").transpose(1, 2).contiguous().unflatten(3, (side, side))
+
+
+def _patch_grid(frame: Tensor, positions: Tensor, radius: int, warp: Tensor | None) -> Tensor:
+    """Return the coordinates (P, n * n, 2) of the pixels of patches, from -1 to 1."""
+    height, width = frame.shape[-2:]
+    if warp is None:
+        warp = identity_warp(frame.device).expand(len(positions), 2, 2)
+    scale = cached_constant(((2 / width,), (2 / height,)), frame.device)
+    origin = cached_constant(((1 / width - 1, 0, 0), (1 / height - 1, 0, 0)), frame.device)
+    affine = torch.addcmul(origin, torch.cat([positions[..., None], warp], 2), scale)
+    return (affine @ _window(radius, frame.device).basis.T).mT
 
 
 def crop(patch: Tensor, radius: int) -> Tensor:
@@ -102,19 +169,9 @@ def compare(first: Tensor, second: Tensor) -> Similarity:
     first_variance = (_product(first, first) @ windows - _product(first_mean, first_mean)).clamp_min(0)
     second_variance = (_product(second, second) @ windows - _product(second_mean, second_mean)).clamp_min(0)
     covariance = _product(first, second) @ windows - _product(first_mean, second_mean)
-    variance = first_variance + second_variance
     difference = first_mean - second_mean
-    spread = variance + BRIGHTNESS_WEIGHT * _product(difference, difference)
-
-    scores = 2 * (covariance + NOISE) / (spread + 2 * NOISE)
-    return Similarity(
-        whole=scores[..., 0],
-        half=scores.amax(-1),
-        distinctive=(2 * covariance / (spread + NOISE / 4))[..., 0],
-        correlation=(covariance / ((first_variance * second_variance).sqrt() + ROUNDING))[..., 0],
-        texture=(variance / (variance + 2 * NOISE))[..., 0],
-        variance=variance[..., 0],
-    )
+    spread = (first_variance + second_variance).add_(_product(difference, difference), alpha=BRIGHTNESS_WEIGHT)
+    return Similarity(first_variance, second_variance, covariance, spread)
 
 
 def gradient_energies(template: Tensor) -> Tensor:
@@ -140,11 +197,11 @@ def search(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor | No
     sums = F.conv2d(planes.flatten(0, 1)[None], kernels.flatten(0, 1)[:, None], groups=count * planes.shape[1])
     difference = sums.reshape(count, planes.shape[1], -1).sum(1) + (template.square() * weights).sum((1, 2, 3))[:, None]
 
-    offsets = _window(SEARCH_RADIUS, frame.device).basis[:, 1:]
-    cost = (difference.clamp_min(0) + NOISE).log() + SEARCH_PRIOR * offsets.norm(dim=1)
+    window = _window(SEARCH_RADIUS, frame.device)
+    cost = (difference.clamp_min(0) + NOISE).log().add_(window.distances, alpha=SEARCH_PRIOR)
     # Limiting the range keeps the weights from becoming denormal numbers, which are slow.
     logits = (cost.amin(1, keepdim=True) - cost) / SEARCH_TEMPERATURE
-    shift = logits.clamp_min(MIN_LOGIT).softmax(1) @ offsets
+    shift = logits.clamp_min(MIN_LOGIT).softmax(1) @ window.basis[:, 1:]
     return positions + (shift if warp is None else (warp @ shift[..., None])[..., 0])
 
 
@@ -160,15 +217,17 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     Returns:
         The match; where the steps diverge, it is the start.
     """
-    inner = crop(template, RADIUS)
-    target = inner.flatten(2)
+    target = crop(template, RADIUS).flatten(2)
     dx, dy = _gradients(template)
     structure = torch.stack([_product(dx, dx), _product(dx, dy), _product(dy, dy)], 1)
+    gradients = torch.stack([dx, dy], 1)
+    energy = structure[:, 0] + structure[:, 2]
     basis = _window(RADIUS, frame.device).basis  # what each parameter moves a pixel by
     products = (basis[:, :, None] * basis[:, None]).flatten(1)
-    prior = frame.new_tensor([POSITION_PRIOR, WARP_PRIOR, WARP_PRIOR] * 2)
+    prior = cached_constant((POSITION_PRIOR, WARP_PRIOR, WARP_PRIOR) * 2, frame.device)
+    prior_hessian = prior.diag()
     window = _window(RADIUS, frame.device).weights
-    identity = torch.eye(2, device=frame.device, dtype=torch.float32)
+    identity = identity_warp(frame.device)
 
     moved, warped = positions, warp
     total = frame.new_zeros(len(positions), 6)
@@ -178,13 +237,14 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
         residual = patches(frame, moved, RADIUS, warped).flatten(2) - target
         squares = _product(residual, residual)
         scale = ((squares + NOISE).log() @ window).exp()[:, None]
-        weights = window / (1 + squares / (2 * scale + structure[:, 0] + structure[:, 2]))
+        weights = window / (1 + squares / energy.add(scale, alpha=2))
         residual = residual - (residual @ weights[..., None]) / weights.sum(1)[:, None, None]
 
         xx, xy, yy = ((structure * weights[:, None]) @ products).unflatten(2, (3, 3)).unbind(1)
-        hessian = torch.cat([torch.cat([xx, xy], 2), torch.cat([xy, yy], 2)], 1) + prior.diag()
-        gradient = (torch.stack([_product(dx, residual), _product(dy, residual)], 1) * weights[:, None]) @ basis
-        step = (torch.linalg.inv(hessian) @ (gradient.flatten(1) - prior * total)[..., None])[..., 0]
+        hessian = torch.cat([torch.cat([xx, xy], 2), torch.cat([xy, yy], 2)], 1) + prior_hessian
+        gradient = (_product(gradients, residual[:, None]) * weights[:, None]) @ basis
+        inverse = torch.linalg.inv_ex(hessian).inverse  # `inv` would wait for a GPU, to check the result
+        step = (inverse @ (gradient.flatten(1) - prior * total)[..., None])[..., 0]
         total = total + step
 
         change = step.view(-1, 2, 3)
@@ -194,8 +254,7 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     converged = (moved - positions).norm(dim=1) < MAX_CORRECTION
     moved = torch.where(converged[:, None], moved, positions)
     warped = torch.where(converged[:, None, None], warped, warp)
-    similarity = compare(inner, patches(frame, moved, RADIUS, warped))
-    return Match(moved, warped, similarity.whole, similarity.half, similarity.distinctive)
+    return Match(moved, warped)
 
 
 def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
@@ -207,10 +266,11 @@ def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
 
 def _product(first: Tensor, second: Tensor) -> Tensor:
     """Multiply (..., C, N) and average over the channels; on a CPU this is much faster than `mean`."""
-    total = first[..., 0, :] * second[..., 0, :]
+    share = 1 / first.shape[-2]
+    total = torch.addcmul(cached_constant((0,), first.device), first[..., 0, :], second[..., 0, :], value=share)
     for channel in range(1, first.shape[-2]):
-        total.addcmul_(first[..., channel, :], second[..., channel, :])
-    return total.div_(first.shape[-2])
+        total.addcmul_(first[..., channel, :], second[..., channel, :], value=share)
+    return total
 
 
 @dataclass(frozen=True)
@@ -218,6 +278,7 @@ class _Window:
     """Constants of the N pixels of a patch, row by row."""
 
     basis: Tensor  # (N, 3): 1 and the offset x, y from the centre
+    distances: Tensor  # (N,) from the centre
     weights: Tensor  # (N,), Gaussian, summing to 1
     halves: Tensor  # (N, 5), the weights of the whole patch and of its four halves, each summing to 1
 
@@ -229,4 +290,5 @@ def _window(radius: int, device: torch.device) -> _Window:
     weights = ((x * x + y * y) / (-2 * (WINDOW_WIDTH * radius) ** 2)).softmax(0)
     halves = torch.stack([x <= radius, x <= 1, x >= -1, y <= 1, y >= -1], 1) * weights[:, None]
     basis = torch.stack([torch.ones_like(x), x, y], 1)
-    return _Window(basis.to(device), weights.to(device), (halves / halves.sum(0)).to(device))
+    fields = (basis, torch.hypot(x, y), weights, halves / halves.sum(0))
+    return _Window(*(to_device(field, device) for field in fields))

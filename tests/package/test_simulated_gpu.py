@@ -40,6 +40,12 @@ def test_a_step_synchronises_with_the_device_once(results, name):
     assert sum(waits.values()) == SYNCHRONISATIONS.get(name, 1), waits
 
 
+@pytest.mark.parametrize("task", ["track", "propagate"])
+def test_trackers_synchronise_once_per_frame(results, task):
+    waits = results[f"waits of {task}"]["waits"]
+    assert sum(waits.values()) <= 4 + 2, waits  # four frames, and two for the flow of their batch
+
+
 @pytest.mark.parametrize(("name", "limit"), [("flow", 3), ("segment", 4), ("embed", 2), ("motion", 4)])
 def test_a_task_waits_per_batch_and_not_per_frame(results, name, limit):
     waits = results[f"waits of {name}"]["waits"]

@@ -17,6 +17,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from commands import invoke
+from disc_clips import disc_frames
 from PIL import Image
 from pretend_gpu import counted, pretend_gpu
 from safetensors.torch import load_file
@@ -97,6 +98,20 @@ def analysis():
         features = net.encode(pixels).last
         assert PcaBasis.fit(features).colours(features[0]).dtype == torch.float32
         assert motion_path(torch.rand(3, 2, 4).cuda()).points.shape == (3, 2)
+
+
+def tracker_waits(task, **options):
+    """Follow a disc through two batches of four frames; returns where the second synchronised with the device."""
+    clip, labels = disc_frames([{1: (30 + 4 * number, 30)} for number in range(8)])
+    prompt = labels[0] if task == "propagate" else [(30, 30), (100, 60)]
+    results = getattr(midway_hub, task)(
+        clip, prompt, size=64, batch=4, stream=True, device="cuda", progress=False, **options
+    )
+    for _ in range(4):
+        next(results)
+    SEEN.waits.clear()
+    assert len(list(results)) == 4
+    return dict(SEEN.waits)
 
 
 @torch.inference_mode()
@@ -212,6 +227,8 @@ SCENARIOS = {
     **{f"waits of {name}": partial(task_waits, name, options) for name, options in BATCHED_TASKS.items()},
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
+    "waits of track": partial(tracker_waits, "track", model="midway_pico_flow_v2", features="midway_pico", keyframes=2),
+    "waits of propagate": partial(tracker_waits, "propagate", model="midway_pico"),
     "counting": counting,
     **{f"command {name}": partial(run, hub_commands, f"{line} --device cuda") for name, line in COMMANDS.items()},
     **{

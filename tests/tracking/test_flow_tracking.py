@@ -11,6 +11,7 @@ from small_heads import ALL_PAIRS
 from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub._batching import Batcher
 from midway_hub.models.heads.flow import FlowHead, FlowSequence
 from midway_hub.models.heads.pyramid import PyramidHeadConfig
 from midway_hub.models.network import MissingHeadError
@@ -236,10 +237,11 @@ def test_a_turned_patch_is_aligned_to_a_fraction_of_a_pixel_and_found_from_farth
     pixels = torch.from_numpy(texture(2)).movedim(-1, 0)[None] * 4
     at, identity = torch.tensor([[60.0, 70.0], [100.25, 120.5]]), torch.eye(2).repeat(2, 1, 1)
     turned = torch.tensor([[1.0, -0.1], [0.1, 1.0]]).repeat(2, 1, 1)
-    match = align(pixels, patches(pixels, at, RADIUS + 1, turned), at + torch.tensor([0.8, -0.6]), identity)
+    template = patches(pixels, at, RADIUS + 1, turned)
+    match = align(pixels, template, at + torch.tensor([0.8, -0.6]), identity)
     torch.testing.assert_close(match.positions, at, atol=0.06, rtol=0)
     torch.testing.assert_close(match.warp, turned, atol=0.04, rtol=0)
-    assert match.whole.min() > 0.99
+    assert compare(crop(template, RADIUS), patches(pixels, match.positions, RADIUS, match.warp)).whole.min() > 0.99
     found = search(pixels, crop(patches(pixels, at, RADIUS), 3), at + torch.tensor([6.0, -5.0]))
     torch.testing.assert_close(found, at, atol=0.01, rtol=0)
 
@@ -358,7 +360,7 @@ def test_keyframes_replace_a_head_that_reads_the_encoder():
     scene = Scene([(2 * t, t) for t in range(4)])
     with patch.object(net.student, "tokens", wraps=net.student.tokens) as encode:
         tracks = Tracks.collect(track_points(net, map(scene.frame, range(4)), [(64, 50)], size=128, keyframes=3))
-    assert encode.call_count == 2
+    assert sum(len(call.args[0]) for call in encode.call_args_list) == 2
     np.testing.assert_allclose(tracks.positions[-1], [(70, 53)], atol=0.3)
 
 
@@ -377,16 +379,17 @@ def test_flow_and_points_share_one_encoder_pass(size):
         patch.object(StreamingFlow, "between", return_value=None),  # an untrained head's flow looks like a cut
     ):
         Tracks.collect(track_points(net, frames, GRID, size=size, method="flow"))
-    assert [call.args[0].shape[-2:] for call in encode.call_args_list] == [SIZE] * 3
+    assert [image.shape[-2:] for call in encode.call_args_list for image in call.args[0]] == [SIZE] * 3
 
 
 def test_shared_passes_of_the_same_size_give_the_same_flow():
     net = MidwayNetwork(MidwayConfig(**WARPING, flow_head=ALL_PAIRS | {"dynamics": True})).eval()
     frames = torch.randn(2, 1, 3, 64, 96)
     passes = tuple(map(net.encode_frame, frames))
-    expected = StreamingFlow(net).advance(*frames)
-    torch.testing.assert_close(StreamingFlow(net).advance(*frames, passes), expected)
-    assert not torch.allclose(StreamingFlow(net).advance(*frames, passes[::-1]), expected)
+    flow = StreamingFlow(net)
+    expected = flow.advance(*frames)
+    torch.testing.assert_close(flow.of_pairs(*map(flow.prepare, frames, passes)), expected)
+    assert not torch.allclose(flow.of_pairs(*map(flow.prepare, frames, passes[::-1])), expected)
 
 
 def test_autocast_and_chunks_change_nothing(net, monkeypatch):
@@ -396,6 +399,19 @@ def test_autocast_and_chunks_change_nothing(net, monkeypatch):
         tracks, _ = edited(net, lambda t, frame: frame * (t != 3))
     np.testing.assert_allclose(tracks.positions, expected.positions, atol=0.01)
     np.testing.assert_array_equal(tracks.lost, expected.lost)
+
+
+def test_batches_change_nothing(net):
+    def dim_and_blink(number, frame):
+        return frame * (number != 3) * (0.6 if number > 6 else 1)
+
+    encoder = make_tiny_net()
+    alone, batched = (
+        edited(net, dim_and_blink, encoder=encoder, keyframes=2, batcher=Batcher(net.device, batch))[0]
+        for batch in (1, 4)
+    )
+    np.testing.assert_allclose(batched.positions, alone.positions, atol=0.01)
+    np.testing.assert_array_equal(batched.lost, alone.lost)
 
 
 def test_a_query_in_the_middle_is_tracked_both_ways(net):
