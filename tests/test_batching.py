@@ -71,7 +71,7 @@ def test_default_size_follows_frames_and_device():
 
 
 @pytest.mark.parametrize("batch", [0, -1, 1.5, True, "2"])
-@pytest.mark.parametrize("task", ["flow", "segment", "segment_motion", "embed", "motion", "embed_clip"])
+@pytest.mark.parametrize("task", ["flow", "segment", "track", "segment_motion", "embed", "motion", "embed_clip"])
 def test_invalid_batch(frames, task, batch):
     with pytest.raises(ValueError, match=f"batch.*{batch}"):
         getattr(mh, task)(frames, model="midway_pico", batch=batch)

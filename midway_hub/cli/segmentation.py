@@ -239,6 +239,7 @@ def propagate(
     opacity: Opacity = 0.6,
     legend: opt.Legend = True,
     size: Annotated[str | None, opt.size_option("about 290; 480 for dino, 480×880 for cropmae")] = None,
+    batch: opt.Batch = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
@@ -275,6 +276,7 @@ def propagate(
         query_frame=query_frame,
         backward=backward,
         offline=runtime.offline,
+        batch=batch,
     )
     check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *filter(Path.exists, tracks or ())])
     descriptions = [prompt.mask.description for prompt in options.all_prompts if prompt.mask is not None]

@@ -112,6 +112,7 @@ def track(
         Option(max=opt.MAX_DRAWS, help="Random perturbations per heatmap.", rich_help_panel=PAPER_PANEL),
     ] = 8,
     seed: Annotated[int, Option(help="Seed of the perturbations.", rich_help_panel=PAPER_PANEL)] = 0,
+    batch: opt.Batch = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
@@ -174,7 +175,7 @@ def track(
         runtime = replace(runtime, dtype=opt.best_dtype(runtime.device, task="flow"))
     name, net = runtime.load_or_default(model, fallback=FLOW_MODEL)
     encoder = None if features is None else runtime.load(features)
-    options = TrackingOptions(queries, grid, mask, query_frame, backward, opt.size_value(size), tracker, encoder)
+    options = TrackingOptions(queries, grid, mask, query_frame, backward, opt.size_value(size), tracker, encoder, batch)
     with VideoClip.open(source, frames.reading()) as clip, console.step_bars() as bars:
         facts = write_tracks(predict(net, clip, options), clip, out, look, tracks_out=tracks, progress=bars)
     show({"model": name, **facts}, as_json=as_json)
