@@ -12,6 +12,8 @@ LARGEST_VOLUME = 2**26
 """Correlations of one level that are kept in memory, 256 MiB; level 0 of frames above half a megapixel has more."""
 
 GATHERED = 2**20  # numbers that windows looked up on demand take at a time: few enough to stay in a CPU's cache
+ACCELERATOR_VOLUME = 2**28  # in place of `LARGEST_VOLUME`; a default batch of motion latents needs 2**27
+ACCELERATOR_GATHERED = 2**26  # in place of `GATHERED`; every part costs as many kernels, however small it is
 TILE = 4  # side of the squares of cells that one matrix product serves in `local_correlation`
 
 
@@ -26,8 +28,9 @@ class Correlations:
         self.radius = radius
         queries = source.flatten(2).transpose(1, 2)
         kept = len(source) * queries.shape[1]
+        largest = LARGEST_VOLUME if source.is_cpu else ACCELERATOR_VOLUME
         self.levels = [
-            (KeptLevel if kept * level.shape[-2] * level.shape[-1] <= LARGEST_VOLUME else LevelOnDemand)(queries, level)
+            (KeptLevel if kept * level.shape[-2] * level.shape[-1] <= largest else LevelOnDemand)(queries, level)
             for level in pooled(target, levels)
         ]
 
@@ -63,7 +66,8 @@ class LevelOnDemand:
 
     def windows(self, points: Tensor, level: int, radius: int) -> Tensor:
         """Map points (B N, 2) in cells of level 0 to (B N, (2r + 1)^2)."""
-        at_once = max(1, GATHERED // ((2 * radius + 2) ** 2 * self.source.shape[-1]))
+        gathered = GATHERED if points.is_cpu else ACCELERATOR_GATHERED
+        at_once = max(1, gathered // ((2 * radius + 2) ** 2 * self.source.shape[-1]))
         found = []
         for source, target, all_points in zip(self.source, self.target, points.chunk(len(self.source)), strict=True):
             for own, some in zip(source.split(at_once), all_points.split(at_once), strict=True):

@@ -31,7 +31,7 @@ def sample(maps: Tensor, grid: Tensor, outside: str = "zeros") -> Tensor:
     Returns:
         (B, C, h', w').
     """
-    if outside == "border" and maps.device.type != "cpu":  # MPS has no border padding up to torch 2.10
+    if outside == "border" and maps.device.type == "mps":  # it has no border padding up to torch 2.10
         return F.grid_sample(maps, clamp_grid(grid, *maps.shape[-2:]), align_corners=False)
     return F.grid_sample(maps, grid, align_corners=False, padding_mode=outside)
 
