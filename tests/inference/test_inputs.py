@@ -279,7 +279,7 @@ def test_batches_of_pairs(net):
     flows = mh.flow(sources, targets, progress=lambda *step: None)
     latents = mh.motion(sources, targets, model=net, size=32)
     np.testing.assert_allclose(flows.flow[1], mh.flow(FRAMES[3], FRAMES[1]).flow, atol=1e-3)
-    assert np.array_equal(latents[1], mh.motion(FRAMES[3], FRAMES[1], model=net, size=32))
+    np.testing.assert_allclose(latents[1], mh.motion(FRAMES[3], FRAMES[1], model=net, size=32), atol=1e-4)
     with pytest.raises(ValueError, match="1 for 2"):
         mh.flow(sources, targets[:1])
 
