@@ -14,6 +14,7 @@ from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.labels import SegmentOptions
 from midway_hub.inference.loading import get_estimator, get_model
 from midway_hub.media.clip import Frame, FrameOrigin
+from midway_hub.models.flow_inference import FlowEstimator
 
 CPU = torch.device("cpu")
 
@@ -89,6 +90,19 @@ def test_out_of_memory_halves_the_batch(caplog):
     assert list(Batcher(CPU, 8).map(fits_two, range(12), small)) == list(range(12))
     assert attempts == [8, 4, 2, 2, 2, 2, 2, 2]
     assert len(caplog.records) == 2
+
+
+def test_flow_goes_on_when_memory_runs_out(frames, monkeypatch):
+    expected = mh.flow(frames, batch=2).flow
+    estimate = FlowEstimator.flow
+
+    def fits_two(self, source, target):
+        if len(source.pixels) > 2:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return estimate(self, source, target)
+
+    monkeypatch.setattr(FlowEstimator, "flow", fits_two)
+    np.testing.assert_allclose(mh.flow(frames, batch=8).flow, expected, atol=1e-2)
 
 
 def test_one_frame_that_does_not_fit_raises():

@@ -19,7 +19,7 @@ from midway_hub.inference.prompts import Schedule, read_prompts, schedule_prompt
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.trackers import ObjectTracker
-from midway_hub.inference.tracking import decoded_ahead, query_positions
+from midway_hub.inference.tracking import query_positions
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.segmentation.labels.prompts import ObjectMask, Planes, read_stored_ids
@@ -181,7 +181,7 @@ def _track_objects(
     starts = {object_id: number for number in sorted(schedule, reverse=True) for object_id in schedule[number]}
     last_start = clip.numbers.index(max(starts.values()))
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
-    frames = of_one_clip(decoded_ahead(clip, batcher))
+    frames = of_one_clip(batcher.decode_ahead(clip))
 
     # Going backward, an object starts at its first prompt. Label maps compress to a few kB.
     backward_maps: list[bytes] = []
@@ -243,7 +243,7 @@ def propagate_mask(
     objects = Objects.of(mask.ids, mask.names, mask.colours)
     batcher = Batcher.for_frames(clip, torch.device(device), options.batch)
     propagated = with_frames(
-        decoded_ahead(clip, batcher),
+        batcher.decode_ahead(clip),
         lambda pixels: propagate_by_keyframes(
             encode, pixels, mask.labels, protocol, interval=options.keyframes or 1, device=device, batcher=batcher
         ),

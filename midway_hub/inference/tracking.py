@@ -77,7 +77,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
             frames = FrameSequence(clip, forward=frames)
         return track_points(net, frames, points, size=side, encoder=options.encoder, **queries, **asdict(tracker))
 
-    steps: Iterator[tuple[Frame, TrackedFrame]] = with_frames(decoded_ahead(clip, batcher), track)
+    steps: Iterator[tuple[Frame, TrackedFrame]] = with_frames(batcher.decode_ahead(clip), track)
     if tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
         steps = with_workers(steps, clip, net.device, [net, options.encoder])
 
@@ -105,11 +105,6 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
         )
         for frame, step in steps
     )
-
-
-def decoded_ahead(clip: Clip, batcher: Batcher) -> Iterator[Frame]:
-    """Yield the frames of a clip. Files are decoded a batch ahead, while a tracker goes through the previous one."""
-    return (frame for frame, _ in batcher.map_clip(iter, clip))
 
 
 def query_positions(query_frames: np.ndarray, clip: Clip) -> list[int]:

@@ -1,0 +1,37 @@
+"""Copying batches to a device and back."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from midway_hub.media.clip import Pixels
+from midway_hub.processing.arrays import pixels_from_array
+
+
+def upload(frames: Sequence[Pixels], device: torch.device) -> Tensor:
+    """Stack frames of one size on a device, without waiting for it.
+
+    Returns:
+        (n, 3, H, W), uint8 if all frames are, and otherwise float32 in [0, 1].
+    """
+    if all(isinstance(frame, np.ndarray) and frame.dtype == np.uint8 for frame in frames):
+        return to_device(torch.from_numpy(np.stack(frames)), device).movedim(-1, 1)
+    tensors = [frame if isinstance(frame, Tensor) else pixels_from_array(frame, "frame") for frame in frames]
+    if len({tensor.device for tensor in tensors}) > 1:
+        tensors = [to_device(tensor, device) for tensor in tensors]
+    return to_device(torch.stack(tensors), device)
+
+
+def to_device(tensor: Tensor, device: torch.device) -> Tensor:
+    """Copy a tensor to a device; to a CUDA device from pinned memory, so that the host does not wait."""
+    if tensor.is_cpu and device.type == "cuda":
+        return tensor.pin_memory().to(device, non_blocking=True)
+    return tensor.to(device)
+
+
+def download(batch: Tensor) -> list[np.ndarray]:
+    """Copy a batch to the host at once, and return one array per row. Keeping one does not keep the others."""
+    rows = batch.contiguous().cpu().numpy()
+    return [*rows] if len(rows) == 1 else [row.copy() for row in rows]
