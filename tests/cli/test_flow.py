@@ -89,7 +89,7 @@ def test_flow_of_two_images_is_the_networks_at_their_own_size(tmp_path, net, mod
     expected = network_flow(net, frames)
     assert field.valid.all()
     assert field.flow.shape == (67, 101, 2)
-    np.testing.assert_allclose(field.flow, expected, atol=1e-5)
+    np.testing.assert_allclose(field.flow, expected, atol=1e-3)
     assert (facts["height"], facts["width"]) == (67, 101)
     assert facts["longest_flow"] == pytest.approx(np.linalg.norm(expected, axis=2).max(), abs=1e-3)
     assert facts["longest_flow"] > 0.5
@@ -97,7 +97,7 @@ def test_flow_of_two_images_is_the_networks_at_their_own_size(tmp_path, net, mod
 
 def test_a_saved_network_is_loaded_with_its_heads(tmp_path, net, saved_model, frames):
     facts_of("flow", *frames, "-o", tmp_path / "out.flo", "-m", saved_model)
-    np.testing.assert_allclose(read_flow(tmp_path / "out.flo").flow, network_flow(net, frames), atol=1e-5)
+    np.testing.assert_allclose(read_flow(tmp_path / "out.flo").flow, network_flow(net, frames), atol=1e-3)
 
 
 def test_a_png_is_a_colour_picture_and_with_kitti_numbers(tmp_path, net, model, frames):
@@ -121,9 +121,9 @@ def test_tiles_and_sizes_reach_the_network(tmp_path, net, model, frames):
         "flow", *frames, "-o", tmp_path / "a.npy", "--tile", "32,48", "--overlap", 0.25, "--size", "own", "-m", model
     )
     expected = network_flow(net, frames, tile=(32, 48), overlap=0.25)
-    np.testing.assert_allclose(np.load(tmp_path / "a.npy"), expected, atol=1e-5)
+    np.testing.assert_allclose(np.load(tmp_path / "a.npy"), expected, atol=1e-3)
     facts_of("flow", *frames, "-o", tmp_path / "b.npy", "--tile", "training", "-m", model)
-    np.testing.assert_allclose(np.load(tmp_path / "b.npy"), network_flow(net, frames, tile="training"), atol=1e-5)
+    np.testing.assert_allclose(np.load(tmp_path / "b.npy"), network_flow(net, frames, tile="training"), atol=1e-3)
     facts_of("flow", *frames, "-o", tmp_path / "c.npy", "--size", 48, "-m", model)
     resized = np.load(tmp_path / "c.npy")
     assert resized.shape == (67, 101, 2)

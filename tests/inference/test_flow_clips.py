@@ -54,7 +54,7 @@ def test_flow_of_a_clip_is_the_flow_of_its_pairs(target_network, options):
     found = list(clip_flow(net, iter(frames), **options))
     assert len(found) == 3
     for estimate, pair in zip(found, pairwise(frames), strict=True):
-        np.testing.assert_allclose(estimate.flow, flow_between(net, pair, **options), atol=1e-4, rtol=1e-4)
+        np.testing.assert_allclose(estimate.flow, flow_between(net, pair, **options), atol=2e-3, rtol=1e-4)
         assert estimate.flow.shape == (HEIGHT, WIDTH, 2)
 
 

@@ -37,7 +37,7 @@ def count_passes(net):
 @pytest.mark.parametrize("flow_head", [DPT, CORRELATION], ids=["dpt", "correlation"])
 def test_features_motion_flow_and_classes_share_one_pass_per_frame(target_network, flow_head):
     net = make_minimal_net(target_network=target_network, flow_head=flow_head, segmentation_head=CLASSES)
-    flows = list(clip_flow(net, FRAMES))
+    flows = list(clip_flow(net, iter(FRAMES)))
     labels = [labels_of(net, frame) for frame in FRAMES]
 
     passes = count_passes(net)
@@ -82,7 +82,7 @@ def test_the_caller_may_reuse_its_buffer(model, dtype):
     if model == "dis":
         pytest.importorskip("cv2")
     net = make_peer(model) if model == "dis" else MidwayNetwork.from_pretrained(model)
-    wanted = [estimate.flow for estimate in clip_flow(net, FRAMES)]
+    wanted = [estimate.flow for estimate in clip_flow(net, iter(FRAMES))]  # one at a time, as from the camera
     np.testing.assert_allclose([estimate.flow for estimate in clip_flow(net, camera(dtype))], wanted, atol=0.01)
     if model != "dis":
         stream = MotionStream(net, flow=True)

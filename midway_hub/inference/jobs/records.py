@@ -7,8 +7,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from huggingface_hub.utils import WeakFileLock
-
 from midway_hub.media.files import changes, differences, need_keys, read_json, some_of, write_json
 from midway_hub.reuse import IDENTITY, claim
 
@@ -42,6 +40,8 @@ def claim_folder(
     Raises:
         OutputExistsError: Its files were created with other settings, from other inputs, or by another program.
     """
+    from huggingface_hub.utils import WeakFileLock  # the default flow imports this module, and starts without it
+
     file = folder / record
     contents: dict[str, Any] = {"request": dict(request), "sources": dict(made_of), IDENTITY: dict(identity or {})}
     with WeakFileLock(folder / f".{record}.lock") if others else nullcontext():

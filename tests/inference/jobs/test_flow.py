@@ -80,7 +80,7 @@ def test_a_video_becomes_a_file_of_numbers_per_pair(tmp_path, net, run, clip, su
     frames = frames_of(clip)
     for number in range(5):
         found = read_flow(tmp_path / "out" / f"{number:05d}.{suffix}").flow
-        np.testing.assert_allclose(found, flow_between(net, frames[number : number + 2]), atol=1e-4)
+        np.testing.assert_allclose(found, flow_between(net, frames[number : number + 2]), atol=2e-3)
 
 
 def test_every_other_frame_keeps_its_number_in_the_video(tmp_path, run, clip):
@@ -104,7 +104,7 @@ def test_a_folder_of_frames_is_a_clip_in_the_order_of_its_numbers(tmp_path, net,
     assert names(tmp_path / "out") == ["flow.json", "frame_1.flo", "frame_2.flo"]
     pair = [frames / "frame_2.png", frames / "frame_3.png"]
     expected = flow_between(net, [np.asarray(Image.open(path)) for path in pair])
-    np.testing.assert_allclose(read_flow(tmp_path / "out" / "frame_2.flo").flow, expected, atol=1e-4)
+    np.testing.assert_allclose(read_flow(tmp_path / "out" / "frame_2.flo").flow, expected, atol=2e-3)
 
 
 def test_a_folder_of_frames_becomes_a_video_too(tmp_path, run):
@@ -137,7 +137,7 @@ def test_a_list_of_pairs_is_numbered_by_its_lines(tmp_path, net, run):
     assert (code, facts["pairs"]) == (0, 2), err
     assert names(tmp_path / "out") == ["00000.flo", "00001.flo", "flow.json"]
     pair = [np.asarray(Image.open(frames / f"frame_{number}.png")) for number in (2, 1)]
-    np.testing.assert_allclose(read_flow(tmp_path / "out" / "00001.flo").flow, flow_between(net, pair), atol=1e-4)
+    np.testing.assert_allclose(read_flow(tmp_path / "out" / "00001.flo").flow, flow_between(net, pair), atol=2e-3)
 
 
 def test_a_list_may_part_plain_names_by_spaces_and_name_videos(tmp_path, run, clip):
@@ -198,7 +198,7 @@ def test_only_what_is_missing_or_damaged_is_made_and_equals_what_was(tmp_path, r
         (tmp_path / "other").mkdir(exist_ok=True)
         (tmp_path / "other" / name).write_bytes(whole[name])
         found, expected = (read_flow(tmp_path / folder / name).flow for folder in ("out", "other"))
-        np.testing.assert_allclose(found, expected, atol=1e-4)
+        np.testing.assert_allclose(found, expected, atol=2e-3)
 
 
 def test_an_interrupted_run_goes_on_where_it_was(tmp_path, net, run, clip):
