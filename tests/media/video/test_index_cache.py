@@ -328,7 +328,7 @@ def test_a_worker_process_finds_what_another_kept(clip, kept):
 
 
 def test_the_processes_and_restarts_of_a_run_share_the_lists_in_its_directory(tmp_path, clip, walks, monkeypatch):
-    def one_step(run):
+    def one_step(run, interrupt):
         next(iter(run.batches.iterate(0, 1)))
         raise InterruptedError
 
