@@ -203,8 +203,7 @@ def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
 def read_windows(entry: ClipEntry, reading: Reading, window: float | None) -> Generator[list[Clip]]:
     """Open a clip, yield the list of its windows once, and close it; `map_windows` describes the errors."""
     with open_video_clip(entry.source, reading) as clip:
-        if window is not None and round(window * clip.fps) < 2:
-            raise ValueError(f"window={window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
+        check_window_length(window, clip)
         yield split_windows(cut_segment(clip, entry.seconds), window)
 
 
@@ -270,6 +269,12 @@ def map_windows(
     if failures == len(entries):
         raise ValueError(f"none of the {len(entries)} videos could be used")
     report(total, total)
+
+
+def check_window_length(window: float | None, clip: Clip) -> None:
+    """Raise a ValueError if a window, in seconds, is shorter than two frames of a clip."""
+    if window is not None and round(window * clip.fps) < 2:
+        raise ValueError(f"window={window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
 
 
 def check_window(window: Any) -> None:

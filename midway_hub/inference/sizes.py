@@ -4,8 +4,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from numbers import Integral
 from typing import Literal
 
-from torch import Tensor
-
 from midway_hub.media.clip import Frame, size_of
 from midway_hub.tracking.point_options import MAX_SIZE
 
@@ -35,17 +33,8 @@ def check_size(number: int, size: Sequence[int], first: Sequence[int]) -> None:
         )
 
 
-def of_one_size(frames: Iterable[Tensor]) -> Iterator[Tensor]:
-    """Pass on frames (3, H, W), checking that their size stays the same."""
-    first: Sequence[int] = ()
-    for number, frame in enumerate(frames):
-        first = first or frame.shape[-2:]
-        check_size(number, frame.shape[-2:], first)
-        yield frame
-
-
 def of_one_clip(frames: Iterable[Frame]) -> Iterator[Frame]:
-    """Do as `of_one_size` for the frames of a clip, which know their numbers."""
+    """Pass on the frames of a clip, checking that their size stays the same."""
     first: Sequence[int] = ()
     for frame in frames:
         size = size_of(frame.pixels)

@@ -8,7 +8,7 @@ from typing import Any, get_args
 import numpy as np
 
 from midway_hub.actions.descriptor import DESCRIPTOR
-from midway_hub.actions.embedding import ClipEncoder, Part, check_window, split_windows
+from midway_hub.actions.embedding import ClipEncoder, Part, check_window, check_window_length, split_windows
 from midway_hub.inference.features import Rows
 from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings
 from midway_hub.inference.jobs.embeddings import VECTORS, run_embedding_job
@@ -87,8 +87,7 @@ class _ClipExtractor(Extractor):
         clip = frames.clip
         if len(frames) < 2:
             raise ValueError(f"a clip needs at least two frames, got {len(frames)}; for a still image, use embed")
-        if self.window is not None and round(self.window * clip.fps) < 2:
-            raise ValueError(f"window={self.window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
+        check_window_length(self.window, clip)
         return split_windows(clip, self.window)
 
     def compute(self, sources: Iterable[Iterable[Clip]]) -> Generator[Iterator[tuple[Clip, np.ndarray]]]:
