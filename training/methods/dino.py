@@ -12,7 +12,6 @@ from typing import Any, ClassVar
 
 import torch
 import torch.distributed as dist
-import torch.nn.functional as F
 from pydantic import Field
 from torch import Tensor, nn
 
@@ -23,7 +22,13 @@ from midway_hub.training.data.views.draw import DinoViews
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, hub_network, register
 from midway_hub.training.methods.initial import EncoderInitial, initialise_encoder
-from midway_hub.training.methods.losses import at_least_float32, dino_loss, entropy, teacher_probabilities
+from midway_hub.training.methods.losses import (
+    at_least_float32,
+    dino_loss,
+    entropy,
+    feature_spread,
+    teacher_probabilities,
+)
 from midway_hub.training.methods.optimization import DecaySchedule, TeacherSettings
 from midway_hub.training.methods.teachers import DinoHead, HeadSettings
 
@@ -140,7 +145,7 @@ class DinoNetwork(nn.Module):
                 "teacher_entropy": teacher_entropy,
                 "teacher_student_kl": loss.detach() - teacher_entropy,
                 "centre_length": self.centre.norm(),
-                "feature_spread": _feature_spread(teacher_features),
+                "feature_spread": feature_spread(teacher_features.flatten(0, 1)),
             }
         return StepOutput(losses={"dino": settings.dino_weight * loss}, diagnostics=diagnostics)
 
@@ -240,9 +245,3 @@ def require_views(batch: Mapping[str, Tensor], *names: str) -> list[Tensor]:
     if missing:
         raise ValueError(f"the batch contains the views {sorted(batch)}, but this method also needs {missing}")
     return [batch[name] for name in names]
-
-
-def _feature_spread(features: Tensor) -> Tensor:
-    """Return the mean per-channel standard deviation of L2-normalised features (B, V, D), multiplied by √D."""
-    directions = F.normalize(at_least_float32(features).flatten(0, -2), dim=-1)
-    return directions.std(dim=0, correction=0).mean() * directions.shape[-1] ** 0.5

@@ -63,6 +63,15 @@ def entropy(probabilities: Tensor) -> Tensor:
     return torch.special.entr(probabilities).sum(dim=-1).mean()
 
 
+def feature_spread(features: Tensor) -> Tensor:
+    """Return how much features (B, ..., D) differ along their first axis: 0 if not at all, 1 if they are isotropic.
+
+    It is the mean standard deviation of the channels of the L2-normalised features, multiplied by √D.
+    """
+    directions = F.normalize(at_least_float32(features), dim=-1)
+    return directions.std(dim=0, correction=0).mean() * directions.shape[-1] ** 0.5
+
+
 def prediction_loss(predicted: Tensor, target: Tensor) -> Tensor:
     """Squared distance of unit vectors, 2 − 2·cos, averaged over batch and tokens (paper section 3).
 

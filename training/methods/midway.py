@@ -19,6 +19,7 @@ Shapes: B frame pairs, N patches per crop (1+N tokens with CLS), and D channels 
 """
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import ClassVar
 
 import torch
@@ -26,6 +27,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig
+from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.outputs import Motion
 from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import StepOutput
@@ -33,6 +35,7 @@ from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.dino import Dino, DinoNetwork, DinoSettings, require_views
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics
 from midway_hub.training.methods.losses import dino_loss, prediction_loss
+from midway_hub.training.methods.token_augmentation import TokenAugmentation, augment_tokens
 
 
 class MidwaySettings(DinoSettings):
@@ -47,6 +50,9 @@ class MidwaySettings(DinoSettings):
     """Standard deviation of the motion tokens' normal initialisation. With the paper's 0 the tokens are identical and
     stay so, acting as a single token.
     """
+
+    augmentation: TokenAugmentation = TokenAugmentation()
+    """For projected dynamics, such as those of `midway_dino_s16`: motion that is added to the feature maps."""
 
 
 class MidwayPretrainingNetwork(DinoNetwork):
@@ -90,7 +96,11 @@ class MidwayPretrainingNetwork(DinoNetwork):
             teacher_tokens = dict(zip(blocks, self.model.teacher.tokens(frames, blocks), strict=True))
 
         # Prediction loss at every level, in both directions of time
-        prediction = predict_other_frames(self.model.dynamics, student_tokens, teacher_tokens, grid)
+        dynamics = self.model.dynamics
+        if isinstance(dynamics, ProjectedDynamics):
+            prediction = predict_projected(dynamics, student_tokens, teacher_tokens, grid, self.settings.augmentation)
+        else:
+            prediction = predict_other_frames(dynamics, student_tokens, teacher_tokens, grid)
         dynamics_losses = {name: self.settings.dynamics_weight * loss for name, loss in prediction.losses.items()}
 
         # The engine minimises the sum of all losses. The released recipe also sums the levels; the paper averages them.
@@ -131,6 +141,43 @@ def predict_other_frames(
         losses[f"dynamics_{level}"] = prediction_loss(predicted, target_tokens[level])
         diagnostics[f"copy_error_{level}"] = prediction_loss(teacher_tokens[level], target_tokens[level])
     return StepOutput(losses=losses, diagnostics=diagnostics)
+
+
+def predict_projected(
+    dynamics: ProjectedDynamics,
+    student_tokens: Mapping[int, Tensor],
+    teacher_tokens: Mapping[int, Tensor],
+    grid: tuple[int, int],
+    augmentation: TokenAugmentation,
+    *,
+    flip_signs: bool = True,
+) -> StepOutput:
+    """Project and augment the tokens of both encoders, and compute the losses of `predict_other_frames` on them.
+
+    Args:
+        dynamics: Its projection is fixed, but gradients pass through it to the student.
+        student_tokens: Tokens (2B, 1+N, D) by encoder block. Rows 2i and 2i + 1 are the two frames of pair i.
+        teacher_tokens: The teacher's tokens of the same frames in the same order, without gradient.
+        grid: Patch grid (h, w).
+        augmentation: The motion to add.
+        flip_signs: Flip the signs of random channels where they enter the midway path, which keeps appearance out of
+            the motion latents.
+    """
+    student = dynamics.project(student_tokens, grid)
+    teacher = dynamics.project(teacher_tokens, grid)
+    blocks = list(student)
+
+    # Both encoders and all blocks get the same augmentation
+    stacked = torch.stack([*student.values(), *teacher.values()], dim=2)  # (2B, 1+N, 2·blocks, C)
+    pairs, window = augment_tokens(stacked.unflatten(0, (-1, 2)), grid, augmentation)
+    student_features, teacher_features = pairs.flatten(0, 1).chunk(2, dim=2)
+    student = dict(zip(blocks, student_features.unbind(2), strict=True))
+    teacher = dict(zip(blocks, teacher_features.detach().unbind(2), strict=True))
+
+    signs = None
+    if flip_signs:
+        signs = 2 * torch.randint(2, (len(stacked), 1, dynamics.feature_dim), device=stacked.device) - 1
+    return predict_other_frames(partial(dynamics.forward_projected, signs=signs), student, teacher, window)
 
 
 def swap_frames(tokens: Tensor) -> Tensor:

@@ -4,7 +4,6 @@ The encoder is frozen, and its features are reduced by PCA. The only loss is the
 """
 
 from collections.abc import Iterable, Mapping
-from functools import partial
 from typing import Any, ClassVar
 
 import torch
@@ -19,9 +18,9 @@ from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.latent_dynamics import FrozenEncoderMethod, FrozenEncoderNetwork
 from midway_hub.training.methods.local_attention import initialise_local_attention
-from midway_hub.training.methods.midway import predict_other_frames
+from midway_hub.training.methods.midway import predict_projected
 from midway_hub.training.methods.optimization import AdamWSettings, ConstantTeacherSettings
-from midway_hub.training.methods.token_augmentation import TokenAugmentation, augment_tokens
+from midway_hub.training.methods.token_augmentation import TokenAugmentation
 
 WHITENING = 0.25  # principal components are divided by this power of their variance; 0.5 would whiten them fully
 MIN_VARIANCE = 1e-6  # keeps components that the data lack finite
@@ -63,18 +62,11 @@ class ProjectedDynamicsNetwork(FrozenEncoderNetwork):
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
         """Compute the losses of `predict_other_frames` for a batch that `tokens` takes."""
-        dynamics = self.model.dynamics
-        projected = dynamics.project(self.tokens(batch), self.grid)
-
-        # All blocks get the same augmentation
-        pairs = torch.stack(list(projected.values()), dim=2).unflatten(0, (-1, 2))  # (B, 2, 1+N, blocks, C)
-        pairs, grid = augment_tokens(pairs, self.grid, self.settings.augmentation)
-        features = dict(zip(projected, pairs.flatten(0, 1).unbind(2), strict=True))
-
-        signs = None
-        if self.settings.flip_signs:
-            signs = 2 * torch.randint(2, (2 * len(pairs), 1, dynamics.feature_dim), device=pairs.device) - 1
-        return predict_other_frames(partial(dynamics.forward_projected, signs=signs), features, features, grid)
+        settings = self.settings
+        tokens = self.tokens(batch)  # the frozen encoder is both student and teacher
+        return predict_projected(
+            self.model.dynamics, tokens, tokens, self.grid, settings.augmentation, flip_signs=settings.flip_signs
+        )
 
 
 @torch.no_grad()

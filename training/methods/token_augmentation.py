@@ -1,4 +1,4 @@
-"""Augmentation of cached feature maps: it adds camera and object motion without running the encoder again."""
+"""Augmentation of feature maps: it adds camera and object motion without running the encoder again."""
 
 from typing import Annotated
 
@@ -6,6 +6,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from midway_hub._batching.transfer import to_device
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.needs import Range, within
 
@@ -41,7 +42,14 @@ def augment_tokens(tokens: Tensor, grid: Grid, settings: TokenAugmentation) -> t
     Returns:
         Tokens (B, 2, 1+n, ...) and their patch grid.
     """
-    maps = tokens[:, :, 1:].unflatten(2, grid)
+    # The indices of the tokens are rearranged on the CPU, so the device and autograd see a single operation.
+    indices, window = _rearrange(torch.arange(tokens.shape[:3].numel()).view(tokens.shape[:3]), grid, settings)
+    selected = tokens.flatten(0, 2).index_select(0, to_device(indices.flatten(), tokens.device))
+    return selected.unflatten(0, indices.shape), window
+
+
+def _rearrange(indices: Tensor, grid: Grid, settings: TokenAugmentation) -> tuple[Tensor, Grid]:
+    maps = indices[:, :, 1:].unflatten(2, grid)
     window = _draw_size(grid, settings.window)
 
     pairs = []
@@ -54,7 +62,7 @@ def augment_tokens(tokens: Tensor, grid: Grid, settings: TokenAugmentation) -> t
             for frame, box, rectangle in zip(pair, boxes, _crop_pair(donor, size, shift=0), strict=True):
                 frame[box] = rectangle
         pairs.append(pair.flatten(1, 2))
-    return torch.cat([tokens[:, :, :1], torch.stack(pairs)], dim=2), window
+    return torch.cat([indices[:, :, :1], torch.stack(pairs)], dim=2), window
 
 
 def _crop_pair(frames: Tensor, size: Grid, *, shift: float) -> Tensor:

@@ -32,6 +32,7 @@ from midway_hub.training.engine.protocol import Derived
 from midway_hub.training.methods import METHODS, Method
 from midway_hub.training.methods.backbone import BackboneMethod
 from midway_hub.training.methods.latent_dynamics import FrozenEncoderMethod
+from midway_hub.training.methods.midway import Midway
 from midway_hub.training.runs.pretraining_config import RunConfig
 from midway_hub.training.tasks.base import ContinuedSettings, WeightMatch, format_shape
 
@@ -183,8 +184,32 @@ def warm_start(
     else:
         method = make(begun.architecture)
 
-    method.go_on(begun.new, alone=begun.alone, layer_decay=config.start.layer_decay)
+    start = config.start
+    if start.trained_blocks is not None:
+        _freeze_first_blocks(method, start.trained_blocks)
+    method.go_on(begun.new, alone=begun.alone, layer_decay=start.layer_decay, encoder_lr_scale=start.encoder_lr_scale)
     return method, begun
+
+
+def _freeze_first_blocks(method: Method, trained_blocks: int) -> None:
+    """Freeze the student except for its last blocks and its final norm; with 0 blocks, freeze all of it.
+
+    Raises:
+        ConfigError: The method trains no ViT, or one with fewer blocks.
+    """
+    network = method.readable
+    if isinstance(method, FrozenEncoderMethod) or not isinstance(network, MidwayNetwork):
+        raise ConfigError(
+            f"start.trained_blocks is {trained_blocks}, but method {method.name} does not train a ViT; set it to null"
+        )
+    depth = network.config.depth
+    if trained_blocks > depth:
+        raise ConfigError(f"start.trained_blocks is {trained_blocks}, but the encoder has only {depth} blocks")
+
+    encoder = network.student.requires_grad_(False)
+    if trained_blocks:
+        encoder.blocks[-trained_blocks:].requires_grad_(True)
+        encoder.norm.requires_grad_(True)
 
 
 def open_checkpoint(start: ContinuedSettings, *, local_files_only: bool = False) -> Checkpoint:
@@ -232,16 +257,25 @@ def _adapt_to_method(network: MidwayNetwork, config: RunConfig) -> None:
         )
 
     own = network.config
-    if trains_encoder and own.encoder is None and (own.has_warp_dynamics or own.projection_dim is not None):
-        _log.warning(
-            "method %s cannot train the dynamics of %s; only its encoder is used",
-            config.method.name,
-            config.start.weights,
-        )
+    if trains_encoder and own.encoder is None and (reason := _reason_to_drop_dynamics(own, config)):
+        _log.warning("only the encoder of %s is used, because %s", config.start.weights, reason)
         del network.dynamics
         paper = MidwayConfig()
         own.update({"dynamics": False, "encoder_mlp_ratio": own.encoder_mlp_ratio or own.mlp_ratio})
         own.update({name: getattr(paper, name) for name in (*DYNAMICS, "predictor", "mlp_ratio")})
+
+
+def _reason_to_drop_dynamics(stored: MidwayConfig, config: RunConfig) -> str | None:
+    """Return why warping or projected dynamics give way to the paper's in a run that trains the encoder, or None."""
+    is_projected = stored.projection_dim is not None
+    if stored.has_warp_dynamics or (is_projected and not issubclass(config.method_class, Midway)):
+        return f"method {config.method.name} cannot train its dynamics"
+    if not is_projected:
+        return None
+    if config.start.dynamics == "reinitialised":
+        return "start.dynamics is reinitialised"
+    changed = [name for name, value in config.model.items() if name in DYNAMICS and value != getattr(stored, name)]
+    return f"model.{changed[0]} asks for other dynamics" if changed else None
 
 
 def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, Any]:
@@ -341,6 +375,11 @@ def _explain_warm_start(
         yield Derived(
             "learning rate of a block", f"{start.layer_decay:g} x that of the next block", "start.layer_decay"
         )
+    if start.encoder_lr_scale != 1:
+        rate = f"{start.encoder_lr_scale:g} x that of the other parts"
+        yield Derived("learning rate of the encoder", rate, "start.encoder_lr_scale")
+    if start.trained_blocks is not None:
+        yield Derived("trained blocks of the encoder", start.trained_blocks, "start.trained_blocks")
 
 
 # Weights

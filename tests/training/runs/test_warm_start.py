@@ -306,3 +306,56 @@ def test_midway_trains_a_published_encoder(weights):
     output = network({"globals": views, "locals": torch.randn(1, 2, 3, 32, 32), "dense": views[:, :2]})
     sum(output.losses.values()).backward()
     assert network.model.student.pos_embed.grad.any()
+
+
+@pytest.mark.whole
+def test_continue_starts_from_all_of_midway_dino_s16():
+    overrides = ["data.path=.", "start.weights=midway_dino_s16", "method.head={hidden: 8, prototypes: 8}"]
+    method = method_of(load_config("continue", overrides))
+    model = method.network.model
+    views = torch.randn(1, 4, 3, 64, 64)
+    expected = MidwayNetwork.from_pretrained("midway_dino_s16").infer_motion(views[:, 0], views[:, 1])
+    actual = method.export().infer_motion(views[:, 0], views[:, 1])
+    torch.testing.assert_close(actual.predicted, expected.predicted, atol=1e-4, rtol=1e-4)
+
+    # The prediction loss alone reaches the encoder, through the fixed projection
+    output = method.network({"globals": views, "locals": views[:, :0], "dense": views[:, :2]})
+    output.losses["dynamics_4"].backward()
+    assert model.student.pos_embed.grad.any()
+    assert model.dynamics.motion_tokens.grad.any()
+    assert all(parameter.grad is None for parameter in model.teacher.parameters())
+
+
+@pytest.mark.parametrize("blocks", [0, 1])
+def test_only_the_last_blocks_are_trained(blocks, tmp_path):
+    pretrain(smoke(PICO, f"start.trained_blocks={blocks}", "start.head_warmup_steps=0"), tmp_path)
+    initial = MidwayNetwork.from_pretrained("midway_pico")
+    before = initial.state_dict()
+    after = MidwayNetwork.from_pretrained(tmp_path / "export").state_dict()
+    changed = {name for name in after if name.startswith("student.") and not torch.equal(before[name], after[name])}
+    trained = (f"student.blocks.{initial.config.depth - 1}.", "student.norm.") if blocks else ()
+    assert changed == {name for name in after if name.startswith(trained)}
+    assert not torch.equal(before["dynamics.motion_tokens"], after["dynamics.motion_tokens"])
+
+
+@pytest.mark.parametrize(
+    ("recipe", "override"),
+    [
+        ("smoke", "start.trained_blocks=99"),
+        ("small/latent_dynamics", "start.trained_blocks=1"),
+    ],
+)
+def test_inapplicable_trained_blocks_are_refused(recipe, override):
+    with pytest.raises(ConfigError, match=override.partition("=")[0]):
+        method_of(load_config(recipe, [PICO, override]))
+
+
+def test_encoder_has_its_own_learning_rate():
+    method = method_of(smoke(PICO, "start.encoder_lr_scale=0.1", "start.layer_decay=0.5", "start.head_warmup_steps=0"))
+    optimizer = method.make_optimizer()
+    rate = method.schedule(optimizer, 2)["learning_rate"]
+    scales = {parameter: group["lr"] / rate for group in optimizer.param_groups for parameter in group["params"]}
+    model = method.network.model
+    assert scales[model.dynamics.motion_tokens] == scales[method.network.student_head.mlp[0].weight] == 1
+    assert scales[model.student.norm.weight] == pytest.approx(0.1)
+    assert scales[model.student.blocks[-1].norm1.weight] == pytest.approx(0.05)
