@@ -12,6 +12,7 @@ from midway_hub.training.data.packs.layout import PackSettings, frames_to_keep
 from midway_hub.training.data.settings import GapSettings
 
 MIN_FRAMES_PER_VIDEO = 32  # if the limit leaves fewer, some videos are left out instead
+MAX_HELD_OUT_VIDEOS = 32  # that `choose_held_out` opens, unless they are very short
 MIN_RUN_LENGTH = 8  # consecutive frames, where a video has more than its share of the limit
 
 
@@ -133,6 +134,19 @@ def choose_footage(
         name = short[(number + 1) * len(short) // count - 1]
         footage.held_out[name] = footage.training.pop(name)
     return footage
+
+
+def choose_held_out(
+    videos: Sequence[tuple[str, str]], gap: GapSettings, *, held_out: float, reader: str = "auto"
+) -> dict[str, int]:
+    """Hold out footage as `choose_footage` does, but only of a few videos from all over the list.
+
+    Returns:
+        The number of the first held-out frame, by the name of the video; 0 for one that is held out whole.
+    """
+    max_frames = MAX_HELD_OUT_VIDEOS * MIN_FRAMES_PER_VIDEO
+    footage = choose_footage(videos, gap, fps=None, max_frames=max_frames, held_out=held_out, reader=reader)
+    return {name: frames[0] if name in footage.training else 0 for name, frames in footage.held_out.items()}
 
 
 def _read_candidates(path: str, gap: GapSettings, fps: float | None, reader: str) -> _Candidates:

@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import safetensors.torch
 import torch
@@ -21,6 +21,8 @@ from midway_hub.training.engine.run_log import RunLog, check_writers
 from midway_hub.training.engine.step import Feed, Guard, OptimizerStep, RandomState, Step, preserved, seed_all
 
 _log = logging.getLogger("midway_hub")
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -157,8 +159,13 @@ class _Loop:
         save_steps = settings.checkpoint_every_steps
         save_minutes = settings.checkpoint_every_minutes
 
-        # Repeat an evaluation that a signal cancelled.
-        if self.probes_pending:
+        # Measure the starting weights, or repeat an evaluation that a signal cancelled.
+        if not self.steps_done:
+            self._run_due_probes(interrupt)
+            if self.probes_pending:
+                self._save_checkpoint()
+                return "interrupted"
+        elif self.probes_pending:
             self._run_due_probes(interrupt)
             if self.probes_pending:
                 return "interrupted"
@@ -217,7 +224,11 @@ class _Loop:
 
         After a signal they are left pending instead, because they may outlast the job scheduler's grace period.
         """
-        due = [probe for probe in self.run.probes if self.steps_done % probe.every == 0]
+        step = self.steps_done
+        due = [probe for probe in self.run.probes if step and step % probe.every == 0]
+        monitor = self.run.monitor
+        if monitor is not None and (step % monitor.every == 0 or step == self.run.run_length.steps):
+            due.append(monitor)
 
         def evaluate() -> bool:
             """Return False if a signal cancelled the probes."""
@@ -227,6 +238,8 @@ class _Loop:
                 return False
             if metrics:
                 self.log.values(self.steps_done, metrics)
+            if monitor is not None and (monitored := _select_prefix(f"{monitor.name}/", metrics)):
+                self.log.review(step, monitor.review(step, monitored))
             if self.best is not None:
                 self.best.observe(self.steps_done, metrics, self.run.trainable.network)
             for error in errors:
@@ -344,7 +357,7 @@ def _add_prefix(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]
     return {prefix + name: value for name, value in tensors.items()}
 
 
-def _select_prefix(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _select_prefix(prefix: str, state: Mapping[str, T]) -> dict[str, T]:
     """Return the entries whose name starts with `prefix`, with the prefix removed."""
     return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
 

@@ -118,6 +118,27 @@ class Probe(Protocol):
         ...
 
 
+@dataclass(frozen=True)
+class Review:
+    """What the metrics of a `Monitor` mean.
+
+    Attributes:
+        summary: One line for the log.
+        warnings: The signs that the run is failing, by their kind.
+    """
+
+    summary: str
+    warnings: Mapping[str, str]
+
+
+class Monitor(Probe, Protocol):
+    """A probe that tells whether a run is learning. It also runs before the first step and after the last one."""
+
+    def review(self, step: int, metrics: Mapping[str, float]) -> Review:
+        """Interpret the metrics that the probe returned after `step` optimizer steps."""
+        ...
+
+
 # Runs
 
 
@@ -232,6 +253,7 @@ class Run:
         seed: Seed of the global RNGs, which dropout and the like draw from. It is combined with the rank.
         alike: Seed all ranks identically instead.
         probes: Evaluations to run periodically.
+        monitor: Tells whether the run is learning; its warnings are logged and recorded as incidents.
         keep: Criterion for the best weights, which are then saved in every checkpoint. None keeps only the last ones.
         start: Identifies the starting weights in `run.json`; None for random initialization. Starting weights are saved
             as the checkpoint of step 0, so that resuming does not need their source.
@@ -248,6 +270,7 @@ class Run:
     seed: int = 0
     alike: bool = False
     probes: Sequence[Probe] = ()
+    monitor: Monitor | None = None
     keep: Keep | None = None
     start: Mapping[str, Any] | None = None
     may_change: Iterable[str] = ()

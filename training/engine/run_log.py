@@ -17,7 +17,7 @@ from midway_hub._console import ERR
 from midway_hub._progress import Lines, duration
 from midway_hub.media.files import explain_full_disk, sync
 from midway_hub.plugins import how_to_install
-from midway_hub.training.engine.protocol import Run, RunLength
+from midway_hub.training.engine.protocol import Review, Run, RunLength
 from midway_hub.training.engine.run_directory import RunDirectory
 from midway_hub.training.engine.settings import EngineSettings
 
@@ -37,6 +37,7 @@ class RunLog:
         self._run_length = run.run_length
         self._heartbeat_seconds = settings.heartbeat_seconds
         self._collapse = CollapseMonitor(run.trainable.collapse_values(), patience=settings.collapse_patience_steps)
+        self._failures: set[str] = set()  # the kinds of warnings in the last review
 
         self._metrics_file = JsonLines(directory.metrics)
         self._writers: list[JsonLines | _TensorBoard | _WeightsAndBiases] = [self._metrics_file]
@@ -87,9 +88,18 @@ class RunLog:
             _log.warning(warning)
             self._record.incident("collapse", done, {"loss": name, "warning": warning})
 
+    def review(self, done: int, review: Review) -> None:
+        """Log a monitor's summary, and those of its warnings that the previous review did not have."""
+        _log.info("step %d, %s", done, review.summary)
+        for kind, warning in review.warnings.items():
+            if kind not in self._failures:
+                _log.warning(warning)
+                self._record.incident(kind, done, {"warning": warning})
+        self._failures = set(review.warnings)
+
     def values(self, done: int, values: Mapping[str, float]) -> None:
         """Send metrics to every writer, together with the epoch and the time."""
-        line = {"epoch": self._run_length.epoch(done - 1), "time": time.time(), **values}
+        line = {"epoch": self._run_length.epoch(max(0, done - 1)), "time": time.time(), **values}
         for writer in self._writers:
             writer.write(done, line)
 

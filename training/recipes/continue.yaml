@@ -19,6 +19,7 @@ data:
   visits_per_step: 16
   epoch_pairs: 640            # 10 steps
   workers: 8
+validation: {every_steps: 100, held_out: 0.2}
 engine:
   precision: auto
   checkpoint_every_steps: 200

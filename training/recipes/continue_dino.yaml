@@ -17,5 +17,6 @@ data:
   workers: 0
   max_rejected: 0.5           # unusable videos are named and skipped
 feature_cache: {fps: 8, max_frames: 1200, held_out: 0.2}
+validation: {every_steps: 100}
 views: {size: 224}
 engine: {devices: 1, log_every: 50, checkpoint_every_steps: 100}

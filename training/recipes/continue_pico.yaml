@@ -23,6 +23,7 @@ data:
   workers: 1
 views: {global_size: 48, local_size: 32, local_count: 1, dense_size: 64, initial_area: null, dense_area: [0.15, 0.5],
         dense_color: false}
+validation: {every_steps: 50, held_out: 0.2}
 engine:
   accelerator: cpu
   devices: 1

@@ -10,4 +10,5 @@ data:
   gap: {seconds: [0.5, 1.0]}
   pairs_per_visit: 5
   visits_per_step: 40
+validation: {every_steps: 500}
 views: {size: 224}                  # whole patches of the encoder; [224, 392] for wide frames

@@ -112,6 +112,9 @@ def _warnings(record: RunRecord) -> Iterator[str]:
                 f"The run is marked as running, but its last heartbeat was {elapsed / 60:.0f} minutes before this "
                 "report was written. If the process has died, use `resume` to continue from the last checkpoint."
             )
+    for incident in run.get("incidents", ()):
+        if "warning" in incident:
+            yield f"At step {incident['step']:,}, {incident['warning']}."
     if count := run.get("incident_count", len(run.get("incidents", ()))):
         yield f"Incidents: {count}. See below."
     if not record.steps:
@@ -164,6 +167,7 @@ def _data_section(data: Mapping[str, Any]) -> Markup:
 METRIC_GROUPS = (
     ("clock", r"time|timestamp|epoch"),
     ("speed", r"(?:.*/)?(.*per_second|seconds.*|.*wait|.*memory.*)"),
+    ("held_out", r"held_out/.+"),
     ("probes", r".+/.+"),
     ("schedules", r"(learning_rate|weight_decay|.*momentum|.*temperature|loss_scale).*"),
     ("clipped", r".*clip.*"),
@@ -179,6 +183,7 @@ METRIC_GROUPS = (
 )
 # The groups in each section of the report; `clock` is not plotted
 SECTIONS = {
+    "Is the run learning?": ("held_out",),
     "Losses": ("total", "dino", "dynamics", "teacher", "task", "error"),
     "Probes": ("probes",),
     "Features and gradients": ("features", "gradients", "clipped"),
@@ -195,10 +200,13 @@ GROUP_TITLES = {
     "clipped": "Fraction of gradients clipped",
 }
 
+# Label and value of a horizontal line in the plot of a metric
+REFERENCES = {"held_out/error_over_copying": ("copying", 1.0), "held_out/feature_spread": ("collapse", 0.0)}
+
 LOG_SCALE_GROUPS = {"total", "dynamics", "gradients", "others"}
 MAX_LINEAR_RATIO = 30.0  # these groups get a log scale if the ratio of the largest to the smallest value exceeds this
 
-UNSMOOTHED_GROUPS = {"schedules", "probes"}
+UNSMOOTHED_GROUPS = {"schedules", "probes", "held_out"}
 SMOOTHING_FRACTION = 0.02  # window of the running mean for all other groups, as a fraction of the logged values
 
 MAX_TOOLTIP_STEPS = 20  # steps listed in the tooltip of an event marker
@@ -288,7 +296,7 @@ def _make_plot(record: RunRecord, group: str, title: str, curves: list[Curve]) -
         title=title,
         curves=curves,
         logarithmic=wide_range and group in LOG_SCALE_GROUPS,
-        reference=_collapse_reference(record) if group == "dino" else None,
+        reference=_collapse_reference(record) if group == "dino" else REFERENCES.get(curves[0].name),
     )
 
 

@@ -1,4 +1,4 @@
-"""Pretraining on videos whose features the run caches itself, and its error on the footage that it holds out."""
+"""Pretraining on videos whose features the run caches itself."""
 
 import logging
 import shutil
@@ -7,7 +7,6 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -16,30 +15,24 @@ from midway_hub.media.files import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features
-from midway_hub.training.data.clip import Clip, SampleError
 from midway_hub.training.data.dataset import Quarantine, Rejection
-from midway_hub.training.data.examples import example_batches
 from midway_hub.training.data.footage import Footage, choose_footage, footage_of_earlier_release
 from midway_hub.training.data.packs.forecast import check_room, free_bytes
 from midway_hub.training.data.sources.videos import find_videos, hash_files
 from midway_hub.training.data.views import normalise_views
 from midway_hub.training.engine.checkpoint import checkpoint_steps
 from midway_hub.training.engine.run_directory import LOCK, Lock
-from midway_hub.training.evaluation.pretraining import prediction_error
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, FrozenEncoderNetwork
-from midway_hub.training.methods.midway import swap_frames
 from midway_hub.training.runs.pretraining_config import RunConfig
+from midway_hub.training.runs.validation import HeldOutFootage
 
 logger = logging.getLogger("midway_hub")
 
 FEATURES = "features"  # subfolder of the run directory; if it is deleted, a resumed run computes it again
 FOOTAGE = "footage.json"  # file in the run directory with the chosen frames, and the videos that were skipped
 REMEDY = "start the run again in another directory"
-HELD_OUT_PAIRS = 96
 BATCH_SIZE = 8  # frames per forward pass of the encoder
-MIN_CHANGE = 8  # grey levels by which a pixel of a preview has to change to count as moving; more than noise does
-MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: 0.4 of a patch, in a grid of 14×14
 
 
 class CachedVideos(features.FeatureSource):
@@ -51,20 +44,6 @@ class CachedVideos(features.FeatureSource):
 
     def fingerprint(self) -> dict[str, Any]:
         return self._fingerprint()
-
-
-class MovingPairs(features.FeatureSource):
-    """A feature cache without its still pairs, which copying predicts without any error."""
-
-    def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
-        def moves(clip: Clip) -> bool:
-            change = np.abs(clip.first.astype(np.int16) - clip.second).max(axis=-1)
-            return bool((change >= MIN_CHANGE).mean() >= MIN_MOVING_SHARE)
-
-        clips = list(filter(moves, super().clips(index, count, generator)))
-        if not clips:
-            raise SampleError(self.videos[index], "nothing moves in its held-out frames")
-        return clips
 
 
 def read_footage(run_dir: Path) -> Footage:
@@ -188,48 +167,11 @@ def _report_unused(footage: Footage, num_videos: int, max_rejected: float) -> No
         logger.warning("using %d of %d videos; for more, raise feature_cache.max_frames", num_used, num_videos)
 
 
-def describe_held_out(run_dir: Path) -> str:
-    """Say what a run holds out, such as `the ends of 3 videos and 1 whole video`."""
+def held_out_features(config: RunConfig, run_dir: Path) -> HeldOutFootage | None:
+    """Return the held-out part of a run's cache; None if there is none."""
     footage = read_footage(run_dir)
-    num_split = len(footage.held_out.keys() & footage.training.keys())
-    num_whole = len(footage.held_out) - num_split
-    parts = []
-    if num_split:
-        parts.append(f"the ends of {num_split} videos" if num_split > 1 else "the end of 1 video")
-    if num_whole:
-        parts.append(f"{num_whole} whole videos" if num_whole > 1 else "1 whole video")
-    return " and ".join(parts)
-
-
-@torch.no_grad()
-def held_out_error(
-    config: RunConfig, network: FrozenEncoderNetwork, run_dir: Path, *, with_still: bool = False
-) -> float | None:
-    """Return the prediction error on the held-out footage over that of copying the source, across all levels.
-
-    Pairs in which nothing moves count only `with_still`. It is None, with a warning, if there is no pair.
-    """
-    held_out = read_footage(run_dir).held_out
-    if not held_out:
-        assert config.feature_cache is not None
-        message = "nothing to measure on: feature_cache.held_out=%g needs a longer video, or a second one"
-        logger.warning(message, config.feature_cache.held_out)
+    if not footage.held_out:
         return None
-    source_class = features.FeatureSource if with_still else MovingPairs
-    source = source_class(run_dir / FEATURES, config.data.gap, subset=held_out)
-    dynamics = network.model.dynamics
-
-    errors = []
-    try:
-        for batch in example_batches(source, config.needs, HELD_OUT_PAIRS):
-            tokens = network.tokens({name: values.to(network.model.device) for name, values in batch.items()})
-            motion = dynamics(tokens, {block: swap_frames(values) for block, values in tokens.items()}, network.grid)
-            copies = network.model.prediction_targets(tokens, network.grid)
-            for level, predicted in zip(motion.levels, motion.predicted, strict=True):
-                target = swap_frames(copies[level])
-                errors.append([prediction_error(each, target).mean().item() for each in (predicted, copies[level])])
-    except SampleError as error:
-        logger.warning("nothing to measure on: %s", error)
-        return None
-    prediction, copying = np.mean(errors, axis=0)
-    return float(prediction / max(copying, 1e-12))
+    ends = len(footage.held_out.keys() & footage.training.keys())
+    source = features.FeatureSource(run_dir / FEATURES, config.data.gap, subset=footage.held_out)
+    return HeldOutFootage(source, ends=ends, whole=len(footage.held_out) - ends)

@@ -17,28 +17,32 @@ from midway_hub.processing import IMAGENET
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.examples import example_batches
+from midway_hub.training.data.footage import choose_held_out
 from midway_hub.training.data.loader import ClipBatches, ReplayedBatches, part_of, replay_seed
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.sources import build_source
+from midway_hub.training.data.sources.videos import VideoSource, find_videos
 from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
 from midway_hub.training.data.views import contact_sheet, draw_views
 from midway_hub.training.engine.loop import Outcome, run_probes
 from midway_hub.training.engine.processes import Collectives, processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, Trainable
+from midway_hub.training.evaluation.learning import SPREAD
 from midway_hub.training.evaluation.pretraining import Probe, ProbeSettings, held_out_pairs, make_probes
 from midway_hub.training.evaluation.pretraining import run_probes as measure
 from midway_hub.training.methods import Method, make_method
 from midway_hub.training.methods.backbone import synchronise_batch_norm
-from midway_hub.training.runs.cached_videos import CachedVideos, cache_videos, describe_held_out, held_out_error
+from midway_hub.training.runs.cached_videos import CachedVideos, cache_videos, held_out_features
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
+from midway_hub.training.runs.validation import INITIAL_METRICS, HeldOutFootage, Validation
 from midway_hub.training.runs.warm_start import START, WarmStart, warm_start
 
 _log = logging.getLogger("midway_hub")
 
 NUM_PREVIEWS = 3  # samples that a run saves as images
 STATISTICS_PAIRS = 512  # the most that `Method.fit_statistics` gets
-HELD_OUT = "held_out.json"  # file with the error on the held-out footage before training
+HELD_OUT_FRAMES = "held_out_frames.json"  # file with the first held-out frame of each video, if no cache has them
 MISSES = "misses.jsonl"  # file in the `SHARDS` folder that records what was unreachable
 REPLAY = "replay"  # subfolder of the `SHARDS` folder for the replayed data
 
@@ -52,9 +56,9 @@ class Pretraining(TrainingRun[RunConfig]):
 
     kind = "pretrain"
     settings = RunConfig
-    changeable = (*CLIP_LOADING_KEYS, "probes")
+    changeable = (*CLIP_LOADING_KEYS, "probes", "validation.every_steps")
     begun: WarmStart | None
-    _initial_error: float | None = None
+    _first_held_out: dict[str, int] | None = None
 
     def open(self) -> None:
         config = self.config
@@ -65,6 +69,9 @@ class Pretraining(TrainingRun[RunConfig]):
         if config.feature_cache is not None:
             with contextlib.closing(Collectives(fabric, self.engine)) as collectives:
                 collectives.on_rank_zero(lambda: self._cache_features(begun), slow=True)
+        elif config.validation.held_out and config.data.source == "videos":
+            with contextlib.closing(Collectives(fabric, self.engine)) as collectives:
+                self._first_held_out = collectives.on_rank_zero(self._choose_held_out, slow=True)
         parts = build_parts(
             config,
             rank=fabric.global_rank,
@@ -72,19 +79,17 @@ class Pretraining(TrainingRun[RunConfig]):
             device=fabric.device,
             directory=self.directory,
             begun=begun,
+            first_held_out=self._first_held_out,
         )
         self.plan = parts.plan
         self.trainable = parts.method
         self.batches = parts.batches
         self.begun = parts.begun
 
-        if not self.resumes:
-            if self.begun is None or self.begun.new:
-                source = cast(ClipBatches, self.batches).source
-                count = min(STATISTICS_PAIRS, self.plan.run_length.steps * self.plan.run_length.batch_size)
-                parts.method.fit_statistics(example_batches(source, config.needs, count))
-            if config.feature_cache is not None and config.feature_cache.held_out:
-                self._initial_error = held_out_error(config, self.trainable.network, self.directory)
+        if not self.resumes and (self.begun is None or self.begun.new):
+            source = cast(ClipBatches, self.batches).source
+            count = min(STATISTICS_PAIRS, self.plan.run_length.steps * self.plan.run_length.batch_size)
+            parts.method.fit_statistics(example_batches(source, config.needs, count))
 
         if self.begun is not None:
             self.start = self.begun.identity
@@ -96,6 +101,29 @@ class Pretraining(TrainingRun[RunConfig]):
             synchronise_batch_norm(parts.method.network, fabric.device)
         self.alike = config.compat.same_seed_on_every_rank
         self.probes = [PretrainingProbe(config)] if config.probes.every_steps else []
+        self.monitor = self._make_monitor(parts)
+
+    def _make_monitor(self, parts: "Parts") -> Validation | None:
+        config = self.config
+        if config.feature_cache is not None:
+            key, fraction = "feature_cache.held_out", config.feature_cache.held_out
+        else:
+            key, fraction = "validation.held_out", config.validation.held_out
+        if fraction and config.data.source == "videos" and parts.held_out is None and self.fabric.is_global_zero:
+            _log.warning("no footage is held out: %s=%g needs a longer video, or a second one", key, fraction)
+
+        if parts.held_out is None and not 0 < config.validation.every_steps <= self.plan.run_length.steps:
+            return None
+        return Validation(config, parts.method, self.directory, parts.held_out)
+
+    def _choose_held_out(self) -> dict[str, int]:
+        """Return the first held-out frame of each video that has any; a resumed run reads what it began with."""
+        file = self.directory / HELD_OUT_FRAMES
+        if self.resumes and file.is_file():
+            return read_json(file, "remove it to choose the frames again")
+        data = self.config.data
+        videos = find_videos(Path(str(data.path)), data.pattern)
+        return choose_held_out(videos, data.gap, held_out=self.config.validation.held_out, reader=data.reader)
 
     def _cache_features(self, begun: WarmStart | None) -> None:
         plan = make_plan(self.config, items=len(open_source(self.config)), world_size=self.fabric.world_size)
@@ -114,10 +142,10 @@ class Pretraining(TrainingRun[RunConfig]):
         super().on_open()
         if self.begun is not None:
             self.begun.write(self.directory)
-        if self._initial_error is not None:
-            write_json(self.directory / HELD_OUT, {"before": self._initial_error, "with_still": False})
-        elif not self.resumes:  # a failed start may have left one, of other videos
-            (self.directory / HELD_OUT).unlink(missing_ok=True)
+        if self._first_held_out is not None:
+            write_json(self.directory / HELD_OUT_FRAMES, self._first_held_out)
+        if not self.resumes:  # a failed start may have left one, of other videos
+            (self.directory / INITIAL_METRICS).unlink(missing_ok=True)
 
     def derived(self) -> Sequence[Derived]:
         return (*self.plan.derived, *(self.begun.told if self.begun is not None else ()))
@@ -135,14 +163,18 @@ class Pretraining(TrainingRun[RunConfig]):
             contact_sheet(clip, draw).save(folder / f"{index}.jpg", quality=85)
 
     def learned(self) -> str | None:
-        """Summarise the prediction error on held-out footage, or else the probes on held-out synthetic scenes."""
-        if (self.directory / HELD_OUT).is_file():
-            record = read_json(self.directory / HELD_OUT, keys=("before",))
-            with_still = record.get("with_still", True)  # as earlier releases measured
-            after = held_out_error(self.config, self.trainable.network, self.directory, with_still=with_still)
-            if after is not None:
-                errors = f"{record['before']:.3f} before, {after:.3f} after (copying a frame: 1)"
-                return f"prediction error on held-out footage, {describe_held_out(self.directory)}: {errors}"
+        """Summarise the last validation, or else the probes on held-out synthetic scenes."""
+        if self.monitor is not None:
+            # A run that an earlier release finished has not logged a validation
+            prefix = f"{self.monitor.name}/"
+            validated = last_values(self.directory, prefix)
+            if not validated:
+                measured, _ = run_probes([self.monitor], self.trainable, self.fabric.device)
+                validated = {name.removeprefix(prefix): value for name, value in measured.items()}
+            if SPREAD in validated:
+                review = self.monitor.review(self.plan.run_length.steps, validated)
+                failures = "".join(f"; FAILED ({kind})" for kind in review.warnings)
+                return review.summary + failures
 
         metrics = last_values(self.directory, "probe/")
 
@@ -204,12 +236,16 @@ def pretrain(config: RunConfig, run_dir: Path, *, longer: bool = False) -> Outco
 
 
 class Parts(NamedTuple):
-    """The components of a pretraining run in one process; `begun` is None for a run from scratch."""
+    """The components of a pretraining run in one process.
+
+    `begun` is None for a run from scratch, and `held_out` for one that trains on all of its data.
+    """
 
     plan: Plan
     method: Method
     batches: ClipBatches | ReplayedBatches
     begun: WarmStart | None = None
+    held_out: HeldOutFootage | None = None
 
 
 def make_trainable(
@@ -263,6 +299,7 @@ def build_parts(
     device: torch.device | str = "cpu",
     directory: Path | None = None,
     begun: WarmStart | None = None,
+    first_held_out: Mapping[str, int] | None = None,
 ) -> Parts:
     """Open the data, and build the plan, the method and the batches for one process.
 
@@ -273,6 +310,7 @@ def build_parts(
         device: The training device.
         directory: The run directory, which stores the frame indexes, the state of shards, and cached features.
         begun: For a resumed run, the record of its warm start; `start.weights` is then not loaded.
+        first_held_out: For videos that are not cached, the frames not to train on; see `VideoSource.split`.
 
     Raises:
         ConfigError: The visits of a step cannot be divided among the processes, or `start.weights` does not fit.
@@ -281,8 +319,14 @@ def build_parts(
     source = open_source(config, directory=directory)
     plan = make_plan(config, items=len(source), world_size=world_size)
     method, begun = make_trainable(config, plan, begun=begun)
+    held_out = None
     if config.feature_cache is not None and directory is not None:
         source = CachedVideos(config, directory, source.fingerprint)
+        held_out = held_out_features(config, directory)
+    elif first_held_out:
+        source, held_out_videos = cast(VideoSource, source).split(first_held_out)
+        whole = list(first_held_out.values()).count(0)
+        held_out = HeldOutFootage(held_out_videos, ends=len(first_held_out) - whole, whole=whole)
     if config.data.source == "features":
         if plan.replayed_visits:
             raise ConfigError("replay needs frames, which data.source=features does not provide; set replay.share=0")
@@ -308,13 +352,14 @@ def build_parts(
     new_visits = plan.run_length.visits_per_step - plan.replayed_visits
     new_batches = build_batches(source, config.data, new_visits, config.seed)
     if not plan.replayed_visits:
-        return Parts(plan=plan, method=method, batches=new_batches, begun=begun)
+        return Parts(plan=plan, method=method, batches=new_batches, begun=begun, held_out=held_out)
 
     # The replayed data get the rest
     replay = _replay_config(config)
     replay_source = open_source(replay, directory=directory, part=REPLAY)
     replay_batches = build_batches(replay_source, replay.data, plan.replayed_visits, replay.seed, REPLAY)
-    return Parts(plan=plan, method=method, batches=ReplayedBatches(new_batches, replay_batches), begun=begun)
+    batches = ReplayedBatches(new_batches, replay_batches)
+    return Parts(plan=plan, method=method, batches=batches, begun=begun, held_out=held_out)
 
 
 def _replay_config(config: RunConfig) -> RunConfig:

@@ -44,6 +44,21 @@ class FeatureCacheSettings(Settings):
     """
 
 
+class ValidationSettings(Settings):
+    """How a run checks that it is learning: by its prediction error relative to copying, and its feature spread."""
+
+    every_steps: int = Field(0, ge=0)
+    """Validate before the first step, every this many steps, and after the last. With 0, or in a shorter run, only
+    held-out footage is measured, at the start and at the end.
+    """
+
+    held_out: float = Field(0.0, ge=0, le=0.5)
+    """For `data.source=videos`: the fraction at the end of about 32 videos to validate on instead of training on it. Of
+    the videos that are too short to split, this fraction is held out whole. With 0, and with other sources, the run
+    validates on synthetic scenes. A run with `feature_cache` uses `feature_cache.held_out` instead.
+    """
+
+
 class RunConfig(Configuration):
     """Configuration of a pretraining run. An epoch is one pass over the pairs."""
 
@@ -70,8 +85,11 @@ class RunConfig(Configuration):
     views: SerializeAsAny[Views] = Field(default_factory=dict, validate_default=True)  # type: ignore[arg-type]
     """Crops and colour augmentation; the keys depend on the method."""
 
+    validation: ValidationSettings = ValidationSettings()
+    """Checks that the run is learning."""
+
     probes: ProbeSettings = ProbeSettings()
-    """Evaluation during training."""
+    """Further evaluation during training."""
 
     compat: SerializeAsAny[Oddities] = Field(default_factory=dict, validate_default=True)  # type: ignore[arg-type]
     """Switches that reproduce quirks of the method's released code."""

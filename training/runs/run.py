@@ -29,6 +29,7 @@ from midway_hub.training.recipes.configuration import (
     read_values,
     validate,
 )
+from midway_hub.training.recipes.revisions import with_recipe_as_begun
 from midway_hub.training.report import write_report
 from midway_hub.training.report.export import checkpoint_steps, export_run, set_export_aside
 from midway_hub.training.report.record import ORIGIN, read_run
@@ -77,7 +78,7 @@ class TrainingRun(Run, Generic[C]):
             name of its step.
 
     Attributes:
-        config: The configuration. A resumed run keeps the defaults that it started with.
+        config: The configuration. A resumed run keeps the defaults and the recipe that it started with.
         resumes: Whether the directory contains a checkpoint.
         plan: Run length, batch sizes and other derived values; set by `open`.
         outcome: How the run ended; set by `run` in every process.
@@ -97,7 +98,9 @@ class TrainingRun(Run, Generic[C]):
     def __init__(self, config: C, directory: Path, *, longer: bool = False) -> None:
         # An unreadable stored configuration is reported later, when the directory is opened
         with contextlib.suppress(OSError, ValueError):
-            config = as_begun(config, validate(type(config), stored_config(directory), stored=True))
+            stored = validate(type(config), stored_config(directory), stored=True)
+            config = as_begun(config, stored)
+            config = with_recipe_as_begun(config, stored, kind=self.kind)
 
         self.config = config
         self.directory = directory

@@ -15,11 +15,13 @@ from midway_hub import MidwayNetwork
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.dataset import TooManyRejectedError
+from midway_hub.training.data.examples import MovingPairs
 from midway_hub.training.data.features import FeatureSource
 from midway_hub.training.engine.run_directory import Lock, RunDirectoryInUseError
-from midway_hub.training.runs.cached_videos import MovingPairs, cache_videos, held_out_error, read_footage
+from midway_hub.training.runs.cached_videos import cache_videos, read_footage
 from midway_hub.training.runs.pretraining import build_parts, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
+from midway_hub.training.runs.validation import Validation
 
 SMALL = ("data.source=videos", "data.path=videos", "data.gap.frames=[1,3]", "data.workers=0", "views.size=32")
 
@@ -27,7 +29,7 @@ SMALL = ("data.source=videos", "data.path=videos", "data.gap.frames=[1,3]", "dat
 @pytest.fixture(autouse=True)
 def _videos(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("midway_hub.training.runs.cached_videos.HELD_OUT_PAIRS", 24)
+    monkeypatch.setattr("midway_hub.training.runs.validation.CACHED_PAIRS", 24)
     (tmp_path / "videos").mkdir()
     for name in "ab":
         write_clip(tmp_path / "videos" / f"{name}.mp4", 80)
@@ -57,26 +59,26 @@ def test_max_frames(tmp_path, caplog):
     assert "1 of 2" in caplog.text
 
 
-def test_too_little_held_out(tmp_path, caplog):
-    config, parts = cached(tmp_path, "feature_cache.held_out=0.001", "data.pattern=a.mp4")
-    assert held_out_error(config, parts.method.network, tmp_path) is None
-    assert "held_out=0.001" in caplog.text
+def test_too_little_held_out(tmp_path):
+    _, parts = cached(tmp_path, "feature_cache.held_out=0.001", "data.pattern=a.mp4")
+    assert parts.held_out is None
 
 
-@pytest.mark.parametrize("num_still", [7, 20])
-def test_still_frames_are_not_measured(tmp_path, num_still):
+def test_still_frames_are_not_measured(tmp_path):
     texture = np.random.default_rng(0).integers(0, 256, (32, 32, 3), dtype=np.uint8)
-    frames = [np.roll(texture, 4 * number, axis=1) for number in range(40 - num_still)] + [0 * texture] * num_still
+    frames = [np.roll(texture, 4 * number, axis=1) for number in range(33)] + [0 * texture] * 7
     write_video("ending.mp4", frames, fps=10)
     config, parts = cached(tmp_path, "data.path=ending.mp4", "feature_cache.held_out=0.25")
+    moving = MovingPairs(parts.held_out.source)
+    assert {clip.frames[0] for clip in moving.clips(0, 100, np.random.default_rng(0))} == {30, 31, 32}
 
-    error = held_out_error(config, parts.method.network, tmp_path)
-    if num_still == 20:
-        assert error is None
-    else:
-        assert error < held_out_error(config, parts.method.network, tmp_path, with_still=True)
-        moving = MovingPairs(tmp_path / "features", config.data.gap, subset=read_footage(tmp_path).held_out)
-        assert {clip.frames[0] for clip in moving.clips(0, 100, np.random.default_rng(0))} == {30, 31, 32}
+    # A run of an earlier release measured them, and goes on doing so
+    def error():
+        return Validation(config, parts.method, tmp_path, parts.held_out)(parts.method)["error_over_copying"]
+
+    without_still = error()
+    (tmp_path / "held_out.json").write_text('{"before": 1.5}')
+    assert without_still < error()
 
 
 def test_unusable_video_stops_before_encoding(tmp_path, caplog):

@@ -1,11 +1,12 @@
 """Find video files and sample clips from them. Each opened video yields several clips (paper, appendix A)."""
 
+import copy
 import hashlib
 import logging
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path, PurePosixPath
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
 import numpy as np
 
@@ -17,6 +18,8 @@ from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings
 
 logger = logging.getLogger("midway_hub")
+
+ALL_FRAMES = slice(None)
 
 # By the kind of file that was expected, the advice to give if there is none
 SOURCE_HINTS = {
@@ -116,17 +119,38 @@ class VideoSource:
         self.frames = frames
         self._open_options = {"reader": reader, "index_cache": index_cache}
         self.files = find_videos(path, pattern)
+        self._all_files = self.files
+        self._spans: dict[str, slice] = {}  # the frames to sample from, for videos that are not used whole
 
     def __len__(self) -> int:
         return len(self.files)
 
+    def split(self, first_held_out: Mapping[str, int]) -> tuple[Self, Self]:
+        """Return a source for training, and one of held-out pairs. Both keep the fingerprint of all videos.
+
+        Args:
+            first_held_out: The number of the first held-out frame, by the name of the video; 0 holds out all of it.
+        """
+        training = copy.copy(self)
+        training.files = [(name, path) for name, path in self.files if first_held_out.get(name) != 0]
+        training._spans = {name: slice(first) for name, first in first_held_out.items()}
+
+        held_out = copy.copy(self)
+        held_out.frames = PAIR
+        held_out.files = [(name, path) for name, path in self.files if name in first_held_out]
+        held_out._spans = {name: slice(first, None) for name, first in first_held_out.items()}
+        return training, held_out
+
     def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
         """Open one video and sample `count` clips from it; see `ClipSource`."""
         name, path = self.files[index]
-        return clips_of_video(path, name, self.gap, count, generator, frames=self.frames, **self._open_options)
+        span = self._spans.get(name, ALL_FRAMES)
+        return clips_of_video(
+            path, name, self.gap, count, generator, frames=self.frames, span=span, **self._open_options
+        )
 
     def fingerprint(self) -> dict[str, Any]:
-        return {"kind": "videos", "items": len(self), "hash": hash_files(self.files)}
+        return {"kind": "videos", "items": len(self._all_files), "hash": hash_files(self._all_files)}
 
 
 def clips_of_video(
@@ -137,9 +161,10 @@ def clips_of_video(
     generator: np.random.Generator,
     *,
     frames: Frames = PAIR,
+    span: slice = ALL_FRAMES,
     **options: Any,
 ) -> list[Clip]:
-    """Open one video and sample `count` clips from it. `options` are passed to `open_video`.
+    """Open one video and sample `count` clips from its frames `span`. `options` are passed to `open_video`.
 
     Raises:
         SampleError: The video cannot be opened or is too short, or a sampled frame cannot be decoded.
@@ -152,11 +177,12 @@ def clips_of_video(
     with video:
         # Sample the frames of all clips
         frame_numbers = np.arange(len(video))
-        times = frame_numbers if gap.unit == "frames" else video.timestamps
-        clip_indices = choose_frames(times, frames, gap.range, count, generator)
-        if clip_indices is None:
+        times = (frame_numbers if gap.unit == "frames" else video.timestamps)[span]
+        chosen = choose_frames(times, frames, gap.range, count, generator)
+        if chosen is None:
             length = f"{len(video)} frames ({video.duration:.2f} s, {video.fps:.3g} fps)"
             raise no_clip_error(name, length, frames, gap, times)
+        clip_indices = [tuple(numbers) for numbers in frame_numbers[span][np.array(chosen)].tolist()]
 
         # Decode each of them once, in order
         indices = np.unique(np.ravel(clip_indices))

@@ -13,6 +13,7 @@ data:
   pairs_per_visit: 5
   visits_per_step: 40       # 20 videos on each of 2 GPUs
   workers: 10
+validation: {every_steps: 1000}   # on synthetic scenes, since the paper trains on all of its videos
 engine:
   accelerator: cuda
   devices: 2

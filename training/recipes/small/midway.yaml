@@ -10,4 +10,5 @@ method:
   drop_path: 0.0
   initial: {matching_std: 0.4, position_amplitude: 0.5, gate: -2, patch_embedding: normal}
   head: {hidden: 192, bottleneck: 48, prototypes: 512}
+validation: {every_steps: 100, held_out: 0.2}
 views: {global_size: 48, local_size: 24, local_count: 3, initial_area: null, dense_size: 64, dense_area: [0.6, 1.0]}

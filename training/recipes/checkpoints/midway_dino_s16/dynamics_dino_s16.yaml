@@ -26,5 +26,6 @@ data:
   visits_per_step: 4
   workers: 0
 feature_cache: {}
+validation: {every_steps: 500}
 views: {size: 224}
 engine: {devices: 1, log_every: 100, checkpoint_every_steps: 500}

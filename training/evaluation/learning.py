@@ -1,0 +1,116 @@
+"""Whether a pretraining run is learning: two metrics on held-out frame pairs, and the warnings that they lead to."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from midway_hub.training.evaluation.pretraining import prediction_error
+from midway_hub.training.methods import Method
+from midway_hub.training.methods.latent_dynamics import FRAMES, FrozenEncoderNetwork
+from midway_hub.training.methods.losses import feature_spread
+from midway_hub.training.methods.midway import swap_frames
+
+ERROR = "error_over_copying"
+SPREAD = "feature_spread"
+
+COPYING_ERROR = 0.95  # a predictor whose relative error is above this counts as copying
+COLLAPSED_SPREAD = 0.5  # features count as collapsed below this fraction of their initial spread
+
+Tokens = Mapping[int, Tensor]
+
+
+@torch.no_grad()
+def measure_learning(method: Method, batches: Iterable[Mapping[str, Tensor]]) -> dict[str, float]:
+    """Measure a method's network, which must be in eval mode.
+
+    Args:
+        method: The method that is being trained.
+        batches: Normalised `frames` (B, 2, 3, H, W) or, for a frozen encoder, their cached tokens.
+
+    Returns:
+        `error_over_copying`, if the network has dynamics: their prediction error divided by that of copying the source
+        frame's features, over all levels and both directions of time.
+
+        `feature_spread`: how much patch features differ between frames at the same position, from 0 to 1. It is 0 if
+        they are constant or encode only the position. With dynamics, it is the lowest over the student's blocks that
+        they read; without, it is that of the plain features.
+    """
+    model = cast(Any, method.readable)
+    patches: dict[int, list[Tensor]] = defaultdict(list)
+    errors = []
+    for batch in batches:
+        inputs = {name: values.to(model.device) for name, values in batch.items()}
+        if not model.config.dynamics:
+            patches[-1].append(model.encode(inputs[FRAMES].flatten(0, 1)).last.flatten(2).mT)
+            continue
+
+        student, teacher, grid = _encode(method, inputs)
+        for block, tokens in model.prediction_targets(student, grid).items():
+            patches[block].append(tokens[:, 1:])
+
+        motion = model.dynamics(student, {block: swap_frames(tokens) for block, tokens in teacher.items()}, grid)
+        copies = model.prediction_targets(teacher, grid)
+        for level, predicted in zip(motion.levels, motion.predicted, strict=True):
+            target = swap_frames(copies[level])
+            errors.append(torch.stack([prediction_error(each, target).mean() for each in (predicted, copies[level])]))
+
+    metrics = {SPREAD: min(feature_spread(torch.cat(frames)).item() for frames in patches.values())}
+    if errors:
+        prediction, copying = torch.stack(errors).mean(dim=0).tolist()
+        metrics[ERROR] = prediction / max(copying, 1e-12)
+    return metrics
+
+
+def _encode(method: Method, batch: Mapping[str, Tensor]) -> tuple[Tokens, Tokens, tuple[int, int]]:
+    """Return the student's and the teacher's tokens (2B, 1+N, D) by block, and their patch grid."""
+    model = cast(Any, method.readable)
+    network = method.network
+    if FRAMES in batch:
+        height, width = batch[FRAMES].shape[-2:]
+        grid = (height // model.patch_size, width // model.patch_size)
+    else:
+        grid = cast(FrozenEncoderNetwork, network).grid
+
+    if isinstance(network, FrozenEncoderNetwork):
+        tokens = network.tokens(batch)
+        return tokens, tokens, grid
+    frames = model.encode_frame(batch[FRAMES].flatten(0, 1), heads=["motion"])
+    return model.dynamics_tokens(frames, "student"), model.dynamics_tokens(frames, "teacher"), grid
+
+
+def describe_learning(metrics: Mapping[str, float], initial: Mapping[str, float]) -> str:
+    """Put the metrics of `measure_learning` into words, beside their values before training where these are known."""
+    labels = {ERROR: "prediction error relative to copying", SPREAD: "feature spread"}
+    parts = []
+    for name, label in labels.items():
+        if name in metrics and name in initial:
+            parts.append(f"{label} {initial[name]:.3f} before, {metrics[name]:.3f} after")
+        elif name in metrics:
+            parts.append(f"{label} {metrics[name]:.3f}")
+    return "; ".join(parts)
+
+
+def find_failures(metrics: Mapping[str, float], initial: Mapping[str, float], *, warmed_up: bool) -> dict[str, str]:
+    """Return a warning for each way in which a run fails to learn, by its kind: `collapse` or `copying`.
+
+    Args:
+        metrics: The present result of `measure_learning`.
+        initial: Its result before training; it may be empty.
+        warmed_up: Whether the run is so far past its warm-up that the predictor should beat copying.
+    """
+    warnings = {}
+    if SPREAD in initial and metrics[SPREAD] < COLLAPSED_SPREAD * initial[SPREAD]:
+        warnings["collapse"] = (
+            f"the features are collapsing: their spread has fallen from {initial[SPREAD]:.3f} to "
+            f"{metrics[SPREAD]:.3f}. Start again with a lower method.base_lr or a higher method.teacher_momentum"
+        )
+    if warmed_up and metrics.get(ERROR, 0.0) > COPYING_ERROR:
+        warnings["copying"] = (
+            f"the predictor is no better than copying the source frame: its relative error is {metrics[ERROR]:.3f} "
+            "well after the warm-up. If the loss has risen or jumps, start again with a lower method.base_lr. If "
+            "little moves between the frames of a pair, raise data.gap"
+        )
+    return warnings

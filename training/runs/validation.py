@@ -1,0 +1,138 @@
+"""Validation during pretraining: the held-out frame pairs of a run, and the monitor that measures them."""
+
+import logging
+from collections.abc import Mapping
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+import torch
+from torch import Tensor
+
+from midway_hub.media.files import read_json, write_json
+from midway_hub.training.data.clip import ClipSource, SampleError
+from midway_hub.training.data.examples import MovingPairs, example_batches
+from midway_hub.training.data.needs import PAIR, Crops, Needs
+from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
+from midway_hub.training.engine.protocol import Review, Trainable
+from midway_hub.training.evaluation.learning import ERROR, SPREAD, describe_learning, find_failures, measure_learning
+from midway_hub.training.evaluation.pretraining import held_out_pairs
+from midway_hub.training.methods import Method
+from midway_hub.training.methods.latent_dynamics import FRAMES, WholeFrameViews
+from midway_hub.training.runs.pretraining_config import RunConfig
+
+_log = logging.getLogger("midway_hub")
+
+INITIAL_METRICS = "held_out.json"  # file in the run directory with the metrics before training
+CACHED_PAIRS = 96  # held-out pairs of cached features
+ENCODED_PAIRS = 32  # held-out pairs of frames, which cost more
+CROP_AREA = (0.4, 1.0)  # of a frame; crops differ so that the features of a fixed camera have a spread too
+WARMUP_MULTIPLE = 3  # the predictor should beat copying after this many times the steps of the warm-up
+
+
+class HeldOutFootage(NamedTuple):
+    """The parts of a run's videos that it does not train on.
+
+    Attributes:
+        source: Yields their clips.
+        ends: Number of videos whose end is held out.
+        whole: Number of videos that are held out entirely.
+    """
+
+    source: ClipSource
+    ends: int
+    whole: int
+
+    def __str__(self) -> str:
+        parts = []
+        if self.ends:
+            parts.append(f"the ends of {self.ends} videos" if self.ends > 1 else "the end of 1 video")
+        if self.whole:
+            parts.append(f"{self.whole} whole videos" if self.whole > 1 else "1 whole video")
+        return " and ".join(parts)
+
+
+class Validation:
+    """The engine's `Monitor` of a pretraining run: it reports the metrics of `measure_learning`, and warns of failures.
+
+    Args:
+        config: The run's configuration.
+        method: The method that is trained.
+        directory: The run directory.
+        footage: What the run holds out. Without it, or if nothing moves in it, synthetic scenes are measured.
+    """
+
+    name = "held_out"
+
+    def __init__(self, config: RunConfig, method: Method, directory: Path, footage: HeldOutFootage | None) -> None:
+        self.every = config.validation.every_steps or method.run_length.steps
+        self._config = config
+        self._method = method
+        self._file = directory / INITIAL_METRICS
+        self._footage = footage
+
+    def __call__(self, trainable: Trainable) -> dict[str, float]:
+        _, batches = self._pairs
+        return measure_learning(cast(Method, trainable), batches)
+
+    def review(self, step: int, metrics: Mapping[str, float]) -> Review:
+        """Describe the metrics of a step, and warn of failures. Those of step 0 are saved for later comparisons."""
+        if step == 0:
+            record = {"before": metrics.get(ERROR), "spread": metrics[SPREAD], "with_still": self._with_still()}
+            write_json(self._file, record)
+
+        record = self._read_record()
+        stored = {ERROR: record.get("before"), SPREAD: record.get("spread")}
+        initial = {name: value for name, value in stored.items() if step and value is not None}
+
+        # Loaded weights start their warm-up when the new ones have had theirs
+        warmup_steps = self._method.continued.alone + self._method.warmup_steps
+        warmed_up = step >= max(WARMUP_MULTIPLE * warmup_steps, self._config.validation.every_steps, 1)
+
+        description, _ = self._pairs
+        return Review(
+            summary=f"on {description}: {describe_learning(metrics, initial)}",
+            warnings=find_failures(metrics, initial, warmed_up=warmed_up),
+        )
+
+    def _read_record(self) -> dict[str, Any]:
+        return read_json(self._file, keys=("before",)) if self._file.is_file() else {}
+
+    def _with_still(self) -> bool:
+        """Return whether still pairs count. Copying predicts them without error, but earlier releases measured them."""
+        record = self._read_record()
+        return bool(record) and record.get("with_still", True)
+
+    @cached_property
+    def _pairs(self) -> tuple[str, list[dict[str, Tensor]]]:
+        """A description of the held-out pairs, and their batches."""
+        config = self._config
+        run_length = self._method.run_length
+        needs = _frame_needs(config)
+        count = min(ENCODED_PAIRS, max(2, run_length.steps * run_length.batch_size))  # a trial stays quick
+
+        if self._footage is not None:
+            source = self._footage.source if self._with_still() else MovingPairs(self._footage.source)
+            try:
+                batches = list(example_batches(source, needs, count if config.feature_cache is None else CACHED_PAIRS))
+            except SampleError as error:
+                _log.warning("validating on synthetic scenes instead of the held-out footage: %s", error)
+            else:
+                return f"held-out footage ({self._footage})", batches
+
+        scenes = held_out_pairs(
+            render_pairs(config.data.world, held_out_seeds(count)),
+            size=max(needs.crops[FRAMES].size),
+            patch_size=cast(Any, self._method.readable).config.patch_size,
+        )
+        pairs = torch.stack([scenes.source, scenes.target], dim=1)
+        return "held-out synthetic scenes", [{FRAMES: pair} for pair in pairs.split(1)]
+
+
+def _frame_needs(config: RunConfig) -> Needs:
+    """Return the views to validate on: the same crop of both frames, as large as in training, in its own colours."""
+    if isinstance(config.views, WholeFrameViews):
+        return config.needs
+    crops = config.needs.crops
+    size = crops["dense"].size if "dense" in crops else max(group.size for group in crops.values())
+    return Needs(PAIR, {FRAMES: Crops(size, area=CROP_AREA, same_box=True)})
