@@ -6,8 +6,8 @@ from pathlib import Path
 from PIL import Image
 
 from midway_hub import open_video
+from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
-from midway_hub.samples import sample_clip
 
 for folder in ("videos", "labelled/images", "labelled/labels", "actions/forward", "actions/backward"):
     Path(folder).mkdir(parents=True, exist_ok=True)

@@ -13,8 +13,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from midway_hub import _moved, _transformers
-from midway_hub._version import __version__
+from midway_hub._utils import auto_classes as _auto_classes
+from midway_hub._utils import moved as _moved
+from midway_hub._utils.version import __version__
 
 if TYPE_CHECKING:
     from midway_hub._legacy.optimizer_states import migrate_optimizer_state
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from midway_hub.inference.streaming import MotionStream
     from midway_hub.inference.trackers import ObjectTracker, PointTracker
     from midway_hub.media.clip import FrameOrigin
+    from midway_hub.media.samples import sample_clip
     from midway_hub.media.video import open_video
     from midway_hub.models.auto import load_encoder
     from midway_hub.models.backbone import MidwayBackbone
@@ -34,7 +36,6 @@ if TYPE_CHECKING:
     from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
     from midway_hub.processing import MidwayImageProcessor
     from midway_hub.registry import list_models
-    from midway_hub.samples import sample_clip
     from midway_hub.tracking.object_prompts import Prompt
 
 _NAMES = {
@@ -47,14 +48,14 @@ _NAMES = {
     "inference.results": "ArrayResult FlowResult SegmentationResult TrackResult",
     "inference.trackers": "ObjectTracker PointTracker",
     "media.clip": "FrameOrigin",
+    "media.samples": "sample_clip",
     "media.video": "open_video",
-    "models.encoders": "load_encoder",
+    "models.auto": "load_encoder",
     "models.network": "MidwayNetwork",
     "models.backbone": "MidwayBackbone",
     "outputs": "ClipOutput Features FlowOutput Motion SegmentationOutput",
     "processing": "MidwayImageProcessor",
     "registry": "list_models",
-    "samples": "sample_clip",
     "tracking.object_prompts": "Prompt",
 }
 _HOME = {name: module for module, names in _NAMES.items() for name in names.split()}
@@ -131,5 +132,5 @@ def __dir__() -> list[str]:
 if Path(__file__).with_name("training").is_file():
     __path__.append(str(Path(__file__).parents[1]))
 
-_transformers.register_when_loaded()
+_auto_classes.register_when_loaded()
 _moved.serve_old_names()

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from transformers.utils import ModelOutput
 
-from midway_hub._records import TensorRecord
+from midway_hub._utils.records import TensorRecord
 
 
 class NetworkOutput(TensorRecord, ModelOutput):

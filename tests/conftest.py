@@ -13,7 +13,7 @@ import torch
 from locations import REAL_DATA
 from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 
-from midway_hub._telemetry import disable_telemetry
+from midway_hub._utils.telemetry import disable_telemetry
 
 pytest_plugins = ["hub_fixtures", "slurm", "speedups"]
 

@@ -16,9 +16,9 @@ from packaging.utils import canonicalize_name
 from transformers import AutoConfig
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
+from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.hub import UnknownModelError
 from midway_hub.hub.completed import completed_repository
-from midway_hub.hub.verify import weights_digest
 from midway_hub.models.network import MissingHeadError
 from midway_hub.registry import COMPLETED, get_entry, list_models
 

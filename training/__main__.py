@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.training.commands import data, evaluating, running
 
 app = typer.Typer(

@@ -18,7 +18,7 @@ import torch
 from huggingface_hub.utils import WeakFileLock
 
 from midway_hub import MidwayNetwork
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.media.files import read_json, write_json
 from midway_hub.training.evaluation import perturbation
 from midway_hub.training.evaluation.tapvid_data import open_tracks

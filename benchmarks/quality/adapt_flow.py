@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 
 from midway_hub import MidwayNetwork
-from midway_hub.adaptation import NotBetterError, adapt_flow
+from midway_hub.experimental.adaptation import NotBetterError, adapt_flow
 from midway_hub.models.flow_peers import DIS, FlowPeer
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.training.evaluation.flow import NetworkFlow

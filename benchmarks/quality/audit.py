@@ -16,7 +16,7 @@ import torch
 from audit_networks import copier, untrained
 
 from midway_hub import MidwayNetwork
-from midway_hub.samples import sample_clip
+from midway_hub.media.samples import sample_clip
 from midway_hub.training.data.synthetic import TextureSettings
 from midway_hub.training.evaluation.audit.page import LINES, judge, versions, write_audit
 from midway_hub.training.evaluation.audit.scenes import CAMERA, render_scenes

@@ -15,7 +15,7 @@ import numpy as np
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.media.clip import VideoClip
 
 

@@ -27,7 +27,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.media.files import whole_file
 from midway_hub.models.flow_peers import DIS, FlowPeer
 from midway_hub.training.data.flow import build_flow_dataset

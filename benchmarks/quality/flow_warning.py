@@ -15,9 +15,9 @@ from midway_hub import MidwayNetwork, open_video
 from midway_hub.cli.options import load_estimator
 from midway_hub.inference.flow import estimate_flow
 from midway_hub.media.flow import read_flow
+from midway_hub.media.samples import sample_clip
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.registry import FLOW_MODEL
-from midway_hub.samples import sample_clip
 
 CUTS = (30, 76, 137, 187, 242)  # first frames of the sample clip's scenes
 GOOD_ERROR = 3  # pixels of mean end-point error below which a note is a false alarm

@@ -22,9 +22,9 @@ from seeded_runs import folder, train_once
 from segmentation import LinearProbe, occurring_miou, pixels_of
 
 from midway_hub import MidwayNetwork
-from midway_hub import _console as console
+from midway_hub._utils import console
+from midway_hub._utils.reuse import cached, files_identity, network_identity
 from midway_hub.models.windows import round_up
-from midway_hub.reuse import cached, files_identity, network_identity
 from midway_hub.tracking.propagation_protocols import find_protocol
 from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.evaluation import perturbation

@@ -22,7 +22,7 @@ from pathlib import Path
 import torch
 from rich.console import Console
 
-from midway_hub.doctor import versions_of
+from midway_hub._utils.installation import versions_of
 
 HERE = Path(__file__).resolve().parent
 COMMANDS = {

@@ -94,7 +94,7 @@ def tasks(options: Options) -> Result:
     """The tasks that `task_counts.py` counts, from the file to results on the host, after a shorter run to warm up."""
     from video_tasks import FRAMES, TASKS, run_lengths
 
-    from midway_hub.samples import sample_clip
+    from midway_hub.media.samples import sample_clip
 
     video = options.clip or sample_clip()
     result: Result = {"video": video.name}
@@ -120,7 +120,7 @@ def batch_norm(options: Options) -> Result:
 
 
 def _half_batch(rank: int, device: torch.device, folder: Path) -> None:
-    from midway_hub.training.methods.backbone import synchronise_batch_norm
+    from midway_hub.training.methods.baselines.backbone import synchronise_batch_norm
 
     dist.init_process_group("gloo", (folder / "meeting").as_uri(), world_size=2, rank=rank)  # NCCL wants a GPU each
     torch.manual_seed(0)
@@ -139,7 +139,7 @@ def _half_batch(rank: int, device: torch.device, folder: Path) -> None:
 
 def training(options: Options) -> Result:
     """A thousand steps of the paper's recipe under DDP, at 5 pairs a step instead of its 200."""
-    from midway_hub.samples import sample_clip
+    from midway_hub.media.samples import sample_clip
     from midway_hub.training.data import packs
     from midway_hub.training.runs.pretraining import Pretraining
 

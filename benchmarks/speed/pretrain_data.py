@@ -24,8 +24,8 @@ import av
 import numpy as np
 import torch
 
+from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import available_readers, open_video
-from midway_hub.samples import sample_clip
 from midway_hub.training.data.clip import ClipSource
 from midway_hub.training.data.packs import PackSettings, PackSource, pack
 from midway_hub.training.data.settings import GapSettings

@@ -30,7 +30,7 @@ import numpy as np
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.registry import FLOW_MODEL
 
 TASKS = ("flow", "track", "segment_motion", "segment", "propagate")

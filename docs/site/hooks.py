@@ -35,7 +35,7 @@ REFERENCE = {
     ),
     "Frames and videos": (
         *("midway_hub.MidwayImageProcessor", "midway_hub.open_video", "midway_hub.media.video.FrameReader"),
-        *("midway_hub.MotionStream", "midway_hub.samples.sample_clip"),
+        *("midway_hub.MotionStream", "midway_hub.media.samples.sample_clip"),
     ),
     "Checkpoints": (
         *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.pretrained.LoadReport"),

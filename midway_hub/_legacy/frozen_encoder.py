@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from midway_hub._warnings import warn_user
+from midway_hub._utils.warnings import warn_user
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights
 from midway_hub.models.encoders.frozen import AnyEncoder, load_published, published_encoder

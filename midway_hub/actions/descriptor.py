@@ -16,8 +16,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._batching import Batcher, Marked, Row
-from midway_hub._iterators import with_keys
+from midway_hub._utils.batching import Batcher, Marked, Row
+from midway_hub._utils.iterators import with_keys
 from midway_hub.inference.features import input_sizes
 from midway_hub.inference.streaming import MotionEncoder, MotionFrames
 from midway_hub.models.layers.rope import grid_places

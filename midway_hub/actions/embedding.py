@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._batching import Batcher, Marked, check_batch
+from midway_hub._utils.batching import Batcher, Marked, check_batch
 from midway_hub.actions.collection import ClipEntry
 from midway_hub.actions.descriptor import PAIRS, FrameFeatures, describe, frame_features
 from midway_hub.inference.inputs import open_clip, open_frame_folder

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from midway_hub._utils.reuse import files_identity, load_cached, network_identity, store_cached
 from midway_hub.actions.collection import MAX_NAMED, ClipCollection, ClipEntry, read_collection
 from midway_hub.actions.descriptor import DESCRIPTOR
 from midway_hub.actions.embedding import ClipEncoder, map_windows
@@ -22,7 +23,6 @@ from midway_hub.media.clip import Clip, Reading, VideoClip
 from midway_hub.media.clip_lists import LABEL_COLUMNS
 from midway_hub.media.files import some_of
 from midway_hub.media.finding import SPLITS, entries, kind_of, natural_path_key
-from midway_hub.reuse import files_identity, load_cached, network_identity, store_cached
 
 LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
 

@@ -9,7 +9,7 @@ from typing import Any, get_args
 
 import numpy as np
 
-from midway_hub._progress import Progress
+from midway_hub._utils.progress import Progress
 from midway_hub.actions.classifier import ClipClassifier
 from midway_hub.actions.collection import read_collection
 from midway_hub.actions.embedding import ClipEncoder, Part, check_window, map_windows, open_video_clip

@@ -11,14 +11,14 @@ import av
 import numpy as np
 from PIL import Image
 
-from midway_hub._progress import Progress
+from midway_hub._utils.progress import Progress
 from midway_hub.media.finding import kind_of
 from midway_hub.media.picture_files import read_picture
+from midway_hub.media.samples import sample_clip
 from midway_hub.media.tiff import is_tiff_stack
 from midway_hub.media.video import VideoError, open_images, open_video
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.writer import write_video
-from midway_hub.samples import sample_clip
 
 SHORT_SIDE = 720  # larger frames are reduced to this short side in pixels
 MAX_RATIO = 4

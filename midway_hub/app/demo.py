@@ -11,15 +11,15 @@ from markupsafe import Markup
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import figures, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.inference.loading import get_model
 from midway_hub.media.drawing import scale_bar, strip
 from midway_hub.media.files import no_empty_folder
+from midway_hub.media.samples import sample_clip as sample_clip  # earlier releases documented it here
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, get_entry, list_models
-from midway_hub.samples import sample_clip as sample_clip  # earlier releases documented it here
 
 OVERVIEW = overview.VIDEO_NAME
 MAX_FEATURE_FRAMES = 100

@@ -15,7 +15,7 @@ from PIL import Image
 from torch import Tensor
 
 import midway_hub as mh
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, VideoClip

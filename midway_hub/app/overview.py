@@ -9,7 +9,7 @@ import numpy as np
 from PIL import Image, ImageDraw
 
 import midway_hub as mh
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip
 from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip

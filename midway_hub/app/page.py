@@ -7,13 +7,13 @@ from uuid import uuid4
 
 import gradio as gr
 
-from midway_hub._progress import no_progress
+from midway_hub._utils.progress import no_progress
 from midway_hub.app import html, results, tabs
 from midway_hub.app.clips import open_sample
 from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
 from midway_hub.app.tabs import Context, steps
+from midway_hub.media.samples import sample_clip
 from midway_hub.registry import get_entry, list_models
-from midway_hub.samples import sample_clip
 
 TITLE = "Midway Network"
 INTRO = "Segmentation, optical flow and point tracks from one network. Upload a video, or explore the sample clip."

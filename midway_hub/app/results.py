@@ -7,7 +7,7 @@ import numpy as np
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub._progress import Progress
+from midway_hub._utils.progress import Progress
 from midway_hub.app import figures, html
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub._device_lock import device_lock
+from midway_hub._utils.device_lock import device_lock
 from midway_hub.app.figures import Place, to_pixels
 from midway_hub.tracking.object_prompts import Prompt, PromptSegmenter
 from midway_hub.tracking.propagation_protocols import overlay_objects

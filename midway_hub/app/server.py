@@ -14,10 +14,10 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from midway_hub._console import stop_signals
+from midway_hub._utils.console import stop_signals
+from midway_hub._utils.plugins import how_to_install
 from midway_hub.app.clips import Limits
 from midway_hub.app.session import Models, PageOptions
-from midway_hub.plugins import how_to_install
 
 if TYPE_CHECKING:
     import gradio as gr

@@ -19,8 +19,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from midway_hub._device_lock import device_lock
-from midway_hub._progress import Progress
+from midway_hub._utils.device_lock import device_lock
+from midway_hub._utils.progress import Progress
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
 from midway_hub.app.figures import Pair, Place, choose_moment, has_real_classes
 from midway_hub.app.html import escape, jpeg

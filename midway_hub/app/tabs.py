@@ -11,7 +11,7 @@ from typing import Any
 import gradio as gr
 import numpy as np
 
-from midway_hub._progress import Progress
+from midway_hub._utils.progress import Progress
 from midway_hub.app import figures, html, results
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.results import COARSE, DIS, HEAD, METHODS

@@ -5,7 +5,7 @@ from typing import Annotated
 
 from typer import Option
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, RegisteredName
@@ -39,7 +39,7 @@ def adapt_flow(
       midway-hub adapt-flow clip.mp4 -o adapted
       midway-hub flow clip.mp4 -m adapted
     """
-    from midway_hub import adaptation
+    from midway_hub.experimental import adaptation
 
     (source,) = opt.fetched([video])
     side = None if size is None else opt.short_side(size) or opt.original_side(source, reader)
@@ -106,8 +106,8 @@ def fit_video(
       midway-hub fit-video clip.mp4 -o fitted
       midway-hub track clip.mp4 --from fitted
     """
-    from midway_hub import fitting
-    from midway_hub.fitting.video import is_fitted_with
+    from midway_hub.experimental import fitting
+    from midway_hub.experimental.fitting.video import is_fitted_with
 
     (source,) = opt.fetched([video])
     side = opt.short_side(size) or opt.original_side(source, reading.reader)

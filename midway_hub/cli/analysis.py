@@ -5,7 +5,7 @@ from typing import Annotated, Any
 
 from typer import Argument, Option
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.features import SmallModel, load_or_small
 from midway_hub.cli.results import show
@@ -244,7 +244,7 @@ def audit(
       midway-hub audit midway_pico --quick
       midway-hub audit midway_pico --videos clip.mp4 -o audit
     """
-    from midway_hub.samples import sample_clip
+    from midway_hub.media.samples import sample_clip
     from midway_hub.training.evaluation.audit import page as audited
 
     folder = out or Path(f"audit-{Path(name).resolve().name}")

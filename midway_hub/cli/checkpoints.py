@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer import Argument, Option
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.options import CacheDir, Json, Name, Offline, Revision
 from midway_hub.cli.results import show
@@ -18,7 +18,7 @@ from midway_hub.registry import DEFAULT_MODEL, HEAD_TASKS, PREDECESSORS, RECOMME
 
 if TYPE_CHECKING:
     from midway_hub.config import MidwayConfig
-    from midway_hub.hub.cards import Description, Weights
+    from midway_hub.models.storage.cards import Description, Weights
 
 EXCERPT = 12  # lines of a model card that are shown
 
@@ -74,8 +74,8 @@ def info(
       midway-hub info midway_dinov2_v2
       midway-hub info path/to/checkpoint
     """
-    from midway_hub.hub.cards import card_of, describe
     from midway_hub.hub.resolution import Registered, locate
+    from midway_hub.models.storage.cards import card_of, describe
 
     location = locate(name, revision, cache_dir, offline)
     if isinstance(location, Registered):
@@ -96,7 +96,7 @@ def info(
 
 
 def _described(found: Description) -> dict[str, Any]:
-    from midway_hub.hub.cards import head_facts
+    from midway_hub.models.storage.cards import head_facts
 
     config = found.config
     if isinstance(config, dict):
@@ -171,7 +171,7 @@ def download(name: Name, revision: Revision = None, cache_dir: CacheDir = None, 
     Examples:
       midway-hub download midway_dinov2_v2
     """
-    from midway_hub.hub.prefetch import prefetch
+    from midway_hub.checkpoints.prefetch import prefetch
 
     with console.download_lines():
         facts = prefetch(name, revision=revision, cache_dir=cache_dir)
@@ -196,8 +196,8 @@ def convert(
     Examples:
       midway-hub convert midway-bdd-vit-s-ep300.pth -o vits
     """
-    from midway_hub.hub.cards import write_model_card
-    from midway_hub.hub.convert import convert_checkpoint
+    from midway_hub.models.storage.cards import write_model_card
+    from midway_hub.models.storage.convert import convert_checkpoint
 
     if folder is not None and out is not None:
         raise ValueError(f"got two output folders, {folder} and -o {out}; give only one")
@@ -231,7 +231,7 @@ def verify(
     Examples:
       midway-hub verify midway_pico
     """
-    from midway_hub.hub.verify import verify as run_checks
+    from midway_hub.checkpoints.verify import verify as run_checks
 
     checks = run_checks(name, revision=revision, cache_dir=cache_dir, local_files_only=offline, device=device)
     if as_json:
@@ -300,7 +300,7 @@ def publish(
     Examples:
       midway-hub publish my-org
     """
-    from midway_hub.hub.publishing import publish as publish_all
+    from midway_hub.checkpoints.publishing import publish as publish_all
 
     publications = []
     for publication in publish_all(organisation, private=private or None):

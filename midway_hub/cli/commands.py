@@ -11,8 +11,8 @@ import typer
 from typer import Option
 from typer.core import TyperGroup
 
-from midway_hub import _console as console
-from midway_hub._version import __version__
+from midway_hub._utils import console
+from midway_hub._utils.version import __version__
 from midway_hub.cli import (
     actions,
     adaptation,

@@ -1,6 +1,6 @@
 """The `doctor` command."""
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.cli.options import Json
 from midway_hub.cli.results import labelled
 
@@ -21,7 +21,7 @@ def doctor(as_json: Json = False) -> None:
     Examples:
       midway-hub doctor
     """
-    from midway_hub.doctor import examine
+    from midway_hub._utils.installation import examine
 
     report = examine()
     if as_json:

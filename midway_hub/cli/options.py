@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from typer import Argument, BadParameter, CallbackParam, Context, Option
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.registry import BEST_MODEL, ENCODERS, RegisteredName, get_entry, list_models
 
 if TYPE_CHECKING:

@@ -5,8 +5,8 @@ from typing import Any
 
 import typer
 
-from midway_hub import _console as console
-from midway_hub._launch import current_launch
+from midway_hub._utils import console
+from midway_hub._utils.launch import current_launch
 
 UNFINISHED = "the last shard to finish writes the table"
 

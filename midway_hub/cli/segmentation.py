@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 from typer import Option
 
-from midway_hub import _console as console
-from midway_hub._console import PROTOCOL_PANEL, SEGMENTER_PANEL
+from midway_hub._utils import console
+from midway_hub._utils.console import PROTOCOL_PANEL, SEGMENTER_PANEL
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL, MOTION_SEGMENTER, get_entry, list_models

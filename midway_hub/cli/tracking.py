@@ -6,8 +6,8 @@ from typing import Annotated
 
 from typer import Option
 
-from midway_hub import _console as console
-from midway_hub._console import PAPER_PANEL
+from midway_hub._utils import console
+from midway_hub._utils.console import PAPER_PANEL
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.registry import FLOW_MODEL
@@ -158,7 +158,7 @@ def track(
     (source,) = opt.fetched([video])
 
     if fitted is not None:
-        from midway_hub.fitting import write_fitted_tracks
+        from midway_hub.experimental.fitting import write_fitted_tracks
 
         if mask is not None or query_frame or frames.end or any(frame for _, _, frame in queries or ()):
             raise ValueError(

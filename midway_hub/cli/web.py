@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from typer import Argument, Option
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from midway_hub._telemetry import disable_telemetry
+from midway_hub._utils.telemetry import disable_telemetry
 
 KEY = "midway_hub"  # key of the record in a file's metadata
 FORMATS = {"onnx": ".onnx", "openvino": ".xml", "torch-export": ".pt2"}

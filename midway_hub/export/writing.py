@@ -14,8 +14,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.export import Dim, ExportedProgram
 
-from midway_hub._progress import Progress, no_progress
-from midway_hub._telemetry import disable_telemetry
+from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.hub.credits import encoder_origin, merged
 from midway_hub.media.files import publish, whole_file

@@ -1,7 +1,5 @@
 """Resolve registry names, Hub repositories, folders and files to verified local files, and upload to the Hub."""
 
-from midway_hub.hub.cards import write_model_card
-from midway_hub.hub.checkpoints import resolve
 from midway_hub.hub.connection import (
     CorruptWeightsError,
     FallbackWarning,
@@ -12,8 +10,10 @@ from midway_hub.hub.connection import (
 )
 from midway_hub.hub.credits import Origin, origin_of
 from midway_hub.hub.resolution import Resolved, beside, resolve_heads, resolve_preprocessor
-from midway_hub.hub.upload import push_folder, push_to_hub
 from midway_hub.hub.weight_files import check_safetensors, shapes_of
+from midway_hub.models.storage.cards import write_model_card
+from midway_hub.models.storage.resolving import resolve
+from midway_hub.models.storage.upload import push_folder, push_to_hub
 from midway_hub.registry import UnknownModelError
 
 __all__ = [

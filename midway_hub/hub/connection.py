@@ -10,7 +10,7 @@ from typing import Any
 from huggingface_hub import constants, errors, get_hf_file_metadata, get_session, hf_hub_url
 from huggingface_hub.utils import hf_raise_for_status, tqdm
 
-from midway_hub._progress import download_watcher
+from midway_hub._utils.progress import download_watcher
 from midway_hub.media.download import PASSING, asked_to_wait
 from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from huggingface_hub import HfApi, constants, errors, hf_hub_download, try_to_load_from_cache
 
-from midway_hub._version import __version__
+from midway_hub._utils.version import __version__
 from midway_hub.hub import weight_files
 from midway_hub.hub.connection import (
     Connectivity,

@@ -16,7 +16,8 @@ from typing import Any
 from huggingface_hub import HfFileMetadata, get_hf_file_metadata, hf_hub_url
 from huggingface_hub.utils import WeakFileLock
 
-from midway_hub._moved import moved_names
+from midway_hub._utils.moved import moved_names
+from midway_hub._utils.plugins import REINSTALL
 from midway_hub.hub.completed import completed_folder, completed_repository
 from midway_hub.hub.connection import (
     CorruptWeightsError,
@@ -57,7 +58,6 @@ from midway_hub.media.files import (
     write_text,
 )
 from midway_hub.models.encoders.config import FOLDER_OF_TIMMS, FrozenEncoderConfig
-from midway_hub.plugins import REINSTALL
 from midway_hub.registry import (
     COMPLETED,
     IMAGENET_MEAN,
@@ -468,7 +468,7 @@ class Published:
         with WeakFileLock(folder.with_suffix(".lock")):
             if (existing := _checked_heads(folder)) is not None:
                 return existing
-            from midway_hub.hub.convert import convert_heads  # imports torch and timm, so only when needed
+            from midway_hub.models.storage.convert import convert_heads  # imports torch and timm, so only when needed
 
             source = repository.fetch(self._filename, sha256=self._sha256)
             logger.info("converting the pretraining heads of %s (first use only) into %s", self._filename, folder)
@@ -505,7 +505,7 @@ class Published:
             ) from error
         with WeakFileLock(folder.with_suffix(".lock")):
             if self._already_converted(commit) is None:
-                from midway_hub.hub.convert import convert_checkpoint
+                from midway_hub.models.storage.convert import convert_checkpoint
 
                 remove_partials(folder.parent, f".{commit}.*")
                 logger.info("converting %s to safetensors (first use only) into %s", self._filename, folder)

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import numpy as np
 import psutil
 
-from midway_hub._progress import Lines, Progress, no_progress
+from midway_hub._utils.progress import Lines, Progress, no_progress
 
 MEMORY_SHARE = 0.5  # of the machine's memory that one result may take
 CONTAINER_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.flow import CHECKPOINT_OPTIONS, DEFAULT_OPTIONS, FlowOptions, predict
 from midway_hub.inference.inputs import first_frames
 from midway_hub.inference.loading import Estimator, is_network

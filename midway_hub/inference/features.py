@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._batching import Batcher, Marked, download
+from midway_hub._utils.batching import Batcher, Marked, download
 from midway_hub.inference.motion_files import LATENTS
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.inference.streaming import MotionEncoder, MotionFrames

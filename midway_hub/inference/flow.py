@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._batching import Batcher, Marked, Row, check_batch, download, gather, upload
-from midway_hub._parallel import ahead, map_with_workers, with_workers
+from midway_hub._utils.batching import Batcher, Marked, Row, check_batch, download, gather, upload
+from midway_hub._utils.parallel import ahead, map_with_workers, with_workers
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.loading import Estimator, FlowNetwork, is_network, model_name
 from midway_hub.inference.reliability import unreliable_pairs

@@ -13,8 +13,8 @@ from typing import Any, Literal, TypeVar, Unpack, overload
 import numpy as np
 
 import midway_hub
-from midway_hub._batching import Batcher
-from midway_hub._progress import Progress
+from midway_hub._utils.batching import Batcher
+from midway_hub._utils.progress import Progress
 from midway_hub.inference import flow as flow_task
 from midway_hub.inference import keywords
 from midway_hub.inference.collecting import Stack, reporter, with_progress

@@ -17,9 +17,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._batching import Batcher, Marked, mark_first, to_device, upload
-from midway_hub._iterators import with_keys
-from midway_hub._memory import release_free_memory
+from midway_hub._utils.batching import Batcher, Marked, mark_first, to_device, upload
+from midway_hub._utils.iterators import with_keys
+from midway_hub._utils.memory import release_free_memory
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.labels import (
     Labelling,

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, TypedDict
 
 import midway_hub
-from midway_hub._progress import Progress
+from midway_hub._utils.progress import Progress
 from midway_hub.inference.flow import FlowSize
 from midway_hub.inference.labels import Slide
 from midway_hub.inference.loading import Device, Dtype, Model

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._batching import check_batch, download
-from midway_hub._parallel import interruptible
+from midway_hub._utils.batching import check_batch, download
+from midway_hub._utils.parallel import interruptible
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import size_of
 

@@ -11,8 +11,8 @@ from typing import Any, get_args
 import numpy as np
 import torch
 
-from midway_hub._batching import Batcher, check_batch
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.batching import Batcher, check_batch
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL, clip_keyframes, propagate_by_keyframes
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.prompts import Schedule, read_prompts, schedule_prompts

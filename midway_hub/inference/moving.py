@@ -17,10 +17,11 @@ import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
 
-from midway_hub import motion_masks
-from midway_hub._batching import Batcher, check_batch
-from midway_hub._parallel import with_workers
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.batching import Batcher, check_batch
+from midway_hub._utils.parallel import with_workers
+from midway_hub._utils.progress import Progress, no_progress
+from midway_hub.experimental import motion_masks
+from midway_hub.experimental.motion_segmenter import MotionSegmenter, is_segmenter
 from midway_hub.inference.flow import FlowOptions, estimate_flow, predict_pairs
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import carry_between, keyframe_interval
@@ -33,7 +34,6 @@ from midway_hub.media.files import no_empty_folder
 from midway_hub.media.outputs import check_places, save_picture
 from midway_hub.models.cache import warn_caller
 from midway_hub.models.devices import choose_device
-from midway_hub.models.motion_segmenter import MotionSegmenter, is_segmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.moving_section import FLOW_SIDE, MovingSection
 from midway_hub.tracking.regions import as_image

@@ -13,7 +13,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.pca import MotionPath, PcaBasis, cls_attention, motion_path, nearest_moments
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
 from midway_hub.inference.inputs import SingleImage

@@ -6,9 +6,9 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from midway_hub._batching import Batcher
-from midway_hub._parallel import map_with_workers, with_workers
-from midway_hub._progress import Progress
+from midway_hub._utils.batching import Batcher
+from midway_hub._utils.parallel import map_with_workers, with_workers
+from midway_hub._utils.progress import Progress
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.keyframes import Segmenter, clip_keyframes
 from midway_hub.inference.labels import Labelling, SegmentOptions

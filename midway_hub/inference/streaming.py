@@ -7,8 +7,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._batching import Row, gather
-from midway_hub._parallel import is_observed
+from midway_hub._utils.batching import Row, gather
+from midway_hub._utils.parallel import is_observed
 from midway_hub.inference.flow import FlowInput, restore_flow
 from midway_hub.inference.labels import restore_labels
 from midway_hub.inference.sizes import check_size

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._batching import Batcher, check_batch
-from midway_hub._parallel import with_workers
+from midway_hub._utils.batching import Batcher, check_batch
+from midway_hub._utils.parallel import with_workers
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.inference.results import TrackResult

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 from PIL import Image
 
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.object_files import ObjectFile
 from midway_hub.media.clip import Clip
 from midway_hub.media.files import no_empty_folder

@@ -12,7 +12,7 @@ from typing import IO, Any
 import numpy as np
 from PIL import Image, ImageChops
 
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.live.watching import Live, View, Watched
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.outputs import check_places

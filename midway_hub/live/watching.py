@@ -13,7 +13,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from midway_hub._device_lock import device_lock
+from midway_hub._utils.device_lock import device_lock
 from midway_hub.live.sources import FrameSource, TimedFrame
 from midway_hub.media.clip import as_pixels
 from midway_hub.models.flow_peers import FlowPeer

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
 
 import numpy as np
 
-from midway_hub._iterators import with_keys
+from midway_hub._utils.iterators import with_keys
 from midway_hub.media.video import FrameReader, VideoError, as_uint8, open_video
 from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, ImageReader
 from midway_hub.media.video.writer import write_video

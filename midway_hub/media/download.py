@@ -21,7 +21,7 @@ from huggingface_hub import constants
 from urllib3.exceptions import HTTPError, ProtocolError
 from urllib3.exceptions import TimeoutError as SocketTimeout
 
-from midway_hub._progress import download_watcher
+from midway_hub._utils.progress import download_watcher
 from midway_hub.media.files import fitting, write_json
 from midway_hub.media.finding import kind_of
 

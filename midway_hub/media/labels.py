@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, ImageDraw
 
-from midway_hub._moved import moved_names
+from midway_hub._utils.moved import moved_names
 from midway_hub.media.drawing import INK, PAPER, font_for
 from midway_hub.media.files import IrregularFileError
 from midway_hub.media.picture_files import opened_picture, upright, upright_pixels

@@ -7,12 +7,12 @@ from typing import Any
 
 import torch
 
-from midway_hub._moved import moved_names
+from midway_hub._utils.moved import moved_names
+from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.hub.connection import CorruptWeightsError, WeightsError
 from midway_hub.hub.weight_files import stored_type
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.global_state import TRANSFORMERS_LOCK
-from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import BEST_MODEL, is_name
 

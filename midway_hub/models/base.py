@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from midway_hub import registry
-from midway_hub._warnings import warn_user
+from midway_hub._utils.warnings import warn_user
 from midway_hub.config import MidwayConfig, PairDecoderConfig
 from midway_hub.models.compilation import compile_blocks
 from midway_hub.models.dynamics.attention import Dynamics

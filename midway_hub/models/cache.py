@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 import midway_hub
-from midway_hub._warnings import warn_user
+from midway_hub._utils.warnings import warn_user
 from midway_hub.registry import BEST_MODEL, get_entry, is_name
 
 if TYPE_CHECKING:

@@ -2,8 +2,8 @@
 
 import torch
 
-from midway_hub._launch import current_launch
-from midway_hub._moved import moved_names
+from midway_hub._utils.launch import current_launch
+from midway_hub._utils.moved import moved_names
 
 __getattr__ = moved_names(__name__)
 

@@ -21,12 +21,9 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from midway_hub import hub, registry
-from midway_hub._moved import moved_names
+from midway_hub._utils.moved import moved_names
 from midway_hub.config import MidwayConfig
-from midway_hub.hub.checkpoints import resolve_part
-from midway_hub.hub.composition import record_head
 from midway_hub.hub.credits import Origin, encoder_origin, merged, origins_of, write_credits
-from midway_hub.hub.upload import push_saved
 from midway_hub.hub.weight_files import PREPROCESSOR, replacing_checkpoint, weight_names
 from midway_hub.media.files import IS_WINDOWS, some_of
 from midway_hub.models import load_options
@@ -44,6 +41,9 @@ from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.models.parts import Trunk, attach, map_tensors, read_heads, write_head
 from midway_hub.models.precision import best_precision, explain_precision
 from midway_hub.models.states import below, stored_form
+from midway_hub.models.storage.composition import record_head
+from midway_hub.models.storage.resolving import resolve_part
+from midway_hub.models.storage.upload import push_saved
 from midway_hub.models.weight_checks import StoredWeights, WeightsMismatchError, check_against_stored
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.processing.validation import check_frames, check_weights

@@ -11,7 +11,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from midway_hub._warnings import warn_user
+from midway_hub._utils.warnings import warn_user
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.frozen import load_published
 from midway_hub.models.encoders.importing import known_source, with_builtin_encoder

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.media.files import whole_file
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video

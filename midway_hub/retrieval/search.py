@@ -19,8 +19,9 @@ import torch.nn.functional as F
 from PIL import Image, ImageOps
 from torch import Tensor
 
-from midway_hub._batching import Batcher, Marked, mark_first
-from midway_hub._progress import duration
+from midway_hub._utils.batching import Batcher, Marked, mark_first
+from midway_hub._utils.progress import duration
+from midway_hub._utils.reuse import IDENTITY, describe_mismatch, network_identity
 from midway_hub.actions.descriptor import DESCRIPTOR, FrameFeatures, describe, frame_features
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.features import Rows, model_inputs
@@ -38,7 +39,6 @@ from midway_hub.media.video import VideoError, open_video
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import need_finite
-from midway_hub.reuse import IDENTITY, describe_mismatch, network_identity
 
 # -- windows of a video ------------------------------------------------------------------------------------------------
 STILL = 0.006

@@ -15,8 +15,8 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub._batching import Batcher, Row, gather, mark_first
-from midway_hub._parallel import interruptible
+from midway_hub._utils.batching import Batcher, Row, gather, mark_first
+from midway_hub._utils.parallel import interruptible
 from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.media.clip import Frame, FrameOrigin, size_of
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, FlowStream

@@ -8,7 +8,7 @@ import pytest
 from app_frames import SIZE, make_frames
 from PIL import Image
 
-from midway_hub._progress import no_progress
+from midway_hub._utils.progress import no_progress
 from midway_hub.app.clips import FramePair, VideoClip
 from midway_hub.app.session import StoppedError
 

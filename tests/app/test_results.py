@@ -13,7 +13,7 @@ from PIL import Image
 from tiny_networks import make_deep_net, make_minimal_net
 
 import midway_hub as mh
-from midway_hub._progress import no_progress
+from midway_hub._utils.progress import no_progress
 from midway_hub.app import figures, results, selection
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, StoppedError, stoppable

@@ -9,8 +9,8 @@ import torch
 from app_frames import SIZE
 from tiny_networks import make_tiny_net
 
-from midway_hub._device_lock import device_lock
-from midway_hub._progress import no_progress
+from midway_hub._utils.device_lock import device_lock
+from midway_hub._utils.progress import no_progress
 from midway_hub.app.clips import Limits, VideoClip
 from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
 from midway_hub.models.network import MidwayNetwork

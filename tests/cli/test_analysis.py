@@ -197,7 +197,7 @@ def told_of(monkeypatch, interrupt_at=0):
     def bars(**_):
         yield update
 
-    monkeypatch.setattr("midway_hub._console.step_bars", bars)
+    monkeypatch.setattr("midway_hub._utils.console.step_bars", bars)
     return told
 
 

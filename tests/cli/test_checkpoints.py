@@ -12,7 +12,7 @@ from tiny_networks import make_tiny_net
 
 from midway_hub.cli.checkpoints import excerpt
 from midway_hub.hub import write_model_card
-from midway_hub.hub.cards import describe
+from midway_hub.models.storage.cards import describe
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import DEFAULT_MODEL, list_models
 

@@ -12,7 +12,7 @@ from PIL import Image
 from safetensors.numpy import load_file
 
 from midway_hub import list_models
-from midway_hub.samples import sample_clip
+from midway_hub.media.samples import sample_clip
 
 SAMPLE = str(sample_clip())
 

@@ -9,12 +9,12 @@ from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayConfig
-from midway_hub.inference.compat import flow_between, labels_of
+from midway_hub._legacy.inference import flow_between, labels_of
 from midway_hub.media.flow import flow_picture, read_flow
 from midway_hub.media.labels import WORLD_CLASSES, class_legend, classes_note
+from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
 from midway_hub.processing import MidwayImageProcessor, load_frame
-from midway_hub.samples import sample_clip
 
 CLASSES = ("road", "sidewalk", "building", "sky")
 PALETTE = ((128, 64, 128), (244, 35, 232), (70, 70, 70), (70, 130, 180))

@@ -7,8 +7,8 @@ import pytest
 from markdown_it import MarkdownIt
 
 from midway_hub.hub import write_model_card
-from midway_hub.hub.cards import made_from
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
+from midway_hub.models.storage.cards import made_from
 
 RENDERER = MarkdownIt().enable(["table", "strikethrough"])
 NAMES = ["<b>car</b>", "![x](y.png)", "*a* _b_ __c__", "a`b", "``", "a|b", "~~a~~", "&amp;", "back\\", "# a", "a_b"]

@@ -18,8 +18,8 @@ from safetensors.torch import load_file
 from midway_hub import registry
 from midway_hub.config import MidwayConfig
 from midway_hub.hub import CorruptWeightsError, Origin, origin_of, resolve
-from midway_hub.hub.authors import expected_shapes
 from midway_hub.hub.weight_files import HEADS
+from midway_hub.models.storage.authors import expected_shapes
 
 RELEASE = {"repo_id": "authors/release", "filename": "small.pth"}
 COMMIT = "0" * 40

@@ -13,12 +13,12 @@ from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.inference.compat import clip_flow, flow_between, write_pair_flow, write_video_flow
+from midway_hub._legacy.inference import clip_flow, flow_between, write_pair_flow, write_video_flow
 from midway_hub.inference.flow import flow_size, max_displacement
+from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.pyav_reader import PyAVReader
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.samples import sample_clip
 from midway_hub.visualization.flow import ColourScale, FlowStyle, moving_length, step_above
 
 HEAD = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}

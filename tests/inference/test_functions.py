@@ -13,10 +13,10 @@ from safetensors.numpy import load_file
 from tiny_networks import make_tiny_net
 
 import midway_hub as mh
-from midway_hub import _progress
+from midway_hub._legacy.inference import labels_of, load_default
+from midway_hub._utils import progress as _progress
 from midway_hub.hub.connection import WeightsUnavailableError
 from midway_hub.inference import collecting, extract_features, extract_motion, loading
-from midway_hub.inference.compat import labels_of, load_default
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video.writer import write_video
 from midway_hub.registry import BEST_MODEL, FLOW_MODEL

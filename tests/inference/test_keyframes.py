@@ -8,8 +8,8 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayConfig, SegmentationOutput
+from midway_hub._legacy.inference import clip_labels, write_label_folder
 from midway_hub.inference import OutputExistsError, find_sources, keyframes
-from midway_hub.inference.compat import clip_labels, write_label_folder
 from midway_hub.media.video.writer import write_video
 
 HEAD = {"classes": ("red", "green", "blue"), "palette": ((255, 0, 0), (0, 255, 0), (0, 0, 255))}

@@ -9,10 +9,10 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub import motion_masks
+from midway_hub.experimental import motion_masks
+from midway_hub.experimental.motion_segmenter import MotionSegmenter
 from midway_hub.inference import moving as moving_task
 from midway_hub.inference.moving import MovingOptions, get_motion_model
-from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.tracking import moving_section
 
 

@@ -7,10 +7,10 @@ import torch.nn.functional as F
 from PIL import Image
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.inference.compat import clip_flow, write_video_flow
+from midway_hub._legacy.inference import clip_flow, write_video_flow
 from midway_hub.inference.reliability import unexplained_share, unreliable_pairs
+from midway_hub.media.samples import sample_clip
 from midway_hub.models.flow_peers import make_peer
-from midway_hub.samples import sample_clip
 
 
 def texture(seed, size=(96, 320)):

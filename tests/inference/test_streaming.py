@@ -7,7 +7,7 @@ from PIL import Image
 from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayImageProcessor, MotionStream
-from midway_hub.inference.compat import flow_between
+from midway_hub._legacy.inference import flow_between
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.models.network import MissingHeadError
 

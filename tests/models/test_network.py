@@ -12,10 +12,10 @@ from torch.utils.checkpoint import checkpoint
 from transformers.utils import ModelOutput
 
 from midway_hub import ClipOutput, MidwayConfig, MidwayImageProcessor, MidwayNetwork
+from midway_hub.experimental.motion_masks import load_segmenter
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.layers.blocks import GatingUnit
 from midway_hub.models.network import MissingHeadError
-from midway_hub.motion_masks import load_segmenter
 
 
 def frames(*shape: int, seed: int = 1) -> torch.Tensor:

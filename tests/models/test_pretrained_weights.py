@@ -12,7 +12,7 @@ from transformers import AutoModel
 from transformers.utils import logging as hf_logging
 
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork
-from midway_hub.doctor import examine
+from midway_hub._utils.installation import examine
 from midway_hub.models import devices, precision
 from midway_hub.models.pretrained import contradictions
 

@@ -13,7 +13,7 @@ from torch import nn
 from torch.testing import assert_close
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.hub.verify import weights_digest
+from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.parts import Trunk
 from midway_hub.models.states import without_published_weights

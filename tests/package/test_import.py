@@ -47,7 +47,7 @@ def test_importing_the_package_leaves_the_environment_alone():
 
 
 def test_the_sample_clip_is_found_without_importing_its_package():
-    code = "import sys; from midway_hub.samples import sample_clip"
+    code = "import sys; from midway_hub.media.samples import sample_clip"
     assert run(f"{code}; print(sample_clip().is_file(), 'skvideo' in sys.modules)") == "True False"
 
 

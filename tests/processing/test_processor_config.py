@@ -20,9 +20,9 @@ from midway_hub.analysis.perturbation import without_gates
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.demo import run_demo
 from midway_hub.app.figures import Pair, features
+from midway_hub.checkpoints.verify import describe_network
 from midway_hub.hub.connection import WeightsUnavailableError
 from midway_hub.hub.repository import Repository
-from midway_hub.hub.verify import describe_network
 from midway_hub.inference import extract_features
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.encoders.vit import MidwayEncoder

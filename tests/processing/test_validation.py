@@ -12,10 +12,10 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
-from midway_hub import _console
+from midway_hub._legacy.inference import flow_between, labels_of
+from midway_hub._utils import console as _console
 from midway_hub.analysis.pca import cls_attention, motion_path
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
-from midway_hub.inference.compat import flow_between, labels_of
 from midway_hub.processing.validation import need_finite
 from midway_hub.tracking.tracks import Tracks
 from midway_hub.training.data.synthetic import CLASSES as WORLD_CLASSES

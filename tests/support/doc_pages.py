@@ -12,8 +12,8 @@ from PIL import Image
 
 from midway_hub import open_video
 from midway_hub.media.flow import write_flow
+from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
-from midway_hub.samples import sample_clip
 
 DOCS = ROOT / "docs"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), ROOT / "examples" / "README.md"]

@@ -30,8 +30,8 @@ from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
 from midway_hub.analysis.pca import PcaBasis, motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.cli import app as hub_commands
+from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
-from midway_hub.samples import sample_clip
 from midway_hub.training.__main__ import app as training_commands
 from midway_hub.training.engine.numerics import preserved_numerics
 from midway_hub.training.engine.processes import make_fabric

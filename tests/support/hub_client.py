@@ -163,7 +163,7 @@ def auto_model_is_same(repo_id: str, name: str) -> bool:
     """Tell whether `AutoModel` loads from a repository what `from_pretrained` loads by a registry name."""
     from transformers import AutoModel
 
-    from midway_hub.hub.verify import weights_digest
+    from midway_hub.checkpoints.verify import weights_digest
     from midway_hub.models.network import MidwayNetwork
 
     nets = (AutoModel.from_pretrained(repo_id), MidwayNetwork.from_pretrained(name))
@@ -211,15 +211,15 @@ def run_code(code: str, folder: str) -> None:
 
 def prefetch(name: str, cache_dir: str) -> dict[str, Any]:
     """Do what `midway-hub download` does."""
-    from midway_hub.hub.prefetch import prefetch
+    from midway_hub.checkpoints.prefetch import prefetch
 
     return prefetch(name, cache_dir=Path(cache_dir))
 
 
 def describe(name: str, **kwargs: Any) -> dict[str, Any]:
     """Say what a checkpoint is."""
-    from midway_hub.hub.cards import describe
     from midway_hub.hub.resolution import locate
+    from midway_hub.models.storage.cards import describe
 
     found = describe(locate(name, **kwargs))
     return {**dataclasses.asdict(found), "config": found.config.to_dict()}

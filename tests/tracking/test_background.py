@@ -2,8 +2,8 @@ import numpy as np
 import torch
 from disc_clips import disc_frames
 
+from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
-from midway_hub.samples import sample_clip
 from midway_hub.tracking.background import Background
 
 

@@ -7,7 +7,7 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
-from midway_hub.inference.compat import write_video_tracks
+from midway_hub._legacy.inference import write_video_tracks
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
 from midway_hub.media.video import open_video
 from midway_hub.tracking.points import track_points

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 
 if TYPE_CHECKING:
     from midway_hub.training.configuration.settings import Settings

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.cli.options import Device, Dtype, load_network, size_of
 from midway_hub.training.commands._common import Json, Options, parsed_options
 

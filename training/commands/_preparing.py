@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from midway_hub import _console as console
-from midway_hub._progress import watched_downloads
+from midway_hub._utils import console
+from midway_hub._utils.progress import watched_downloads
 
 Coco = Annotated[
     Path | None,

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.training.commands._common import Json, Options, Overrides, Recipe, command, parsed_options
 from midway_hub.training.commands._preparing import Coco, prepare_manifests
 from midway_hub.training.engine.requeue import exit_on_signal

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.cli.options import INPUT_SIDE, Device, Overlap, SlideText, TileText, size_of, slide_of, tile_of
 from midway_hub.registry import BEST_MODEL
 from midway_hub.tracking.propagation_protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
@@ -506,11 +506,11 @@ def segment_motion(
     evaluate segment-motion --dataset davis2016/val --root /data/DAVIS -m runs/davis/export --steps 100 --flow
     raft_large
     """
+    from midway_hub.experimental.motion_masks import BUNDLED, SHORT_SIDE
+    from midway_hub.experimental.motion_segmenter import MotionSegmenter
     from midway_hub.inference.loading import get_model
     from midway_hub.inference.moving import MovingOptions, get_motion_model
     from midway_hub.models.devices import choose_device
-    from midway_hub.models.motion_segmenter import MotionSegmenter
-    from midway_hub.motion_masks import BUNDLED, SHORT_SIDE
     from midway_hub.registry import FLOW_MODEL
     from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
     from midway_hub.training.evaluation import motion
@@ -709,8 +709,8 @@ def _trackers(
     keyframes: int | None,
 ) -> list[PointTracker]:
     """Return the trackers that each network supports, then baselines."""
-    from midway_hub.fitting.video import DEFAULT_SIZE as FIT_SIZE
-    from midway_hub.fitting.video import FitSettings
+    from midway_hub.experimental.fitting.video import DEFAULT_SIZE as FIT_SIZE
+    from midway_hub.experimental.fitting.video import FitSettings
     from midway_hub.training.evaluation import trackers
 
     if not kinds or set(kinds) - set(ALL_TRACKERS):

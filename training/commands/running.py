@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from midway_hub import _console as console
+from midway_hub._utils import console
 from midway_hub.training.commands._common import Json, Overrides, PositionalOut, Recipe, RunDir, command
 from midway_hub.training.commands._launching import fail_with_other_nodes, resume_command, suggesting_a_command
 from midway_hub.training.commands._preparing import Coco, prepare_manifests

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from midway_hub._console import text_table
+from midway_hub._utils.console import text_table
 from midway_hub.media.finding import SPLITS, VIDEO_SUFFIXES, files_in, split_folder
 from midway_hub.media.video import FrameReader, VideoError, open_video
 

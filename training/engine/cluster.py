@@ -17,7 +17,7 @@ from lightning_fabric.plugins.environments import (
     SLURMEnvironment,
 )
 
-from midway_hub._launch import Launch, current_allocation, current_launch, whole_number
+from midway_hub._utils.launch import Launch, current_allocation, current_launch, whole_number
 from midway_hub.media.files import IS_WINDOWS
 from midway_hub.training.engine.settings import EngineSettings
 

@@ -25,7 +25,7 @@ from lightning_fabric.plugins import MixedPrecision
 from lightning_fabric.strategies import DDPStrategy
 from torch.nn.parallel import DistributedDataParallel
 
-from midway_hub._launch import current_allocation, current_launch, whole_number
+from midway_hub._utils.launch import current_allocation, current_launch, whole_number
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.precision import native_bfloat16
 from midway_hub.training.engine import cluster

@@ -26,7 +26,7 @@ from typing import Any, Literal
 import torch
 from filelock import FileLock, Timeout
 
-from midway_hub.doctor import versions_of
+from midway_hub._utils.installation import versions_of
 from midway_hub.media.files import (
     IS_WINDOWS,
     DamagedFileError,

@@ -15,10 +15,10 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
+from midway_hub._utils.reuse import IDENTITY, cached, files_identity, without_identity
 from midway_hub.media.files import write_json
 from midway_hub.media.finding import SPLITS, files_below, find_splits, folders, kind_of, split_folder
 from midway_hub.processing import load_frame
-from midway_hub.reuse import IDENTITY, cached, files_identity, without_identity
 from midway_hub.training.engine.run_directory import versions
 from midway_hub.training.evaluation.loop import RESULTS, Progress, Rows, network_settings, plain, shown
 from midway_hub.training.evaluation.pretraining import knn_predict

@@ -15,11 +15,11 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub.hub.verify import describe_network
+from midway_hub._utils.reuse import HASH_DIGITS, IDENTITY, claim, files_identity, network_identity, settings_changes
+from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.files import damaged, fitting, need_keys, read_json, write_json, write_text
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.arrays import frame_tensor
-from midway_hub.reuse import HASH_DIGITS, IDENTITY, claim, files_identity, network_identity, settings_changes
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions

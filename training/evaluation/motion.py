@@ -10,15 +10,15 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub import motion_masks
-from midway_hub.hub.verify import weights_digest
+from midway_hub._utils.reuse import IDENTITY, network_identity
+from midway_hub.checkpoints.verify import weights_digest
+from midway_hub.experimental import motion_masks
+from midway_hub.experimental.motion_segmenter import MotionSegmenter
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.moving import MovingOptions, SectionSegmentation
 from midway_hub.media.drawing import strip
 from midway_hub.models.heads import IGNORE
-from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.reuse import IDENTITY, network_identity
 from midway_hub.tracking.moving_objects import otsu_threshold
 from midway_hub.training.data.flow_provider import FlowProvider
 from midway_hub.training.data.synthetic import WorldSettings

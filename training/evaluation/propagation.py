@@ -13,7 +13,8 @@ from PIL import Image
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork, propagate
-from midway_hub.hub.verify import weights_digest
+from midway_hub._utils.reuse import IDENTITY, network_identity
+from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.inference.keyframes import propagate_by_keyframes
 from midway_hub.media.clip import check_integer
 from midway_hub.media.drawing import strip
@@ -25,7 +26,6 @@ from midway_hub.models.encoders.conv import ConvNetwork
 from midway_hub.models.encoders.libraries import ANY_SIZE, load_timm
 from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.processing.processor import normalisation
-from midway_hub.reuse import IDENTITY, network_identity
 from midway_hub.segmentation.labels.prompts import ObjectMask
 from midway_hub.tracking.propagation import (
     Encoder,

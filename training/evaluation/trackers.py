@@ -15,11 +15,11 @@ import numpy as np
 import torch
 
 from midway_hub import MidwayNetwork
-from midway_hub.fitting import FitSettings, FittedVideo, fit_frames
+from midway_hub._utils.plugins import how_to_install
+from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.inference.flow import FlowOptions, estimate_flow
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.layers.flow import occluded
-from midway_hub.plugins import how_to_install
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.tracking import flow_tracking
 from midway_hub.tracking.point_features import FeatureMap

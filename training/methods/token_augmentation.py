@@ -6,7 +6,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from midway_hub._batching.transfer import to_device
+from midway_hub._utils.batching.transfer import to_device
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.needs import Range, within
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.utils.benchmark import Timer
 
-from midway_hub._console import text_table
+from midway_hub._utils.console import text_table
 from midway_hub.inference.collecting import total_memory
 from midway_hub.models.states import without_published_weights
 from midway_hub.training.data.clip import Clip, ClipSource, SampleError, ShardedSource, order_of

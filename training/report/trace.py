@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import ParametrizationList
 
-from midway_hub._console import text_table
+from midway_hub._utils.console import text_table
 from midway_hub.training.methods import Method
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from midway_hub._progress import told
+from midway_hub._utils.progress import told
 from midway_hub.media.files import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training.configuration.text import ConfigError

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub import MidwayConfig, hub
+from midway_hub._utils.reuse import IDENTITY, claim, config_identity
 from midway_hub.hub.completed import TRIAL
-from midway_hub.hub.convert import convert_checkpoint
 from midway_hub.hub.weight_files import CONVERSION, hash_file, is_pickle, read_note
 from midway_hub.media.files import write_json
+from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
-from midway_hub.reuse import IDENTITY, claim, config_identity
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.report.record import without_folder
 from midway_hub.training.runs.chain import Stage, read_chain, reproduce

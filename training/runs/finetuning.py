@@ -19,7 +19,7 @@ from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, Trainable
 from midway_hub.training.evaluation.flow import flow_probe
 from midway_hub.training.evaluation.segmentation import segmentation_probe
-from midway_hub.training.methods.backbone import synchronise_batch_norm
+from midway_hub.training.methods.baselines.backbone import synchronise_batch_norm
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.runs.run import TrainingRun
 from midway_hub.training.tasks import base

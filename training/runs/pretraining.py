@@ -31,7 +31,7 @@ from midway_hub.training.evaluation.learning import SPREAD
 from midway_hub.training.evaluation.pretraining import Probe, ProbeSettings, held_out_pairs, make_probes
 from midway_hub.training.evaluation.pretraining import run_probes as measure
 from midway_hub.training.methods import Method, make_method
-from midway_hub.training.methods.backbone import synchronise_batch_norm
+from midway_hub.training.methods.baselines.backbone import synchronise_batch_norm
 from midway_hub.training.runs.cached_videos import CachedVideos, cache_videos, held_out_features
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values

@@ -40,15 +40,19 @@ _log = logging.getLogger("midway_hub")
 C = TypeVar("C", bound=Configuration)
 
 KINDS = {
-    "pretrain": "pretraining.Pretraining",
-    "flow": "finetuning.FlowFinetuning",
-    "segmentation": "finetuning.SegmentationFinetuning",
-    "segment_motion": "segmenting_motion.SegmentingMotion",
+    "pretrain": "runs.pretraining.Pretraining",
+    "flow": "runs.finetuning.FlowFinetuning",
+    "segmentation": "runs.finetuning.SegmentationFinetuning",
+    "segment_motion": "experimental.segmenting_motion.SegmentingMotion",
 }
-"""The class of each kind of run, as `module.Class` in this package; it is imported on first use."""
+"""The class of each kind of run, as `module.Class` below `midway_hub.training`; it is imported on first use."""
 
 # The settings classes of the recipes that are not training runs
-_OTHER_RECIPE_KINDS = {"init": "chain.InitConfig", "chain": "chain.Chain", "clips": "chain.MixedClipsConfig"}
+_OTHER_RECIPE_KINDS = {
+    "init": "runs.chain.InitConfig",
+    "chain": "runs.chain.Chain",
+    "clips": "runs.chain.MixedClipsConfig",
+}
 
 VIDEO_INDEX = "video_index"
 """Subfolder of a run directory that caches the videos' frame indexes; it may be deleted at any time."""
@@ -298,5 +302,5 @@ def settings_of(recipe_kind: str) -> type[Settings]:
 
 
 def _import_class(class_path: str) -> Any:
-    module, _, class_name = class_path.partition(".")
-    return getattr(import_module(f"midway_hub.training.runs.{module}"), class_name)
+    module, _, class_name = class_path.rpartition(".")
+    return getattr(import_module(f"midway_hub.training.{module}"), class_name)

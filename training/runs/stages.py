@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from midway_hub import hub, registry
-from midway_hub._progress import told
+from midway_hub._utils.progress import told
 from midway_hub.media.files import differences, read_json, write_json
 from midway_hub.models.devices import checked_device
 from midway_hub.training.data import mixed_clips

@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig, MidwayNetwork, hub, load_encoder
-from midway_hub.hub.verify import weights_digest
+from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.media.files import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
@@ -30,7 +30,7 @@ from midway_hub.registry import is_encoder
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.protocol import Derived
 from midway_hub.training.methods import METHODS, Method
-from midway_hub.training.methods.backbone import BackboneMethod
+from midway_hub.training.methods.baselines.backbone import BackboneMethod
 from midway_hub.training.methods.latent_dynamics import FrozenEncoderMethod
 from midway_hub.training.methods.midway import Midway
 from midway_hub.training.runs.pretraining_config import RunConfig

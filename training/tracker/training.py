@@ -11,12 +11,12 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file, save_file
 
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.reuse import IDENTITY, claim, files_identity, network_identity
 from midway_hub.media.clip import check_integer
 from midway_hub.media.files import whole_file
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import BEST_MODEL, FLOW_MODEL
-from midway_hub.reuse import IDENTITY, claim, files_identity, network_identity
 from midway_hub.tracking.point_network import PointNetwork
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.sampler import generator

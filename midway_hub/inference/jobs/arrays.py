@@ -12,8 +12,9 @@ from typing import Any, Protocol, cast
 import numpy as np
 import torch
 
-from midway_hub._batching import Batcher, check_batch
-from midway_hub._version import __version__
+from midway_hub._utils.batching import Batcher, check_batch
+from midway_hub._utils.reuse import IDENTITY, describe_mismatch, files_identity, network_identity
+from midway_hub._utils.version import __version__
 from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
 from midway_hub.inference.features import Rows
 from midway_hub.inference.inputs import open_source
@@ -30,7 +31,6 @@ from midway_hub.media.video import READERS
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import need_finite
-from midway_hub.reuse import IDENTITY, describe_mismatch, files_identity, network_identity
 
 LAYOUT = 1  # goes up when the arrays of an output change their meaning
 SHOWN_CONFLICTS = 5

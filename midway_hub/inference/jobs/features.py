@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from midway_hub._batching import Batcher
+from midway_hub._utils.batching import Batcher
 from midway_hub.config import normalise_layers
 from midway_hub.inference.feature_files import Format
 from midway_hub.inference.features import FeatureOptions, Rows, features_of_frames, motion_of_frames

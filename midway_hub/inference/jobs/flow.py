@@ -10,7 +10,8 @@ from itertools import groupby
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.reuse import files_identity, network_identity
 from midway_hub.inference.flow import FlowEstimate, FlowOptions, predict_ahead, predict_clips
 from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
@@ -27,7 +28,6 @@ from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.sources import RECORD, FlowSource, Source
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.reuse import files_identity, network_identity
 from midway_hub.visualization.flow import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
 
 logger = logging.getLogger("midway_hub")

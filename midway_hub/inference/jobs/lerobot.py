@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from midway_hub._batching import upload
+from midway_hub._utils.batching import upload
 from midway_hub.inference.jobs.arrays import ArrayTask, Settings, output_of, run
 from midway_hub.inference.jobs.provenance import as_metadata
 from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written

@@ -12,11 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.reuse import describe_mismatch
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.jobs.arrays import output_of
 from midway_hub.inference.jobs.runner import Extraction
 from midway_hub.media.files import changes, whole_file, write_text
-from midway_hub.reuse import describe_mismatch
 
 FAILED = ".failed"  # a folder among the outputs, with the reason for each source that failed
 STATE = "merged"  # key of a table's metadata: a hash of the files that it was written from

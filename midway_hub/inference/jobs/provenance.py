@@ -9,11 +9,11 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from midway_hub.hub.verify import weights_digest
+from midway_hub._utils.reuse import without_identity
+from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.media.clip import Reading
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.states import stored_form
-from midway_hub.reuse import without_identity
 
 
 def network_digest(net: MidwayNetwork) -> str:

@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.reuse import IDENTITY, claim
 from midway_hub.media.files import changes, differences, need_keys, read_json, some_of, write_json
-from midway_hub.reuse import IDENTITY, claim
 
 LOOK = "look"  # key of a record's drawing options; absent if the run writes no images
 ADVICE = "use another folder, or replace everything with --overwrite (overwrite=True)"
@@ -34,7 +34,7 @@ def claim_folder(
     Args:
         made_of: A fingerprint of each input, by name. A later run may add inputs.
         request: What the files depend on besides these, as plain data.
-        identity: As `midway_hub.reuse` describes it.
+        identity: As `midway_hub._utils.reuse` describes it.
         others: Names of the inputs that other processes record, perhaps at this moment. `overwrite` keeps them.
 
     Raises:

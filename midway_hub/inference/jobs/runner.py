@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import Literal, Protocol, TypeVar
 
-from midway_hub import _progress
-from midway_hub._launch import current_launch
-from midway_hub._memory import is_out_of_memory
+from midway_hub._utils import progress as _progress
+from midway_hub._utils.launch import current_launch
+from midway_hub._utils.memory import is_out_of_memory
 from midway_hub.inference.feature_files import StorageError
 from midway_hub.media.files import DiskFullError, no_empty_folder
 from midway_hub.media.outputs import output_folder

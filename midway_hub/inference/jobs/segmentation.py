@@ -7,7 +7,8 @@ from itertools import groupby
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from midway_hub._progress import Progress, no_progress
+from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.reuse import files_identity, network_identity
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
@@ -22,7 +23,6 @@ from midway_hub.media.clip import Clip, Reading
 from midway_hub.media.outputs import output_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.reuse import files_identity, network_identity
 from midway_hub.visualization.labels import DEFAULT_LOOK, LabelStyle
 
 RECORD = "classes.json"

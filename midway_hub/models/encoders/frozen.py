@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from midway_hub._moved import moved_names
+from midway_hub._utils.moved import moved_names
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights

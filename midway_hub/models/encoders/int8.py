@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from midway_hub._telemetry import disable_telemetry
-from midway_hub._warnings import warn_user
+from midway_hub._utils.plugins import how_to_install
+from midway_hub._utils.telemetry import disable_telemetry
+from midway_hub._utils.warnings import warn_user
 from midway_hub.models.layers.sampling import sample_weights
-from midway_hub.plugins import how_to_install
 
 MAX_WEIGHT = 64  # without VNNI, x86 adds pairs of products in 16 bits, which larger weights would overflow
 CONTRIB = "com.microsoft"  # domain of ONNX Runtime's own operators

@@ -12,7 +12,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
-from midway_hub._warnings import warn_user
+from midway_hub._utils.warnings import warn_user
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 
 PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # rounding weights to one of these does not change them

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Literal, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from midway_hub._records import TensorRecord
+from midway_hub._utils.records import TensorRecord
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import Head, HeadConfig, HeadInput
 from midway_hub.models.rules import BOUNDS, WIDTH, Rule, between, check, one_of, several

@@ -12,8 +12,8 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
+from midway_hub._legacy.inference import flow_between, write_flow_folder
 from midway_hub.inference import find_flow_sources
-from midway_hub.inference.compat import flow_between, write_flow_folder
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError

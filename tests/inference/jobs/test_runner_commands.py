@@ -21,6 +21,7 @@ from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, open_video
+from midway_hub._legacy.inference import write_flow_folder, write_video_flow
 from midway_hub.inference import (
     OutputExistsError,
     extract_features,
@@ -31,7 +32,6 @@ from midway_hub.inference import (
     load_motion,
     read_metadata,
 )
-from midway_hub.inference.compat import write_flow_folder, write_video_flow
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.flow import read_flow
 

@@ -9,8 +9,8 @@ from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork
+from midway_hub._legacy.inference import labels_of, write_label_folder, write_video_labels
 from midway_hub.inference import OutputExistsError, find_sources
-from midway_hub.inference.compat import labels_of, write_label_folder, write_video_labels
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError
 

@@ -6,17 +6,17 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.inference.compat import (
+from midway_hub._legacy.inference import (
     compare_video,
     write_propagated,
     write_video_flow,
     write_video_labels,
     write_video_tracks,
 )
+from midway_hub.experimental.motion_masks import load_segmenter, write_moving
 from midway_hub.inference.pictures import write_video_features
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import make_peer
-from midway_hub.motion_masks import load_segmenter, write_moving
 from midway_hub.retrieval.curation import Judged, cut_out
 from midway_hub.tracking.propagation import network_features
 from midway_hub.tracking.propagation_protocols import DINO, adjusted

@@ -28,13 +28,13 @@ from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork, open_video
 from midway_hub.analysis.pca import cls_attention
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.demo import sample_clip
+from midway_hub.checkpoints.verify import verify
 from midway_hub.hub import push_folder
-from midway_hub.hub.cards import write_model_card
 from midway_hub.hub.connection import CorruptWeightsError, WeightsError, cache_alone
-from midway_hub.hub.verify import verify
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import standing_on
 from midway_hub.models.encoders.libraries import load_foreign
+from midway_hub.models.storage.cards import write_model_card
 from midway_hub.processing import IMAGENET
 
 SIZES = {"hidden_size": 48, "num_hidden_layers": 4, "num_attention_heads": 4, "intermediate_size": 96}

@@ -7,7 +7,7 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.inference.compat import flow_between
+from midway_hub._legacy.inference import flow_between
 from midway_hub.models.flow_peers import DIS
 from midway_hub.registry import BEST_MODEL, get_entry
 from midway_hub.training.data.flow import PhotographedFlow

@@ -8,8 +8,8 @@ from tiny_networks import make_tiny_net
 from transformers import AutoModel
 
 from midway_hub import MidwayNetwork
+from midway_hub._legacy.inference import labels_of
 from midway_hub.hub import resolve
-from midway_hub.inference.compat import labels_of
 from midway_hub.models.heads.guided import refine
 from midway_hub.registry import BEST_MODEL
 from midway_hub.training.data.segmentation import build_segmentation_dataset

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from typer.testing import Result
 
 from midway_hub import MidwayNetwork
-from midway_hub.hub.verify import verify
+from midway_hub.checkpoints.verify import verify
 from midway_hub.registry import get_entry
 from midway_hub.training.recipes import list_recipes, load_recipe
 from midway_hub.training.runs.chain import initialise

@@ -11,16 +11,16 @@ from safetensors.torch import load_file, save_file
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
-from midway_hub.hub.convert import convert_checkpoint
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.states import without_published_weights
+from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import bundled_folder, get_entry
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.methods import METHODS
-from midway_hub.training.methods.backbone import BackboneMethod
+from midway_hub.training.methods.baselines.backbone import BackboneMethod
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.pretraining import Pretraining, build_parts, make_trainable, pretrain
 from midway_hub.training.runs.pretraining_config import load_config, make_plan

@@ -21,12 +21,12 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from filelock import FileLock, Timeout
 
-from midway_hub._version import __version__
+from midway_hub._utils.reuse import IDENTITY, claim, files_identity, settings_changes
+from midway_hub._utils.version import __version__
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.finding import entries
 from midway_hub.media.sources import StrPath, find_sources
 from midway_hub.media.video import VideoError, open_video
-from midway_hub.reuse import IDENTITY, claim, files_identity, settings_changes
 from midway_hub.training.data.packs.forecast import (
     Forecast,
     check_room,

@@ -17,9 +17,9 @@ import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
 
+from midway_hub._utils.plugins import how_to_install
 from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import read_picture
-from midway_hub.plugins import how_to_install
 from midway_hub.training.data.synthetic.settings import SHAPES, TextureSettings
 
 DIRECTIONS = 2048  # entries per outline; a power of two

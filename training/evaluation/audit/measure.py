@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub.hub.verify import describe_network
+from midway_hub.checkpoints.verify import describe_network
 from midway_hub.training.data.synthetic import TextureSettings, held_out_seeds
 from midway_hub.training.evaluation.audit.scenes import (
     CAMERA,

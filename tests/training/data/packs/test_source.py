@@ -12,8 +12,8 @@ from PIL import Image
 from pydantic import ValidationError
 from video_clips import number_of
 
+from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
-from midway_hub.samples import sample_clip
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.packs import PackError, PackSettings, PackSource, forecast, pack
 from midway_hub.training.data.settings import GapSettings

@@ -8,7 +8,7 @@ from tiny_networks import make_tiny_net
 from training_runs import command
 
 from midway_hub import MidwayNetwork
-from midway_hub.inference.compat import labels_of
+from midway_hub._legacy.inference import labels_of
 from midway_hub.training.data.segmentation import cached
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.runs.finetuning import SegmentationFinetuning

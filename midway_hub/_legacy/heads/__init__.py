@@ -1,0 +1,1 @@
+"""Flow heads that only superseded checkpoints use. The registry of heads imports them on first use."""

@@ -1,0 +1,14 @@
+"""Batches of frames: the one step between a stream of frames and a device, for every task.
+
+    decode ahead -> a batch of uint8 frames -> one copy to the device -> the task -> one result per frame
+
+A task is a chain of lazy stages. `Batcher.map` runs a stage on batches of frames, and `Batcher.map_pairs` on batches of
+consecutive pairs. `Batcher.map_clips` feeds the frames of many clips to such a chain, so that batches span them.
+"""
+
+from midway_hub._utils.batching.batcher import Batcher, check_batch
+from midway_hub._utils.batching.clips import Marked, mark_first
+from midway_hub._utils.batching.rows import Row, gather
+from midway_hub._utils.batching.transfer import download, to_device, upload
+
+__all__ = ["Batcher", "Marked", "Row", "check_batch", "download", "gather", "mark_first", "to_device", "upload"]

@@ -1,0 +1,1 @@
+"""Work on whole checkpoints: verifying, prefetching and publishing them."""

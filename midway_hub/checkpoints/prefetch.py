@@ -1,0 +1,92 @@
+"""Fetch everything that a model needs, so that it then loads offline."""
+
+from pathlib import Path
+from typing import Any
+
+from midway_hub import registry
+from midway_hub.hub.weight_files import CONFIG, OTHER_MODEL_TYPES, read_object, stored_type
+from midway_hub.models.storage.resolving import resolve_part
+
+
+def prefetch(name: str, *, revision: str | None = None, cache_dir: Path | None = None) -> dict[str, Any]:
+    """Download and verify a model, and the external encoder that it reads.
+
+    Args:
+        name: Anything that `--model` takes: a checkpoint, an external encoder, a flow baseline or a motion segmenter.
+            Or a head, or the repository of SAM 2.1.
+        revision: Branch, tag or commit of the Hub repository.
+        cache_dir: Where downloads are kept; default: the Hugging Face cache.
+
+    Returns:
+        `source`, `directory`, `commit`, `sha256` and `converted`, and `encoder` for a checkpoint with an external one.
+
+    Raises:
+        OSError: A file could not be downloaded, or is damaged.
+        ValueError: The name is unknown, or an option does not apply to this kind of model.
+    """
+    if name.removeprefix("transformers:") == registry.SAM:
+        if revision is not None or cache_dir is not None:
+            raise ValueError(
+                f"{name} is pinned, and read from the default cache (HF_HOME); omit --revision and --cache-dir."
+            )
+        from midway_hub.tracking.object_prompts import sam_folder
+
+        return _summary(f"Hub repo {registry.SAM}", Path(sam_folder()), registry.SAM_REVISION, {})
+
+    if registry.is_encoder(name):
+        return _prefetch_encoder(f"{name}@{revision}" if revision else name, cache_dir)
+
+    if registry.is_flow_baseline(name):
+        if revision is not None or cache_dir is not None:
+            raise ValueError(f"{name} is stored in torch's cache (TORCH_HOME); omit --revision and --cache-dir.")
+        return _prefetch_flow_baseline(name)
+
+    if name == registry.MOTION_SEGMENTER or stored_type(name) in OTHER_MODEL_TYPES:
+        return _check_other_model(name)
+
+    resolved = resolve_part(name, revision=revision, cache_dir=cache_dir)
+    summary = _summary(
+        resolved.source, resolved.directory, resolved.commit, resolved.sha256, converted=resolved.converted
+    )
+    if encoder := read_object(resolved.directory / CONFIG).get("encoder"):
+        summary["encoder"] = _prefetch_encoder(encoder, cache_dir)["source"].removeprefix("encoder ")
+    return summary
+
+
+def _prefetch_encoder(source: Any, cache_dir: Path | None) -> dict[str, Any]:
+    """Load an external encoder: only its own library knows which files it needs."""
+    from midway_hub.models.encoders.libraries import load_external
+
+    config = load_external(source, cache_dir=cache_dir).config
+    commit = config.revision if config.trained else None
+    return _summary(f"encoder {config}", None, commit, {"encoder": str(config.sha256)})
+
+
+def _prefetch_flow_baseline(name: str) -> dict[str, Any]:
+    from midway_hub.models.flow_peers import make_peer
+
+    settings = make_peer(name, download=True).settings
+    sha256 = {settings["weights"]: settings["sha256"]} if settings.get("sha256") else {}
+    return _summary(f"flow baseline {name}", None, None, sha256)
+
+
+def _check_other_model(name: str) -> dict[str, Any]:
+    """Load a convolutional encoder or a motion segmenter, whose folder contains all that it needs."""
+    from midway_hub.experimental.motion_masks import segmenter_folder
+    from midway_hub.models.auto import load_encoder
+
+    folder = segmenter_folder(name)
+    load_encoder(folder)
+    return _summary(f"directory {folder}", folder, None, {})
+
+
+def _summary(
+    source: str, directory: Path | None, commit: str | None, sha256: dict[str, str], *, converted: bool = False
+) -> dict[str, Any]:
+    return {
+        "source": source,
+        "directory": None if directory is None else str(directory),
+        "commit": commit,
+        "sha256": sha256,
+        "converted": converted,
+    }

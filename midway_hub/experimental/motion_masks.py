@@ -1,0 +1,408 @@
+"""Segment moving objects in single frames by masks that explain the video's optical flow (after Guess What Moves)."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from importlib.resources import files
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from PIL import Image
+from torch import Tensor
+
+from midway_hub._utils.moved import moved_names
+from midway_hub.experimental.motion_segmenter import MotionSegmenter, is_segmenter, masks_of
+from midway_hub.media.drawing import plotted
+from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.models.layers.pooling import adaptive_average_pool
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.processing import MidwayImageProcessor
+from midway_hub.processing.validation import lengths
+from midway_hub.visualization.labels import MOVING_COLOUR
+
+logger = logging.getLogger("midway_hub")
+__getattr__ = moved_names(__name__)
+
+# -- how much of the flow masks explain, each by a quadratic motion model (section 3.1) -------------------------------
+RIDGE = 1e-10  # ridge term of the normal equations, per pixel, so that empty masks have a solution: zero motion
+TERMS = 6
+LEAST = 0.05  # error of good flow estimates in squared pixels; smaller residuals are not distinguished
+
+
+def quadratic_terms(height: int, width: int, *, device: torch.device | str = "cpu") -> Tensor:
+    """Return x, y, x², y², xy and 1 at every pixel, (6, H·W) float64; x and y are column/W and row/H, from 0 to 1."""
+    exact = torch.float32 if torch.device(device).type == "mps" else torch.float64  # MPS has no float64
+    rows, columns = (torch.arange(side, dtype=exact, device=device) / side for side in (height, width))
+    y, x = torch.meshgrid(rows, columns, indexing="ij")
+    return torch.stack([x, y, x * x, y * y, x * y, torch.ones_like(x)]).flatten(1)
+
+
+def explained_flow(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, ridge: float = RIDGE) -> Tensor:
+    """Reconstruct flow from one quadratic motion per mask: the sum over masks of mask times polynomial.
+
+    Each polynomial is the least-squares fit of mask times flow by mask times terms. Everything is differentiable.
+
+    Args:
+        flow: (B, C, H, W) in pixels: x and y, of one flow out of the frame or of several.
+        masks: (B, K, H, W) from 0 to 1.
+        known: (B, H, W) bool, pixels with valid flow; default: all.
+    """
+    known = check_masks(flow, masks, known)
+    terms = quadratic_terms(flow.shape[-2], flow.shape[-1], device=flow.device)
+    seen = torch.where(known[:, None], flow, 0.0).flatten(2).to(terms)
+    weights = (masks * known[:, None]).flatten(2).to(terms) ** 2 / terms.shape[1]
+    left = (weights @ (terms[:, None] * terms).flatten(0, 1).mT).unflatten(-1, (TERMS, TERMS))
+    right = weights @ (seen[:, :, None] * terms).flatten(1, 2).mT  # (B, K, C·6)
+    right = right.unflatten(-1, (flow.shape[1], TERMS)).mT
+    identity = torch.eye(TERMS, dtype=terms.dtype, device=terms.device)
+    fitted = torch.linalg.solve_ex(left + ridge * identity, right).result  # `solve` would wait for the device
+    motions = (fitted.mT @ terms).unflatten(-1, flow.shape[-2:])  # (B, K, C, H, W)
+    return (masks[:, :, None].to(terms) * motions).sum(dim=1).to(flow.dtype)
+
+
+def unexplained(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, ridge: float = RIDGE) -> Tensor:
+    """Return the mean squared residual (B,) of `explained_flow` over channels and known pixels."""
+    known = check_masks(flow, masks, known)
+    difference = torch.where(known[:, None], explained_flow(flow, masks, known, ridge=ridge) - flow, 0.0)
+    return difference.square().sum(dim=(1, 2, 3)) / (flow.shape[1] * known.sum(dim=(1, 2)).clamp(min=1))
+
+
+def left_of_flow(
+    flow: Tensor,
+    masks: Tensor,
+    known: Tensor | None = None,
+    *,
+    largest: float | None = None,
+    ridge: float = RIDGE,
+    least: float = LEAST,
+) -> tuple[Tensor, Tensor]:
+    """Return the residual of the masks, and that of a single motion of the whole frame, (B,) each.
+
+    Flow is clamped to `largest` pixels along either axis, and the second residual to at least `least` squared pixels,
+    so that frames that move as one, or not at all, count little.
+    """
+    if largest is not None:
+        flow = flow.clamp(-largest, largest)
+    with torch.no_grad():
+        whole = unexplained(flow, torch.ones_like(masks[:, :1]), known, ridge=ridge)
+    return unexplained(flow, masks, known, ridge=ridge), whole.clamp(min=least)
+
+
+def check_masks(flow: Tensor, masks: Tensor, known: Tensor | None) -> Tensor:
+    """Return the known pixels with finite flow, (B, H, W) bool; a ValueError says which shapes do not match."""
+    batch, _, *size = flow.shape
+    if flow.ndim != 4 or flow.shape[1] % 2 or masks.ndim != 4 or masks.shape[0] != batch:
+        raise ValueError(
+            f"expected flow (B, C, H, W) with even C and masks (B, K, H, W), got {[*flow.shape]} and {[*masks.shape]}"
+        )
+    if [*masks.shape[2:]] != size:
+        raise ValueError(
+            f"the masks are {masks.shape[2]}×{masks.shape[3]} pixels (height×width), but the flow is "
+            f"{size[0]}×{size[1]}; resize the masks to match"
+        )
+    finite = flow.isfinite().all(dim=1)
+    return finite if known is None else finite & known
+
+
+# -- two segments: what moves, and the background ----------------------------------------------------------------------
+SOFTNESS = 0.5  # temperature of the affinity of masks
+STILL_SHARE = 1 / 3  # A segment is still if its flow is at most this share of the other's
+LEAST_AREA = 1e-3  # minimum weight of a mask, as a share of the frame
+
+
+def two_sides(features: Tensor, area: Tensor) -> Tensor:
+    """Cluster masks into two by appearance, (N,) bool: normalised spectral clustering (Shi and Malik, 2000).
+
+    `features` (N, D) are the means of each mask, of all masks of a video; `area` (N,) their shares of the frame.
+    """
+    weights = area.double().clamp(min=LEAST_AREA)
+    centred = features.double() - (weights[:, None] * features.double()).sum(0) / weights.sum()
+    alike = F.normalize(centred, dim=1)
+    affinity = ((alike @ alike.mT - 1) / SOFTNESS).exp() * weights[:, None] * weights
+    degree = affinity.sum(dim=1)
+    normalised = affinity / (degree[:, None] * degree).sqrt()
+    second = torch.linalg.eigh(normalised).eigenvectors[:, -2] / degree.sqrt()
+    return second > 0
+
+
+@dataclass(frozen=True)
+class Sides:
+    """Masks merged into two segments by motion, the same way in all frames of a video."""
+
+    second: Tensor  # (K,) bool, the masks of the second segment
+    lengths: tuple[float, float]  # mean length of the flow of the first and the second segment
+
+    @property
+    def moving(self) -> Tensor | None:
+        """The masks (K,) bool of the moving segment; None if both move."""
+        first, second = self.lengths
+        if min(first, second) > STILL_SHARE * max(first, second):
+            return None
+        return self.second if second > first else ~self.second
+
+
+def sides_by_motion(flow: Tensor, masks: Tensor) -> Sides:
+    """Merge masks into the two segments whose motions explain most of the flow.
+
+    Flow (P, 2, h, w) in pixels is NaN where unknown; masks (P, K, h, w) are of the frame that each flow leads out of,
+    and the k-th is the same object in all.
+    """
+    count = masks.shape[1]
+    ways = torch.tensor([(False, *way) for way in product((False, True), repeat=count - 1) if any(way)], device="cpu")
+    left = [
+        unexplained(flow, torch.stack([masks[:, way].sum(dim=1), masks[:, ~way].sum(dim=1)], dim=1)).mean()
+        for way in ways
+    ]
+    second = ways[int(torch.stack(left).argmin())]
+    length = lengths(flow.nan_to_num())
+    covered = masks[:, second].sum(dim=1)
+    first, other = (float((length * part).sum() / part.sum().clamp(min=1)) for part in (1 - covered, covered))
+    return Sides(second, (first, other))
+
+
+# -- the segmenter -----------------------------------------------------------------------------------------------------
+BUNDLED = "motion_segmenter_pico"
+SHORT_SIDE = 128  # default short side in pixels of its input, as in the paper
+
+
+def segmenter_folder(name: str | Path) -> Path:
+    """Return the folder of a segmenter: a path, or that of the bundled `motion_segmenter_pico`."""
+    return Path(str(files("midway_hub.weights"))) / BUNDLED if str(name) == BUNDLED else Path(name)
+
+
+def load_segmenter(name: str | Path = BUNDLED) -> MotionSegmenter:
+    """Load a motion segmenter, in eval mode, on the CPU.
+
+    It is a folder exported by a run of kind `segment_motion`, or the small bundled one. An encoder (registry name, Hub
+    repo, folder, `timm:NAME`) gets an untrained decoder, to be trained on the video at hand.
+    """
+    folder = segmenter_folder(name)
+    if is_segmenter(folder):
+        return MotionSegmenter.from_pretrained(folder)
+    logger.warning("%s has no mask decoder; a new one will be trained on this video only", name)
+    return MotionSegmenter.standing_on(str(name))
+
+
+@dataclass(frozen=True)
+class Marked:
+    """The masks of one frame, compactly."""
+
+    logits: Tensor  # (K, h, w) float16, at a quarter of the input size
+    features: Tensor  # (K, D), the mean encoder feature of each mask
+    area: Tensor  # (K,), the share of the frame that each covers
+    border: Tensor  # (K,), the share of the frame's border that each covers
+
+    def moving(self, side: Tensor, size: tuple[int, int]) -> np.ndarray:
+        """Return the union (H, W) bool of some masks (K,) bool."""
+        return (masks_of(self.logits[None], size)[0][side].sum(dim=0) > 0.5).numpy()
+
+
+def seen_size(frame: tuple[int, int], short_side: int, patch_size: int) -> tuple[int, int]:
+    """Return the input height and width, in whole patches, nearest to a frame's aspect ratio."""
+    scale = short_side / min(frame)
+    height, width = (max(2, round(side * scale / patch_size)) * patch_size for side in frame)
+    return height, width
+
+
+def seen_frames(net: MotionSegmenter | MidwayNetwork, frames: Sequence[np.ndarray], size: tuple[int, int]) -> Tensor:
+    """Convert frames (H, W, 3) uint8 to model input (T, 3, *size) on its device."""
+    own = net.image_processor
+    fitted = MidwayImageProcessor(
+        fit="resize", size=size, multiple=own.multiple, image_mean=own.image_mean, image_std=own.image_std
+    )
+    return fitted(list(frames))["pixel_values"].to(net.device, net.dtype)
+
+
+@torch.no_grad()
+def mark(net: MotionSegmenter, frame: np.ndarray, size: tuple[int, int]) -> Marked:
+    """Predict the masks of a frame (H, W, 3) uint8 at an input size from `seen_size`."""
+    images = seen_frames(net, [frame], size)
+    maps = torch.cat(net.maps(images), dim=1)
+    logits = net.decoder(images, maps)
+    masks = masks_of(logits, (logits.shape[-2], logits.shape[-1]))[0]
+    coarse = adaptive_average_pool(masks[None], (maps.shape[-2], maps.shape[-1]))[0].flatten(1)
+    features = coarse @ maps[0].flatten(1).mT.float() / coarse.sum(dim=1, keepdim=True).clamp(min=1e-6)
+    border = torch.cat([masks[:, 0], masks[:, -1], masks[:, :, 0], masks[:, :, -1]], dim=1).mean(dim=1)
+    return Marked(logits[0].half().cpu(), features.cpu(), masks.mean(dim=(1, 2)).cpu(), border.cpu())
+
+
+def moving_sides(marked: Sequence[Marked], by_motion: Sides | None = None) -> Tensor:
+    """Return which masks belong to the moving segment, (T, K) bool.
+
+    Masks are merged into two segments, by `sides_by_motion`, or else by appearance, frame by frame, as in the paper. If
+    one is still, the other moves; else the one that covers less of the border.
+    """
+    areas, borders = (torch.stack([getattr(each, name) for each in marked]) for name in ("area", "border"))
+    if by_motion is None:
+        side = two_sides(torch.cat([each.features for each in marked]), areas.flatten()).view(areas.shape)
+    elif by_motion.moving is not None:
+        return by_motion.moving.expand(areas.shape)
+    else:
+        side = by_motion.second.expand(areas.shape)
+    return side if (borders * side).sum() * 2 < borders.sum() else ~side
+
+
+# -- test-time adaptation ----------------------------------------------------------------------------------------------
+STEPS = 100  # as in the paper
+GAPS = (1, 2, -1, -2)
+BATCH, MAX_FRAMES = 8, 24
+STILL = 0.05  # displacement in input pixels up to which a video counts as still
+
+FlowBetween = Callable[[int, int], np.ndarray]
+"""Returns the flow (2, H, W) in pixels between two frames by their numbers, NaN where unknown."""
+
+
+class NothingMovesError(ValueError):
+    """A video has no motion to learn from; the message says why."""
+
+
+def check_length(count: int) -> None:
+    """Raise a NothingMovesError if a video of so many frames has no pair."""
+    if count < 2:
+        raise NothingMovesError(f"motion segmentation needs at least 2 frames; the video has {count}")
+
+
+def check_motion(flows: Tensor) -> None:
+    """Raise a NothingMovesError if the flows (P, 2, h, w) of a video are unknown, or about zero."""
+    if not flows.isfinite().all(dim=1).any():
+        raise NothingMovesError("the estimated flow is NaN everywhere; choose another flow estimator with --flow")
+    longest = float(lengths(flows).nan_to_num(posinf=0).amax())
+    if longest < STILL:
+        raise NothingMovesError(
+            f"nothing moves in the video (at most {longest:.2g} pixels at {flows.shape[2]}×{flows.shape[3]}), so it "
+            "cannot be segmented by motion. Use frames that are further apart (--every)"
+        )
+
+
+@dataclass(frozen=True)
+class Moves:
+    """Frames of a video as model input, and flow out of them."""
+
+    images: Tensor  # (T, 3, h, w), normalised
+    frames: Tensor  # (P,) int64, the image that each flow leads out of
+    flow: Tensor  # (P, 2, h, w) in pixels of the images, NaN where unknown
+
+    @classmethod
+    def gathered(
+        cls,
+        net: MotionSegmenter,
+        frames: Sequence[np.ndarray],
+        flow: FlowBetween,
+        size: tuple[int, int],
+        *,
+        progress: Callable[[int, int], None] = lambda done, total: None,
+    ) -> Moves:
+        """Gather at most 24 evenly spaced frames (H, W, 3) uint8 of a video, and the flow from each to its neighbours.
+
+        `size` is the height and width of the model input.
+        """
+        count = len(frames)
+        check_length(count)
+        chosen, found, sources = chosen_frames(count), [], []
+        scale = torch.tensor(size[::-1], device="cpu").view(2, 1, 1)
+        for done, number in enumerate(chosen):
+            for other in (number + gap for gap in GAPS if 0 <= number + gap < count):
+                vectors = torch.from_numpy(flow(number, other)).float()
+                resized = F.interpolate(vectors[None], size=size, mode="bilinear")[0]
+                found.append(resized * scale / torch.tensor(vectors.shape[:0:-1], device="cpu").view(2, 1, 1))
+                sources.append(done)
+            progress(done + 1, len(chosen))
+        flows = torch.stack(found)
+        check_motion(flows)
+        images = seen_frames(net, [frames[number] for number in chosen], size)
+        return cls(images, torch.tensor(sources, device="cpu"), flows.to(images.device))
+
+
+@torch.no_grad()
+def sides_of(net: MotionSegmenter, moves: Moves) -> Sides:
+    """Merge a segmenter's masks into two segments by a video's motion, see `sides_by_motion`."""
+    masks = torch.cat([net.masks(image[None]) for image in moves.images]).cpu()
+    return sides_by_motion(moves.flow.cpu(), masks[moves.frames])
+
+
+def chosen_frames(count: int) -> list[int]:
+    """Return at most 24 evenly spaced frame numbers."""
+    return evenly_spaced(count, MAX_FRAMES)
+
+
+def adapted(
+    net: MotionSegmenter,
+    moves: Moves,
+    *,
+    steps: int = STEPS,
+    lr: float = 1e-4,
+    decoder_lr: float | None = None,
+    seed: int = 0,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+) -> MotionSegmenter:
+    """Return a copy of a segmenter that was trained on a video's own frames (test-time adaptation).
+
+    `lr` is the encoder's learning rate, and the decoder's unless `decoder_lr` is given. With 0 steps, returns `net`.
+    """
+    if steps < 0:
+        raise ValueError(f"steps must be at least 0, got {steps}")
+    if not steps:
+        return net
+    trained = copy.deepcopy(net).requires_grad_(True)
+    groups = [
+        {"params": [*trained.student.parameters()], "rate": lr},
+        {"params": [*trained.decoder.parameters()], "rate": decoder_lr or lr},
+    ]
+    optimizer, draw = torch.optim.AdamW(groups, lr=lr, weight_decay=0.01), np.random.default_rng(seed)
+    for step in range(steps):
+        for group in optimizer.param_groups:
+            group["lr"] = group["rate"] * min(1.0, 10 * (step + 1) / steps, 2 * (1 - step / steps))
+        rows = torch.from_numpy(draw.choice(len(moves.flow), min(BATCH, len(moves.flow)), replace=False))
+        images, places = moves.frames[rows].unique(return_inverse=True)
+        masks = trained.masks(moves.images[images])
+        left, whole = left_of_flow(moves.flow[rows], masks[places])
+        optimizer.zero_grad()
+        (left / whole).mean().backward()
+        torch.nn.utils.clip_grad_norm_(trained.parameters(), 1.0)
+        optimizer.step()
+        progress(step + 1, steps)
+    return trained.requires_grad_(False).eval()
+
+
+# -- what the masks explain --------------------------------------------------------------------------------------------
+GREY = (130, 130, 135)
+
+
+@torch.no_grad()
+def explained_shares(net: MotionSegmenter, moves: Moves) -> dict[str, np.ndarray]:
+    """Return the share of the squared flow out of each frame (T,) that is explained by its masks, and by one motion."""
+    return shares_explained_by(
+        (moves.flow[moves.frames == number], net.masks(image[None])[0]) for number, image in enumerate(moves.images)
+    )
+
+
+def shares_explained_by(frames: Iterable[tuple[Tensor, Tensor]]) -> dict[str, np.ndarray]:
+    """Do as `explained_shares`, given the flows (P, 2, h, w) and the masks (K, h, w) of each frame."""
+    shares: dict[str, list[float]] = {"masks": [], "one motion": []}
+    for flow, frame_masks in frames:
+        masks = frame_masks.expand(len(flow), -1, -1, -1)
+        whole = torch.ones_like(masks[:, :1])
+        length = unexplained(flow, torch.zeros_like(whole)).sum().clamp(min=1e-9)
+        for name, each in (("masks", masks), ("one motion", whole)):
+            shares[name].append(float(1 - unexplained(flow, each).sum() / length))
+    return {name: np.array(values) for name, values in shares.items()}
+
+
+def plot_explained(frames: Sequence[int], shares: Mapping[str, np.ndarray]) -> Image.Image:
+    """Plot `explained_shares` over frame numbers."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(6.4, 3.4), layout="constrained")
+    axes = figure.subplots()
+    for name, colour in (("one motion", GREY), ("masks", MOVING_COLOUR)):
+        axes.plot(frames, 100 * shares[name], color=np.divide(colour, 255), label=f"by {name}")
+    axes.set(xlabel="frame", ylabel="flow explained (% of squared magnitude)", ylim=(None, 100))
+    axes.grid(alpha=0.3)
+    axes.legend()
+    return plotted(figure)

@@ -1,0 +1,137 @@
+"""Resolve a name or path to the checked local files of a checkpoint or a head."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from midway_hub.hub.connection import WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError
+from midway_hub.hub.repository import commit_of
+from midway_hub.hub.resolution import Composed, Registered, Resolved, locate, open_local
+from midway_hub.hub.weight_files import CARD, HEAD_TYPE, own_cache, shapes_of, stored_type
+from midway_hub.models.storage.composition import Composition, record_head
+from midway_hub.registry import UnknownModelError, is_completed_name, suggest
+
+
+def resolve(
+    name_or_path: str | os.PathLike[str],
+    *,
+    revision: str | None = None,
+    cache_dir: str | os.PathLike[str] | None = None,
+    local_files_only: bool = False,
+    token: str | bool | None = None,
+    subfolder: str | os.PathLike[str] | None = None,
+    variant: str | None = None,
+    force_download: bool = False,
+) -> Resolved:
+    """Find a checkpoint, download it if necessary, and verify it. What was verified once is not hashed again.
+
+    Args:
+        name_or_path: Registry name, `"owner/name"` of a Hub repository, either with `@revision`, a folder, or a
+            `.safetensors` file. A saved model in a folder of that name takes precedence over a name.
+        revision: Branch, tag or commit of the Hub repository. It overrides the revision pinned in the registry (for a
+            composition, the base's revision).
+        cache_dir: Where downloads, conversions and records are kept; by default the Hub's own cache.
+        local_files_only: Use only local and cached files, as `HF_HUB_OFFLINE=1` does.
+        token: Access token of the Hub; by default the stored one.
+        subfolder: The folder inside the repository or folder that contains the checkpoint.
+        variant: Which weights to take, such as `"fp16"` for `model.fp16.safetensors`.
+        force_download: Download files again even if they are cached, unless offline.
+
+    Returns:
+        The local folder, which transformers can load, with its source and checksums.
+
+    Raises:
+        WeightsNotFoundError: There is no such path, repository, revision or file, or it is not cached while offline.
+        CorruptWeightsError: A file is damaged. If it was in a cache it was removed, so that the next call recovers.
+        WeightsAccessError: The repository is private or gated.
+        WeightsUnavailableError: The Hub cannot be reached.
+        UnknownModelError: The name is unknown; similar names are suggested.
+        ValueError: The arguments conflict, or the path is a head, another type of model or a pickle.
+    """
+    resolved = resolve_part(
+        name_or_path,
+        revision=revision,
+        cache_dir=cache_dir,
+        local_files_only=local_files_only,
+        token=token,
+        subfolder=subfolder,
+        variant=variant,
+        force_download=force_download,
+    )
+    if stored_type(resolved.directory) == HEAD_TYPE:
+        raise ValueError(
+            f"{name_or_path} is a head, not a full checkpoint. Attach it to a network: "
+            f"MidwayNetwork.from_pretrained(CHECKPOINT, heads=[{os.fspath(name_or_path)!r}]). To use the result with "
+            "--model, save it with save_pretrained(FOLDER)."
+        )
+    return resolved
+
+
+def resolve_part(
+    name_or_path: str | os.PathLike[str],
+    *,
+    revision: str | None = None,
+    cache_dir: str | os.PathLike[str] | None = None,
+    local_files_only: bool = False,
+    token: str | bool | None = None,
+    subfolder: str | os.PathLike[str] | None = None,
+    variant: str | None = None,
+    force_download: bool = False,
+) -> Resolved:
+    """Like `resolve`, but also accept a head that was saved on its own."""
+    location = locate(
+        name_or_path,
+        revision,
+        cache_dir,
+        local_files_only,
+        token,
+        subfolder=subfolder,
+        variant=variant,
+        force_download=force_download,
+    )
+    root = own_cache(cache_dir)
+    if isinstance(location, Registered):
+        return _open_registered(location)
+    if isinstance(location, Path):
+        return open_local(location, root, variant).hashed(root)
+
+    try:
+        folder = location.fetch_checkpoint(extras=(CARD,))  # the card states the licence
+    except (WeightsNotFoundError, WeightsAccessError, WeightsUnavailableError) as error:
+        if not is_completed_name(name_or_path):
+            raise
+        raise UnknownModelError(
+            f"{name_or_path} has not been made on this machine, and could not be loaded from {location.repo_id}. "
+            + suggest(str(name_or_path))
+        ) from error
+    resolved = Resolved(
+        directory=folder,
+        source=f"Hub repo {location.repo_id}",
+        kind="Hub repo",
+        name=location.repo_id,
+        commit=commit_of(folder),
+        sha256={},
+        shapes=shapes_of(folder, variant),
+        variant=variant,
+    )
+    return resolved.hashed(root)
+
+
+def _open_registered(location: Registered) -> Resolved:
+    """Get and verify a registered checkpoint; the parts of a composition are laid out as one checkpoint."""
+    if not isinstance(location, Composed):
+        return location.open()
+
+    entry = location.entry
+    base = _open_registered(location.base)
+    heads = list(zip(entry.heads, map(_open_registered, location.heads), strict=True))
+    folder = Composition(entry, base, heads).folder(location.root)
+
+    resolved = replace(
+        base, directory=folder, source=f"registry name {entry.name}", name=entry.name, shapes=shapes_of(folder)
+    )
+    for source, part in heads:
+        resolved = record_head(resolved, str(source.task), part, source.settings)
+    return resolved

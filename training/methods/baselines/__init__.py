@@ -1,0 +1,1 @@
+"""The methods that Midway is compared with, one per file."""
