@@ -46,17 +46,18 @@ def _completed_entry(base, *, plugins=""):
     summary = f"`{base}` with heads for segmentation and flow, which `midway-hub train complete {base}` makes."
 
     def entry(pretrained=True, **kwargs):
-        from midway_hub import MidwayConfig, MidwayNetwork, hub, list_models
+        from midway_hub import MidwayConfig, MidwayNetwork, list_models
+        from midway_hub.checkpoints import resolve
         from midway_hub.models.network import MissingHeadError
-        from midway_hub.registry import RegisteredName
+        from midway_hub.registry import RegisteredName, UnknownModelError
 
         if registered := list_models(plugins, task="segmentation"):
             return _entry(name, summary, registered[0])(pretrained, **kwargs)
         try:
             if pretrained:
                 return MidwayNetwork.from_pretrained(RegisteredName(name), **kwargs)
-            return MidwayNetwork(MidwayConfig.from_pretrained(hub.resolve(RegisteredName(name)).directory, **kwargs))
-        except hub.UnknownModelError as error:
+            return MidwayNetwork(MidwayConfig.from_pretrained(resolve(RegisteredName(name)).directory, **kwargs))
+        except UnknownModelError as error:
             raise MissingHeadError(str(error)) from error
 
     entry.__name__ = entry.__qualname__ = name

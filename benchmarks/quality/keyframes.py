@@ -20,7 +20,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.inference.keyframes import DEFAULT_INTERVAL
 from midway_hub.media.finding import files_in
 from midway_hub.media.labels import read_label_map
-from midway_hub.registry import BEST_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.segmentation import fit_examples
 
 
@@ -84,7 +84,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("examples", type=Path, help="labelled images to fit the head to")
     parser.add_argument("video", type=Path, help="labelled consecutive frames")
-    parser.add_argument("--model", default=BEST_MODEL)
+    parser.add_argument("--model", default=DEFAULT_CHECKPOINT)
     parser.add_argument("--keyframes", type=int, nargs="+", default=[DEFAULT_INTERVAL], help="intervals to compare")
     parser.add_argument("--classes", type=int, default=11, help="label values from this one on are void")
     arguments = parser.parse_args()

@@ -22,7 +22,7 @@ from segmentation import occurring_miou, pixels_of, progress
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
-from midway_hub.registry import BEST_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.segmentation import fit_examples
 from midway_hub.segmentation.examples import read_examples
 from midway_hub.training.data.segmentation import LabelledImage, build_segmentation_dataset
@@ -81,7 +81,7 @@ def main() -> None:
     parser.add_argument("camvid", type=Path)
     parser.add_argument("--every", type=int, default=1, help="measure every n-th frame")
     options = parser.parse_args()
-    net = MidwayNetwork.from_pretrained(BEST_MODEL)
+    net = MidwayNetwork.from_pretrained(DEFAULT_CHECKPOINT)
 
     train, val = (
         build_segmentation_dataset("folder", options.camvid / split, classes="camvid", ignore=(11,))

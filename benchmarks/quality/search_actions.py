@@ -15,7 +15,8 @@ import numpy as np
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.files import read_json, write_json
-from midway_hub.retrieval.search import PARTS, RECORD, MomentIndex, build_index
+from midway_hub.retrieval.building import build_index
+from midway_hub.retrieval.index import PARTS, RECORD, MomentIndex
 
 
 def mean_average_precision(index: MomentIndex) -> float:

@@ -20,14 +20,9 @@ from midway_hub import MidwayNetwork
 from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video.writer import write_video
-from midway_hub.retrieval.search import (
-    WAYS,
-    MomentIndex,
-    WindowSettings,
-    build_index,
-    describe_moment,
-    usual_processor,
-)
+from midway_hub.retrieval.building import build_index
+from midway_hub.retrieval.descriptors import WindowSettings, describe_moment, usual_processor
+from midway_hub.retrieval.index import WAYS, MomentIndex
 
 FPS = 24
 FRAMES = 13  # of a moment

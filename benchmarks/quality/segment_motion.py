@@ -19,7 +19,8 @@ from seeded_runs import FIRST, folder, seed_table
 from midway_hub.experimental.motion_segmenter import MotionSegmenter
 from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
 from midway_hub.training.data.synthetic import held_out_seeds
-from midway_hub.training.evaluation.motion import SegmenterMasks, ThresholdedFlow, WorldVideos, evaluate_motion
+from midway_hub.training.evaluation.motion import ThresholdedFlow, WorldVideos, evaluate_motion
+from midway_hub.training.experimental.segmenter_masks import SegmenterMasks
 from midway_hub.training.experimental.segmenting_motion import SegmentingMotion
 
 RECIPE = "small/segment_motion"

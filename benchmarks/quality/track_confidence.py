@@ -15,7 +15,7 @@ from rich.progress import track
 from rich.table import Table
 
 import midway_hub as mh
-from midway_hub.registry import BEST_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.tracking.point_network import PointNetwork
 from midway_hub.training.evaluation.tapvid import PointVideo, sample_queries, to_pixels
 from midway_hub.training.evaluation.tapvid_data import open_tracks
@@ -41,7 +41,7 @@ def outcomes(video: PointVideo, model: str) -> tuple[np.ndarray, np.ndarray]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("davis", type=Path)
-    parser.add_argument("-m", "--model", default=BEST_MODEL)
+    parser.add_argument("-m", "--model", default=DEFAULT_CHECKPOINT)
     arguments = parser.parse_args()
 
     videos = open_tracks(arguments.davis)

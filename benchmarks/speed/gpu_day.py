@@ -120,7 +120,7 @@ def batch_norm(options: Options) -> Result:
 
 
 def _half_batch(rank: int, device: torch.device, folder: Path) -> None:
-    from midway_hub.training.methods.baselines.backbone import synchronise_batch_norm
+    from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 
     dist.init_process_group("gloo", (folder / "meeting").as_uri(), world_size=2, rank=rank)  # NCCL wants a GPU each
     torch.manual_seed(0)

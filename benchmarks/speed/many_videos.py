@@ -33,7 +33,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.cli import app
 from midway_hub.inference.jobs import embeddings
 from midway_hub.media.video.writer import write_video
-from midway_hub.retrieval import search
+from midway_hub.retrieval.index import PARTS, TABLE
 
 MODEL = "midway_pico"
 SIDE = 32  # pixels
@@ -104,7 +104,7 @@ def part_of(command: str, folder: Path, name: str) -> Path:
     """Return the file that a command writes for one video."""
     if command == "embed":
         return (folder / OUTPUTS[command]).with_suffix(embeddings.PARTS_SUFFIX) / f"{name}.safetensors"
-    return folder.joinpath(OUTPUTS[command], search.PARTS, *folder.parts[1:], "videos", f"{name}.safetensors")
+    return folder.joinpath(OUTPUTS[command], PARTS, *folder.parts[1:], "videos", f"{name}.safetensors")
 
 
 def check_table(command: str, folder: Path, names: list[str]) -> None:
@@ -113,7 +113,7 @@ def check_table(command: str, folder: Path, names: list[str]) -> None:
         files = parquet.read_table(folder / OUTPUTS[command], columns=["file"])["file"].to_pylist()
         is_right = Counter(files) == dict.fromkeys(names, FRAMES)
     else:
-        with safe_open(folder / OUTPUTS[command] / search.TABLE, framework="numpy") as table:
+        with safe_open(folder / OUTPUTS[command] / TABLE, framework="numpy") as table:
             files = [Path(path).name for path in json.loads(table.metadata()["videos"])]
             is_right = files == names and table.get_tensor("video").tolist() == [*range(len(names))]
     if not is_right:

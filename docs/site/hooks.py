@@ -38,7 +38,7 @@ REFERENCE = {
         *("midway_hub.MotionStream", "midway_hub.media.samples.sample_clip"),
     ),
     "Checkpoints": (
-        *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.pretrained.LoadReport"),
+        *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.load_report.LoadReport"),
         *("midway_hub.list_models", "midway_hub.load_encoder", "midway_hub.registry"),
     ),
     "Processing files": ("midway_hub.inference", "midway_hub.load_features", "midway_hub.load_motion"),

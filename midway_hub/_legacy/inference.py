@@ -38,7 +38,7 @@ from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import TOY_MODEL
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.propagation import Encoder
@@ -72,7 +72,7 @@ logger = logging.getLogger("midway_hub")
 def load_default(
     model: StrPath | None = None,
     *,
-    fallback: str = DEFAULT_MODEL,
+    fallback: str = TOY_MODEL,
     warn: Callable[[str], None] = logger.warning,
     **kwargs: Any,
 ) -> tuple[MidwayNetwork, str]:

@@ -9,6 +9,8 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.version import __version__
+
 PACKAGES = (
     *("midway-hub", "torch", "timm", "transformers", "huggingface-hub", "safetensors", "numpy", "pillow", "requests"),
     *("av", "decord", "torchcodec", "torchvision", "lightning", "gradio"),
@@ -26,7 +28,7 @@ def examine() -> dict[str, Any]:
     from midway_hub.media.video import READERS, available_readers, open_video
     from midway_hub.models.devices import choose_device
     from midway_hub.models.precision import explain_precision
-    from midway_hub.registry import BEST_MODEL
+    from midway_hub.registry import DEFAULT_CHECKPOINT
 
     gpus = [torch.cuda.get_device_properties(index) for index in range(torch.cuda.device_count())]
     folder, device = Path(constants.HF_HUB_CACHE), choose_device()
@@ -60,7 +62,7 @@ def examine() -> dict[str, Any]:
             "device": str(device),
             "precision": explain_precision(device),
             "reader_for_the_sample_clip": reader_used,
-            "demo_model": BEST_MODEL,
+            "demo_model": DEFAULT_CHECKPOINT,
         },
     }
     return {**found, "advice": list(_advice(**found))}
@@ -68,11 +70,12 @@ def examine() -> dict[str, Any]:
 
 def versions_of(packages: Iterable[str]) -> dict[str, str | None]:
     """Return the version of each package, None for one that is not installed."""
-    found: dict[str, str | None] = dict.fromkeys(packages)
-    for package in found:
+    versions: dict[str, str | None] = dict.fromkeys(packages)
+    for package in versions:
         with suppress(PackageNotFoundError):
-            found[package] = version(package)
-    return found
+            # The metadata of this package can be missing or old, as in torch.hub's clone or an editable installation
+            versions[package] = __version__ if package == "midway-hub" else version(package)
+    return versions
 
 
 def _advice(*, readers: dict[str, str], cache: dict[str, Any], devices: dict[str, Any], **_: Any) -> Iterator[str]:

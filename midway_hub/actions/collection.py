@@ -17,7 +17,9 @@ from midway_hub.inference.inputs import STACK_AXES, URL_PREFIXES
 from midway_hub.media.clip_lists import ListedClip, clips_of_table, is_clip_list, read_clip_list
 from midway_hub.media.csv_numbers import Table, column_name
 from midway_hub.media.files import shown, some_of
-from midway_hub.media.finding import is_hidden, kind_of, natural_path_key, select_frames
+from midway_hub.media.finding import is_hidden, kind_of
+from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.series import select_frames
 from midway_hub.media.sources import find_in_folder, missing_file
 from midway_hub.media.video import FrameReader
 

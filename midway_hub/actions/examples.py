@@ -22,7 +22,9 @@ from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.clip import Clip, Reading, VideoClip
 from midway_hub.media.clip_lists import LABEL_COLUMNS
 from midway_hub.media.files import some_of
-from midway_hub.media.finding import SPLITS, entries, kind_of, natural_path_key
+from midway_hub.media.finding import entries, kind_of
+from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.splits import SPLITS
 
 LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
 

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub import registry
+from midway_hub.hub.local_files import segmenter_folder
 from midway_hub.hub.weight_files import CONFIG, OTHER_MODEL_TYPES, read_object, stored_type
 from midway_hub.models.storage.resolving import resolve_part
 
@@ -72,7 +73,6 @@ def _prefetch_flow_baseline(name: str) -> dict[str, Any]:
 
 def _check_other_model(name: str) -> dict[str, Any]:
     """Load a convolutional encoder or a motion segmenter, whose folder contains all that it needs."""
-    from midway_hub.experimental.motion_masks import segmenter_folder
     from midway_hub.models.auto import load_encoder
 
     folder = segmenter_folder(name)

@@ -7,7 +7,7 @@ from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import TOY_MODEL
 
 MAX_ROWS = 20  # of the printed table
 
@@ -62,7 +62,7 @@ def classify(
         ClassificationResult.check_suffix(path, is_one_video=len(clips.entries) == 1)
 
     saved = None if classifier is None else ClipClassifier.load(classifier)
-    name, net = runtime.load_or_default(model or (saved.model if saved else None), fallback=DEFAULT_MODEL)
+    name, net = runtime.load_or_default(model or (saved.model if saved else None), fallback=TOY_MODEL)
     with console.step_bars() as bars:
         result = functions.classify(
             clips,

@@ -8,7 +8,7 @@ from typer import Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, RegisteredName
+from midway_hub.registry import FLOW_MODEL, TOY_MODEL, RegisteredName
 
 
 def adapt_flow(
@@ -113,9 +113,9 @@ def fit_video(
     side = opt.short_side(size) or opt.original_side(source, reading.reader)
     net = runtime.estimator(flow)
     if isinstance(flow, RegisteredName) and out.is_dir():
-        former = runtime.estimator(DEFAULT_MODEL)  # the default of earlier releases, whose fits must resume
+        former = runtime.estimator(TOY_MODEL)  # the default of earlier releases, whose fits must resume
         if is_fitted_with(out, former):
-            flow = DEFAULT_MODEL
+            flow = TOY_MODEL
             net = former
     settings = fitting.FitSettings(steps=steps, seed=seed)
     with console.step_bars() as bars:

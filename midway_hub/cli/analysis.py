@@ -9,7 +9,7 @@ from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.features import SmallModel, load_or_small
 from midway_hub.cli.results import show
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import TOY_MODEL
 
 PCA_SIDE = 448  # pixels; limits the default model's input, since attention grows with the square of the area
 SCENES = 192  # per kind of motion in an audit
@@ -66,7 +66,7 @@ def perturb(
     check_places(files, [out])
     images = read_pair(files, pair=numbers, reader=reader, stretch=stretch)
     side = opt.short_side(size, default=min(opt.INPUT_SIDE, *images[0].size))
-    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+    name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
     with console.step_bars() as bars:
         options: dict[str, Any] = {"names": names, "draws": draws, "exact": exact, "size": side, "progress": bars}
         options["level"] = None if level == "all" else int(level)
@@ -152,7 +152,7 @@ def pca(
     if size is None and model is None:
         largest = max(opt.original_side(path, frames.reader) for path in ([clip] if clip else images))
         side = PCA_SIDE if largest > PCA_SIDE else None
-    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+    name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
 
     with console.step_bars() as bars:
         options: dict[str, Any] = {"layer": layer, "attention": attention, "size": side, "progress": bars}

@@ -14,7 +14,7 @@ from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.options import CacheDir, Json, Name, Offline, Revision
 from midway_hub.cli.results import show
-from midway_hub.registry import DEFAULT_MODEL, HEAD_TASKS, PREDECESSORS, RECOMMENDED, TOYS
+from midway_hub.registry import HEAD_TASKS, PREDECESSORS, RECOMMENDED, TOY_MODEL, TOYS
 
 if TYPE_CHECKING:
     from midway_hub.config import MidwayConfig
@@ -74,7 +74,8 @@ def info(
       midway-hub info midway_dinov2_v2
       midway-hub info path/to/checkpoint
     """
-    from midway_hub.hub.resolution import Registered, locate
+    from midway_hub.hub.registered import Registered
+    from midway_hub.hub.resolution import locate
     from midway_hub.models.storage.cards import card_of, describe
 
     location = locate(name, revision, cache_dir, offline)
@@ -248,7 +249,7 @@ def export(
     model: Annotated[
         str,
         Argument(autocompletion=opt.complete_name, callback=opt.keep_default, help=f"Checkpoint: {opt.CHECKPOINT}."),
-    ] = DEFAULT_MODEL,
+    ] = TOY_MODEL,
     out: Annotated[Path | None, opt.out_option("Output file.", default="MODEL-PART.onnx")] = None,
     part: Annotated[str, Option(help="Part to export: encoder, motion, flow or segmentation.")] = "encoder",
     format: Annotated[

@@ -8,14 +8,14 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures, show
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT, TOY_MODEL
 
 LONG_RUN = 75  # seconds; a longer extraction is announced
 MAX_MINUTES = 90  # a longer extraction is stated in hours
 
 Output = Annotated[Path, opt.out_option("Output folder. For a single input, also a .npy or .npz file.")]
-Encoder = Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=DEFAULT_MODEL)]
-SmallModel = Annotated[str | None, opt.model_option(default=DEFAULT_MODEL)]
+Encoder = Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=TOY_MODEL)]
+SmallModel = Annotated[str | None, opt.model_option(default=TOY_MODEL)]
 
 
 def embed(
@@ -63,7 +63,7 @@ def embed(
     if shard or (out and out.suffix == TABLE_SUFFIX) or _has_several_videos(files):
         out = out or Path(f"embeddings{TABLE_SUFFIX}")
         check_table(out)
-        name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+        name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
         with console.extraction_bars() as progress:
             result = extract_embeddings(
                 net,
@@ -82,7 +82,7 @@ def embed(
     out = out or Path("embeddings.npy")
     ArrayResult.check_path(out)
     check_places(files, [out])
-    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+    name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
     with console.step_bars() as bars:
         options = {"size": opt.size_value(size), "batch": batch, "skip_broken": skip_broken, **vars(frames)}
         embeddings = functions.embed(files[0] if len(files) == 1 else files, model=net, progress=bars, **options)
@@ -141,7 +141,7 @@ def embed_clip(
     opt.check_last_input(inputs)
     check_table(out)
     files = opt.fetched(inputs)
-    name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+    name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
     with console.extraction_bars() as progress:
         result = extract_clip_embeddings(
             net,
@@ -305,8 +305,10 @@ def motion(
 def load_or_small(runtime: opt.Runtime, model: str | None) -> tuple[str, Any]:
     """Return the name and network of a checkpoint; of None, the small default, whose shapes programs rely on."""
     if model is None:
-        model = DEFAULT_MODEL
-        console.warning(f"{model} is a tiny model trained on synthetic scenes; for real footage use -m {BEST_MODEL}")
+        model = TOY_MODEL
+        console.warning(
+            f"{model} is a tiny model trained on synthetic scenes; for real footage use -m {DEFAULT_CHECKPOINT}"
+        )
     return model, runtime.load(model)
 
 

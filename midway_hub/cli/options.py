@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from typer import Argument, BadParameter, CallbackParam, Context, Option
 
 from midway_hub._utils import console
-from midway_hub.registry import BEST_MODEL, ENCODERS, RegisteredName, get_entry, list_models
+from midway_hub.registry import DEFAULT_CHECKPOINT, ENCODERS, RegisteredName, get_entry, list_models
 
 if TYPE_CHECKING:
     from midway_hub.media.clip import Reading
@@ -96,8 +96,8 @@ def _checked_shard(text: str | None) -> str | None:
 ANY_ENCODER = "Also an external encoder: dinov2_small, timm:NAME or transformers:ID."
 Name = Annotated[str, Argument(autocompletion=complete_name, help=f"Checkpoint: {CHECKPOINT}.")]
 Model = Annotated[str, model_option()]
-BestModel = Annotated[str | None, model_option(default=BEST_MODEL)]
-BestEncoder = Annotated[str | None, model_option(ANY_ENCODER, default=BEST_MODEL)]
+BestModel = Annotated[str | None, model_option(default=DEFAULT_CHECKPOINT)]
+BestEncoder = Annotated[str | None, model_option(ANY_ENCODER, default=DEFAULT_CHECKPOINT)]
 Device = Annotated[str | None, Option(help="cpu, cuda, cuda:1 or mps.", show_default="the fastest available")]
 Offline = Annotated[bool, Option("--offline", help="Use cached files only; do not download anything.")]
 CacheDir = Annotated[Path | None, Option(help="Folder for downloads.", show_default="the Hugging Face cache")]

@@ -11,7 +11,7 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import TOY_MODEL
 
 MAX_RESULTS = 300  # rows of the image of search results; a JPEG is at most 65,535 pixels high
 MAX_ROWS = 12  # of the table of removed videos
@@ -50,13 +50,15 @@ def index(
     Examples:
       midway-hub index videos/
     """
-    from midway_hub.retrieval.search import MomentIndex, WindowSettings, build_index
+    from midway_hub.retrieval.building import build_index
+    from midway_hub.retrieval.descriptors import WindowSettings
+    from midway_hub.retrieval.index import MomentIndex
 
     windows = WindowSettings(length, step, frame_interval)
     side = opt.short_side(size)
     files = opt.fetched(inputs)
     resumed = _load_recorded(runtime, out) if model is None and not overwrite else None
-    name, net = resumed or runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+    name, net = resumed or runtime.load_or_default(model, fallback=TOY_MODEL)
 
     with console.extraction_bars() as progress:
         result = build_index(
@@ -97,7 +99,7 @@ def index(
 def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None:
     """Return the name and network that an index was started with, if they are known."""
     from midway_hub.inference.jobs.records import recorded_request
-    from midway_hub.retrieval.search import RECORD, MomentIndex
+    from midway_hub.retrieval.index import RECORD, MomentIndex
 
     name = None
     with suppress(OSError, ValueError):  # a new or unfinished index, or a damaged one, which is rebuilt
@@ -105,7 +107,7 @@ def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None
     if name is not None:
         return name, runtime.load(name)
     digest = recorded_request(folder, RECORD).get("network_sha256")
-    return None if digest is None else runtime.load_matching(digest, [DEFAULT_MODEL])
+    return None if digest is None else runtime.load_matching(digest, [TOY_MODEL])
 
 
 def search(
@@ -131,8 +133,10 @@ def search(
       midway-hub search index --like clip.mp4 --by appearance
     """
     from midway_hub.media.outputs import check_places, checked_picture, save_picture
-    from midway_hub.retrieval.search import MomentIndex, clip_and_time, moment_name, moment_rows
+    from midway_hub.retrieval.index import MomentIndex
+    from midway_hub.retrieval.search import clip_and_time
     from midway_hub.retrieval.search import search as find
+    from midway_hub.retrieval.sheets import moment_name, moment_rows
 
     by = "looks" if by == "appearance" else by
     if by not in CRITERIA:
@@ -201,7 +205,8 @@ def curate(
     from midway_hub.media.outputs import check_places, checked_picture, save_picture
     from midway_hub.retrieval.curation import curate as select
     from midway_hub.retrieval.curation import cut_out, write_list
-    from midway_hub.retrieval.search import MomentIndex, curated_sheet
+    from midway_hub.retrieval.index import MomentIndex
+    from midway_hub.retrieval.sheets import curated_sheet
 
     place = checked_picture(preview or out.with_suffix(".jpg"))
     check_places([], [out, place])

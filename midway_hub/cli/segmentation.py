@@ -11,7 +11,7 @@ from midway_hub._utils import console
 from midway_hub._utils.console import PROTOCOL_PANEL, SEGMENTER_PANEL
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL, MOTION_SEGMENTER, get_entry, list_models
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, MOTION_SEGMENTER, TOY_MODEL, get_entry, list_models
 
 CLASSES_PANEL = "Your own classes"
 
@@ -74,7 +74,9 @@ def segment(
     ] = False,
     legend: opt.Legend = True,
     overwrite: opt.Overwrite = False,
-    size: Annotated[str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {BEST_MODEL} and --examples")] = None,
+    size: Annotated[
+        str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {DEFAULT_CHECKPOINT} and --examples")
+    ] = None,
     batch: opt.Batch = None,
     shard: opt.Shard = None,
     *,
@@ -128,7 +130,7 @@ def segment(
     resumes = model is None and examples is None and head is None and to_folder and not overwrite
     eager = replace(runtime, compiled=False)  # compiled below, together with the new head
     resumed = _load_recorded(eager, out) if resumes else None
-    name, net = resumed or eager.load_or_default(model, fallback=DEFAULT_MODEL)
+    name, net = resumed or eager.load_or_default(model, fallback=TOY_MODEL)
     with console.download_lines(), console.step_bars(enabled=examples is not None) as bars:
         fitting: dict[str, Any] = {"examples": examples, "save_head": save_head, "progress": partial(bars, "examples")}
         net = with_head(net, head=head, offline=runtime.offline, **fitting)
@@ -283,7 +285,7 @@ def propagate(
     look = LabelStyle(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
         is_tracked = options.protocol_mask(clip) is None
-        name, net = runtime.load_or_default(model, fallback=DEFAULT_MODEL)
+        name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
         with console.download_lines(), console.step_bars() as bars:
             results = predict_propagated(net, clip, options, bars)
             facts = write_objects(results, clip, out, look, tracks_out=tracks or (), fps=fps, progress=bars)
@@ -302,7 +304,7 @@ def segment_motion(
         opt.model_option(
             f"Experimental: a motion segmenter, which is adapted to the video: the toy {MOTION_SEGMENTER}, or one from "
             "`midway-hub train segment_motion`.",
-            default=BEST_MODEL,
+            default=DEFAULT_CHECKPOINT,
         ),
     ] = None,
     flow: opt.FlowEstimator = FLOW_MODEL,

@@ -4,110 +4,30 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from importlib.resources import files
 from itertools import product
 from pathlib import Path
 
 import numpy as np
 import torch
 import torch.nn.functional as F
-from PIL import Image
 from torch import Tensor
 
 from midway_hub._utils.moved import moved_names
-from midway_hub.experimental.motion_segmenter import MotionSegmenter, is_segmenter, masks_of
-from midway_hub.media.drawing import plotted
+from midway_hub.experimental.motion_segmenter import MotionSegmenter, masks_of
+from midway_hub.hub.local_files import is_segmenter, segmenter_folder
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import lengths
-from midway_hub.visualization.labels import MOVING_COLOUR
+from midway_hub.registry import MOTION_SEGMENTER
+from midway_hub.tracking.explained_flow import FlowBetween, left_of_flow, shares_explained_by, unexplained
+from midway_hub.tracking.moving_section import NothingMovesError, check_length
 
 logger = logging.getLogger("midway_hub")
 __getattr__ = moved_names(__name__)
-
-# -- how much of the flow masks explain, each by a quadratic motion model (section 3.1) -------------------------------
-RIDGE = 1e-10  # ridge term of the normal equations, per pixel, so that empty masks have a solution: zero motion
-TERMS = 6
-LEAST = 0.05  # error of good flow estimates in squared pixels; smaller residuals are not distinguished
-
-
-def quadratic_terms(height: int, width: int, *, device: torch.device | str = "cpu") -> Tensor:
-    """Return x, y, x², y², xy and 1 at every pixel, (6, H·W) float64; x and y are column/W and row/H, from 0 to 1."""
-    exact = torch.float32 if torch.device(device).type == "mps" else torch.float64  # MPS has no float64
-    rows, columns = (torch.arange(side, dtype=exact, device=device) / side for side in (height, width))
-    y, x = torch.meshgrid(rows, columns, indexing="ij")
-    return torch.stack([x, y, x * x, y * y, x * y, torch.ones_like(x)]).flatten(1)
-
-
-def explained_flow(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, ridge: float = RIDGE) -> Tensor:
-    """Reconstruct flow from one quadratic motion per mask: the sum over masks of mask times polynomial.
-
-    Each polynomial is the least-squares fit of mask times flow by mask times terms. Everything is differentiable.
-
-    Args:
-        flow: (B, C, H, W) in pixels: x and y, of one flow out of the frame or of several.
-        masks: (B, K, H, W) from 0 to 1.
-        known: (B, H, W) bool, pixels with valid flow; default: all.
-    """
-    known = check_masks(flow, masks, known)
-    terms = quadratic_terms(flow.shape[-2], flow.shape[-1], device=flow.device)
-    seen = torch.where(known[:, None], flow, 0.0).flatten(2).to(terms)
-    weights = (masks * known[:, None]).flatten(2).to(terms) ** 2 / terms.shape[1]
-    left = (weights @ (terms[:, None] * terms).flatten(0, 1).mT).unflatten(-1, (TERMS, TERMS))
-    right = weights @ (seen[:, :, None] * terms).flatten(1, 2).mT  # (B, K, C·6)
-    right = right.unflatten(-1, (flow.shape[1], TERMS)).mT
-    identity = torch.eye(TERMS, dtype=terms.dtype, device=terms.device)
-    fitted = torch.linalg.solve_ex(left + ridge * identity, right).result  # `solve` would wait for the device
-    motions = (fitted.mT @ terms).unflatten(-1, flow.shape[-2:])  # (B, K, C, H, W)
-    return (masks[:, :, None].to(terms) * motions).sum(dim=1).to(flow.dtype)
-
-
-def unexplained(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, ridge: float = RIDGE) -> Tensor:
-    """Return the mean squared residual (B,) of `explained_flow` over channels and known pixels."""
-    known = check_masks(flow, masks, known)
-    difference = torch.where(known[:, None], explained_flow(flow, masks, known, ridge=ridge) - flow, 0.0)
-    return difference.square().sum(dim=(1, 2, 3)) / (flow.shape[1] * known.sum(dim=(1, 2)).clamp(min=1))
-
-
-def left_of_flow(
-    flow: Tensor,
-    masks: Tensor,
-    known: Tensor | None = None,
-    *,
-    largest: float | None = None,
-    ridge: float = RIDGE,
-    least: float = LEAST,
-) -> tuple[Tensor, Tensor]:
-    """Return the residual of the masks, and that of a single motion of the whole frame, (B,) each.
-
-    Flow is clamped to `largest` pixels along either axis, and the second residual to at least `least` squared pixels,
-    so that frames that move as one, or not at all, count little.
-    """
-    if largest is not None:
-        flow = flow.clamp(-largest, largest)
-    with torch.no_grad():
-        whole = unexplained(flow, torch.ones_like(masks[:, :1]), known, ridge=ridge)
-    return unexplained(flow, masks, known, ridge=ridge), whole.clamp(min=least)
-
-
-def check_masks(flow: Tensor, masks: Tensor, known: Tensor | None) -> Tensor:
-    """Return the known pixels with finite flow, (B, H, W) bool; a ValueError says which shapes do not match."""
-    batch, _, *size = flow.shape
-    if flow.ndim != 4 or flow.shape[1] % 2 or masks.ndim != 4 or masks.shape[0] != batch:
-        raise ValueError(
-            f"expected flow (B, C, H, W) with even C and masks (B, K, H, W), got {[*flow.shape]} and {[*masks.shape]}"
-        )
-    if [*masks.shape[2:]] != size:
-        raise ValueError(
-            f"the masks are {masks.shape[2]}×{masks.shape[3]} pixels (height×width), but the flow is "
-            f"{size[0]}×{size[1]}; resize the masks to match"
-        )
-    finite = flow.isfinite().all(dim=1)
-    return finite if known is None else finite & known
 
 
 # -- two segments: what moves, and the background ----------------------------------------------------------------------
@@ -167,13 +87,8 @@ def sides_by_motion(flow: Tensor, masks: Tensor) -> Sides:
 
 
 # -- the segmenter -----------------------------------------------------------------------------------------------------
-BUNDLED = "motion_segmenter_pico"
+BUNDLED = MOTION_SEGMENTER
 SHORT_SIDE = 128  # default short side in pixels of its input, as in the paper
-
-
-def segmenter_folder(name: str | Path) -> Path:
-    """Return the folder of a segmenter: a path, or that of the bundled `motion_segmenter_pico`."""
-    return Path(str(files("midway_hub.weights"))) / BUNDLED if str(name) == BUNDLED else Path(name)
 
 
 def load_segmenter(name: str | Path = BUNDLED) -> MotionSegmenter:
@@ -201,13 +116,6 @@ class Marked:
     def moving(self, side: Tensor, size: tuple[int, int]) -> np.ndarray:
         """Return the union (H, W) bool of some masks (K,) bool."""
         return (masks_of(self.logits[None], size)[0][side].sum(dim=0) > 0.5).numpy()
-
-
-def seen_size(frame: tuple[int, int], short_side: int, patch_size: int) -> tuple[int, int]:
-    """Return the input height and width, in whole patches, nearest to a frame's aspect ratio."""
-    scale = short_side / min(frame)
-    height, width = (max(2, round(side * scale / patch_size)) * patch_size for side in frame)
-    return height, width
 
 
 def seen_frames(net: MotionSegmenter | MidwayNetwork, frames: Sequence[np.ndarray], size: tuple[int, int]) -> Tensor:
@@ -253,19 +161,6 @@ STEPS = 100  # as in the paper
 GAPS = (1, 2, -1, -2)
 BATCH, MAX_FRAMES = 8, 24
 STILL = 0.05  # displacement in input pixels up to which a video counts as still
-
-FlowBetween = Callable[[int, int], np.ndarray]
-"""Returns the flow (2, H, W) in pixels between two frames by their numbers, NaN where unknown."""
-
-
-class NothingMovesError(ValueError):
-    """A video has no motion to learn from; the message says why."""
-
-
-def check_length(count: int) -> None:
-    """Raise a NothingMovesError if a video of so many frames has no pair."""
-    if count < 2:
-        raise NothingMovesError(f"motion segmentation needs at least 2 frames; the video has {count}")
 
 
 def check_motion(flows: Tensor) -> None:
@@ -370,39 +265,9 @@ def adapted(
     return trained.requires_grad_(False).eval()
 
 
-# -- what the masks explain --------------------------------------------------------------------------------------------
-GREY = (130, 130, 135)
-
-
 @torch.no_grad()
 def explained_shares(net: MotionSegmenter, moves: Moves) -> dict[str, np.ndarray]:
     """Return the share of the squared flow out of each frame (T,) that is explained by its masks, and by one motion."""
     return shares_explained_by(
         (moves.flow[moves.frames == number], net.masks(image[None])[0]) for number, image in enumerate(moves.images)
     )
-
-
-def shares_explained_by(frames: Iterable[tuple[Tensor, Tensor]]) -> dict[str, np.ndarray]:
-    """Do as `explained_shares`, given the flows (P, 2, h, w) and the masks (K, h, w) of each frame."""
-    shares: dict[str, list[float]] = {"masks": [], "one motion": []}
-    for flow, frame_masks in frames:
-        masks = frame_masks.expand(len(flow), -1, -1, -1)
-        whole = torch.ones_like(masks[:, :1])
-        length = unexplained(flow, torch.zeros_like(whole)).sum().clamp(min=1e-9)
-        for name, each in (("masks", masks), ("one motion", whole)):
-            shares[name].append(float(1 - unexplained(flow, each).sum() / length))
-    return {name: np.array(values) for name, values in shares.items()}
-
-
-def plot_explained(frames: Sequence[int], shares: Mapping[str, np.ndarray]) -> Image.Image:
-    """Plot `explained_shares` over frame numbers."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(6.4, 3.4), layout="constrained")
-    axes = figure.subplots()
-    for name, colour in (("one motion", GREY), ("masks", MOVING_COLOUR)):
-        axes.plot(frames, 100 * shares[name], color=np.divide(colour, 255), label=f"by {name}")
-    axes.set(xlabel="frame", ylabel="flow explained (% of squared magnitude)", ylim=(None, 100))
-    axes.grid(alpha=0.3)
-    axes.legend()
-    return plotted(figure)

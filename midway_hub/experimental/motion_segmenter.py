@@ -11,20 +11,23 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers import PreTrainedConfig, PreTrainedModel
 
+from midway_hub._utils.moved import moved_names
 from midway_hub.config import MidwayConfig, normalise_layers
-from midway_hub.hub.weight_files import replacing_checkpoint, stored_type
+from midway_hub.hub.weight_files import replacing_checkpoint
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.global_state import quiet_loading, without_bars
 from midway_hub.models.layers.recording import make_recordable, recorded
-from midway_hub.models.pretrained import align
+from midway_hub.models.storage.alignment import align
 from midway_hub.models.weight_checks import check_keys
 from midway_hub.outputs import Features
 from midway_hub.processing import MidwayImageProcessor, Normalisation
 from midway_hub.processing.validation import check_values
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
+
+__getattr__ = moved_names(__name__)
 
 TIMM = "timm"
 ENCODER = (
@@ -255,10 +258,6 @@ class MaskDecoder(nn.Module):
 def masks_of(logits: Tensor, size: tuple[int, int]) -> Tensor:
     """Bring logits (B, K, h, w) to a size bilinearly, and make shares of them that add up to 1."""
     return F.interpolate(logits.float(), size=size, mode="bilinear", align_corners=False).softmax(dim=1)
-
-
-def is_segmenter(name: str | Path) -> bool:
-    return stored_type(name) == MotionSegmenterConfig.model_type
 
 
 def encoder_config(encoder: Mapping[str, Any]) -> MidwayConfig:

@@ -1,5 +1,9 @@
-"""Resolve registry names, Hub repositories, folders and files to verified local files, and upload to the Hub."""
+"""Find, download and check the files of checkpoints. Nothing here needs a network's code.
 
+`resolve` and the functions that upload have moved to `midway_hub.checkpoints`; they are still found here.
+"""
+
+from midway_hub._utils.moved import moved_names
 from midway_hub.hub.connection import (
     CorruptWeightsError,
     FallbackWarning,
@@ -9,12 +13,13 @@ from midway_hub.hub.connection import (
     WeightsUnavailableError,
 )
 from midway_hub.hub.credits import Origin, origin_of
-from midway_hub.hub.resolution import Resolved, beside, resolve_heads, resolve_preprocessor
+from midway_hub.hub.local_files import beside
+from midway_hub.hub.preprocessing import resolve_preprocessor
+from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import check_safetensors, shapes_of
-from midway_hub.models.storage.cards import write_model_card
-from midway_hub.models.storage.resolving import resolve
-from midway_hub.models.storage.upload import push_folder, push_to_hub
 from midway_hub.registry import UnknownModelError
+
+__getattr__ = moved_names(__name__)
 
 __all__ = [
     "CorruptWeightsError",

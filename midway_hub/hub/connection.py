@@ -12,7 +12,7 @@ from huggingface_hub.utils import hf_raise_for_status, tqdm
 
 from midway_hub._utils.progress import download_watcher
 from midway_hub.media.download import PASSING, asked_to_wait
-from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+from midway_hub.registry import FLOW_MODEL, TOY_MODEL
 
 LONGEST_WAIT = 30.0  # total seconds to wait for a busy Hub, per download or per encoder that is loaded
 REFUSALS = (401, 403)  # HTTP statuses
@@ -151,7 +151,7 @@ def _access_error(what: str, response: Any, repository: str) -> WeightsAccessErr
         f"The Hub denied access to {what} (HTTP {response.status_code}). {cause} If it is public, a proxy or firewall "
         f"may be blocking {constants.ENDPOINT}: set HF_ENDPOINT to a mirror, or run `midway-hub download NAME` on "
         "another machine, copy its Hugging Face cache (HF_HOME) here, and use --offline. These bundled checkpoints "
-        f"need no download: {DEFAULT_MODEL}, {FLOW_MODEL}."
+        f"need no download: {TOY_MODEL}, {FLOW_MODEL}."
     )
 
 

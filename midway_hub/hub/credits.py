@@ -16,8 +16,10 @@ from huggingface_hub import metadata_load
 from yaml import YAMLError
 
 from midway_hub.hub.connection import WeightsError
+from midway_hub.hub.registered import Registered
 from midway_hub.hub.repository import Repository
-from midway_hub.hub.resolution import Registered, Resolved, locate
+from midway_hub.hub.resolution import locate
+from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import CARD, CONVERSION, CREDITS, read_note
 from midway_hub.media.files import write_json
 from midway_hub.registry import ENCODERS, get_entry, is_encoder, of_file, of_repository

@@ -39,7 +39,8 @@ HEADS = "heads.safetensors"
 """The heads that only pretraining uses, for runs that continue from this checkpoint; no network loads them."""
 MODEL_TYPE = "midway"
 HEAD_TYPE = "midway_head"  # `model_type` of a head that is saved alone
-OTHER_MODEL_TYPES = {"midway_conv": "a convolutional encoder", "midway_motion_segmenter": "a motion segmenter"}
+SEGMENTER_TYPE = "midway_motion_segmenter"
+OTHER_MODEL_TYPES = {"midway_conv": "a convolutional encoder", SEGMENTER_TYPE: "a motion segmenter"}
 """The other types of model that this package saves; `load_encoder` loads them."""
 
 _PICKLES = (".pth", ".pt", ".bin", ".ckpt", ".pkl")

@@ -32,7 +32,9 @@ from midway_hub.media.clip import (
     size_of,
 )
 from midway_hub.media.files import some_of
-from midway_hub.media.finding import files_in, is_hidden, kind_of, natural_path_key, select_frames
+from midway_hub.media.finding import files_in, is_hidden, kind_of
+from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.series import select_frames
 from midway_hub.media.sources import Source, find_sources, missing_file
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
 from midway_hub.media.video.depth import RANGE_SAMPLES, evenly_spaced, to_unit_range, value_range, warn_if_narrow

@@ -22,7 +22,7 @@ from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
 from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.models.precision import best_precision, checked_precision
-from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, get_entry, is_name
+from midway_hub.registry import FLOW_MODEL, TOY_MODEL, get_entry, is_name
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -46,7 +46,7 @@ def get_model(
     dtype: Dtype = None,
     offline: bool = False,
     task: str | None = None,
-    fallback: str = DEFAULT_MODEL,
+    fallback: str = TOY_MODEL,
     warn: Callable[[str], None] = warn_caller,
     keep: bool = True,
 ) -> tuple[MidwayNetwork, str]:

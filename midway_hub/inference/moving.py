@@ -1,5 +1,7 @@
 """Masks of the moving objects in a clip: section by section, or by a trained segmenter."""
 
+from __future__ import annotations
+
 import math
 import os
 from abc import ABC, abstractmethod
@@ -7,45 +9,51 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from importlib import import_module
 from itertools import islice, pairwise
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import torch
 import torch.nn.functional as F
-from PIL import Image
 from torch import Tensor
 
 from midway_hub._utils.batching import Batcher, check_batch
+from midway_hub._utils.moved import moved_names
 from midway_hub._utils.parallel import with_workers
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.experimental import motion_masks
-from midway_hub.experimental.motion_segmenter import MotionSegmenter, is_segmenter
-from midway_hub.inference.flow import FlowOptions, estimate_flow, predict_pairs
+from midway_hub.hub.local_files import is_segmenter, segmenter_folder
+from midway_hub.inference.flow import FlowOptions, predict_pairs
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import carry_between, keyframe_interval
 from midway_hub.inference.loading import Device, Dtype, Estimator, Model, get_model, is_network
 from midway_hub.inference.results import SegmentationResult
-from midway_hub.inference.sizes import Size, check_size, of_one_clip, short_side
+from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.inference.writers import OVERLAY, Facts, joined_notes, numbered_files, write_label_video
-from midway_hub.media.clip import Clip, Frame, size_of
+from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.outputs import check_places, save_picture
 from midway_hub.models.cache import warn_caller
 from midway_hub.models.devices import choose_device
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.tracking.moving_section import FLOW_SIDE, MovingSection
+from midway_hub.registry import MOTION_SEGMENTER
+from midway_hub.tracking.explained_flow import shares_explained_by
+from midway_hub.tracking.moving_section import FLOW_SIDE, MovingSection, NothingMovesError, check_length, seen_size
 from midway_hub.tracking.regions import as_image
+from midway_hub.visualization.explained_flow import plot_explained
 from midway_hub.visualization.labels import MOVING, LabelStyle
 
+if TYPE_CHECKING:
+    from midway_hub.experimental.motion_segmenter import MotionSegmenter
+
+__getattr__ = moved_names(__name__)
+
 ENCODER_SIDE = 238  # default short side in pixels of a network's input
-SEGMENTER_FLOW_SIDE = 160  # short side in pixels at which the flow for a segmenter is estimated
 MAX_SECTION = 300  # frames
 STREAM_SECTION = 100  # the same for an iterator, whose results are late by so many
 MIN_SECTION = 24
 SECTION_PIXELS = 10**8  # that the frames of a longer section may have together
-ADAPTATION_LR = 2e-3  # suits the bundled motion segmenter
 MOVING_MASKS = "masks"
 EXPLAINED_PLOT = "explained.png"
 
@@ -72,7 +80,7 @@ def uses_segmenter(model: Model, options: MovingOptions) -> bool:
     """Return whether `model` is a motion segmenter, or the options ask to train one."""
     if options.steps is not None or options.lr is not None:
         return True
-    return isinstance(model, str | os.PathLike) and is_segmenter(motion_masks.segmenter_folder(os.fspath(model)))
+    return isinstance(model, str | os.PathLike) and is_segmenter(segmenter_folder(os.fspath(model)))
 
 
 def get_motion_model(
@@ -97,8 +105,9 @@ def get_motion_model(
         raise ValueError(f"a segmenter is trained in float32, got dtype={dtype!r}; leave it out")
     if isinstance(model, MidwayNetwork):
         raise ValueError("steps and lr train a segmenter on a checkpoint; pass its name or path, not a loaded network")
-    name = os.fspath(model or motion_masks.BUNDLED)
-    return motion_masks.load_segmenter(name).to(choose_device(device)), name
+    name = os.fspath(model or MOTION_SEGMENTER)
+    segmenter = import_module("midway_hub.experimental.motion_masks").load_segmenter(name)
+    return segmenter.to(choose_device(device)), name
 
 
 class MotionSegmentation(ABC):
@@ -138,11 +147,12 @@ def fit_segmentation(
     Raises:
         NothingMovesError: The clip has one frame, or is short and all its frames are the same.
     """
-    if isinstance(net, MotionSegmenter):
-        if options.keyframes not in (None, 1):
-            raise ValueError(f"keyframes={options.keyframes} does not apply to a segmenter, which sees every frame")
-        return AdaptedSegmentation(net, estimator, clip, options, progress)
-    return SectionSegmentation(net, estimator, clip, options, progress)
+    if isinstance(net, MidwayNetwork):
+        return SectionSegmentation(net, estimator, clip, options, progress)
+    if options.keyframes not in (None, 1):
+        raise ValueError(f"keyframes={options.keyframes} does not apply to a segmenter, which sees every frame")
+    adapted = import_module("midway_hub.experimental.adapted_segmentation")
+    return adapted.AdaptedSegmentation(net, estimator, clip, options, progress)
 
 
 class _ReadSection(NamedTuple):
@@ -172,8 +182,8 @@ class SectionSegmentation(MotionSegmentation):
         self._net = net
         self._flow_options = FlowOptions(batch=options.batch)
         side = short_side(options.size, default=ENCODER_SIDE) or min(self._size)
-        self._reduced_size = motion_masks.seen_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
-        input_size = motion_masks.seen_size(self._size, side, net.config.patch_size)
+        self._reduced_size = seen_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
+        input_size = seen_size(self._size, side, net.config.patch_size)
         self._new_section = partial(
             MovingSection,
             net=net,
@@ -202,7 +212,7 @@ class SectionSegmentation(MotionSegmentation):
                     flows = section.cues[position].flows
                     moving = F.interpolate(soft, flows.shape[2:], mode="bilinear")[0] > 0.5
                     sides = torch.cat([moving, ~moving]).float()
-                    self._explained[frame.origin.frame] = motion_masks.shares_explained_by([(flows, sides)])
+                    self._explained[frame.origin.frame] = shares_explained_by([(flows, sides)])
                 yield frame, (F.interpolate(soft, self._size, mode="bilinear")[0, 0] > 0.5).numpy()
             del frames, section, self._current  # before the next one is read
             self._current = next(self._sections, None)
@@ -215,13 +225,13 @@ class SectionSegmentation(MotionSegmentation):
 
     def _clip_sections(self, count: int) -> Iterator[_ReadSection]:
         """Divide a clip into sections of one length. Its frames are read again for their masks."""
-        motion_masks.check_length(count)
+        check_length(count)
         length = _section_length(self._reduced_size, MAX_SECTION)
         for start, end in pairwise(np.linspace(0, count, math.ceil(count / length) + 1, dtype=int).tolist()):
             part = self._clip.part(slice(start, end))
             images = [*map(self._reduce, part)]
             if len(images) == count and all(torch.equal(images[0], image) for image in images):
-                raise motion_masks.NothingMovesError(f"nothing moves in the video: its {count} frames are the same")
+                raise NothingMovesError(f"nothing moves in the video: its {count} frames are the same")
             yield _ReadSection(part, self._new_section(images), context=0)
             del images
 
@@ -232,7 +242,7 @@ class SectionSegmentation(MotionSegmentation):
         recent: deque[Tensor] = deque(maxlen=length)
         while frames := list(islice(stream, length)):
             recent.extend(map(self._reduce, frames))
-            motion_masks.check_length(len(recent))
+            check_length(len(recent))
             yield _ReadSection(frames, self._new_section([*recent]), context=len(recent) - len(frames))
             del frames
 
@@ -244,48 +254,8 @@ class SectionSegmentation(MotionSegmentation):
     def _flows(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> Iterator[Tensor]:
         for estimate in predict_pairs(self._estimator, map(open_clip, pairs), self._flow_options):
             if not np.isfinite(estimate.flow).any():
-                raise motion_masks.NothingMovesError(
-                    "the estimated flow is NaN everywhere; choose another one with --flow"
-                )
+                raise NothingMovesError("the estimated flow is NaN everywhere; choose another one with --flow")
             yield torch.from_numpy(estimate.flow).movedim(-1, 0)
-
-
-class AdaptedSegmentation(MotionSegmentation):
-    """A segmenter that is adapted to a clip. Which masks move is decided over all frames, so it reads them all."""
-
-    def __init__(
-        self, net: MotionSegmenter, estimator: Estimator, clip: Clip, options: MovingOptions, progress: Progress
-    ) -> None:
-        self._clip = clip
-        side = short_side(options.size, default=motion_masks.SHORT_SIDE) or min(clip.size)
-        size = motion_masks.seen_size(clip.size, side, net.patch_size)
-
-        # Adapt the segmenter to the flow of a few frames
-        flow = _SampledFlow(estimator, clip, size)
-        self._moves = motion_masks.Moves.gathered(net, flow.frames, flow, size, progress=partial(progress, "flow"))
-        self._net = motion_masks.adapted(
-            net,
-            self._moves,
-            steps=motion_masks.STEPS if options.steps is None else options.steps,
-            lr=ADAPTATION_LR if options.lr is None else options.lr,
-            seed=options.seed,
-            progress=partial(progress, "learning"),
-        )
-
-        # Segment all frames, and merge their masks into what moves and what does not
-        self._masks: list[motion_masks.Marked] = []
-        for frame in clip:
-            self._masks.append(motion_masks.mark(self._net, frame.array, size))
-            progress("masks", len(self._masks), len(clip.numbers))
-        self._moving = motion_masks.moving_sides(self._masks, motion_masks.sides_of(self._net, self._moves))
-
-    def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
-        for frame, masks, moving in zip(self._clip, self._masks, self._moving, strict=True):
-            yield frame, masks.moving(moving, size_of(frame.pixels))
-
-    def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
-        numbers = [self._clip.numbers[position] for position in motion_masks.chosen_frames(len(self._masks))]
-        return numbers, motion_masks.explained_shares(self._net, self._moves)
 
 
 def write_moving_objects(
@@ -321,7 +291,7 @@ def write_moving_objects(
             progress=progress,
         )
     numbers, explained = segmentation.explained()
-    save_picture(motion_masks.plot_explained(numbers, explained), folder / EXPLAINED_PLOT)
+    save_picture(plot_explained(numbers, explained), folder / EXPLAINED_PLOT)
     return {
         "overlay": str(folder / OVERLAY),
         "masks": str(folder / MOVING_MASKS),
@@ -332,33 +302,3 @@ def write_moving_objects(
         "by_one_motion_percent": round(100 * float(np.mean(explained["one motion"])), 1),
         **joined_notes(clip.note),
     }
-
-
-class _SampledFlow:
-    """A `FlowBetween` the `chosen_frames` of a clip and those at the `GAPS` from them.
-
-    Attributes:
-        frames: Resized to `SEGMENTER_FLOW_SIDE` and the aspect ratio of `size`; those that are not needed are empty.
-    """
-
-    def __init__(self, estimator: Estimator, clip: Clip, size: tuple[int, int]) -> None:
-        self._estimator = estimator
-        gaps = (0, *motion_masks.GAPS)
-        needed = {position + gap for position in motion_masks.chosen_frames(len(clip.numbers)) for gap in gaps}
-        small = (round(size[1] * SEGMENTER_FLOW_SIDE / min(size)), round(size[0] * SEGMENTER_FLOW_SIDE / min(size)))
-        self.frames = [
-            _resized(frame.array, small) if position in needed else np.empty(0)
-            for position, frame in enumerate(of_one_clip(clip))
-        ]
-
-    def __call__(self, source: int, target: int) -> np.ndarray:
-        (estimate,) = estimate_flow(self._estimator, [self.frames[source], self.frames[target]])
-        return np.moveaxis(estimate.flow, -1, 0)
-
-
-def _resized(frame: np.ndarray, size: tuple[int, int]) -> np.ndarray:
-    """Resize a frame (H, W, 3), uint8 or float32 in [0, 1], to a width and height."""
-    if frame.dtype == np.uint8:
-        return np.asarray(Image.fromarray(frame).resize(size, Image.Resampling.BICUBIC))
-    channels = [Image.fromarray(frame[..., channel]).resize(size, Image.Resampling.BICUBIC) for channel in range(3)]
-    return np.stack([np.asarray(channel) for channel in channels], axis=-1).clip(0, 1)

@@ -12,6 +12,7 @@ from midway_hub.media import finding
 from midway_hub.media.clip_roots import locate_paths, locate_youtube_clips
 from midway_hub.media.csv_numbers import DELIMITERS, HEADER_LINES, Row, Table, column_name
 from midway_hub.media.files import refuse_irregular, shown
+from midway_hub.media.path_lists import COMMENT, existing_path, listed_path, read_lines
 
 TABLE_SUFFIXES = (".csv", ".tsv")
 LIST_SUFFIXES = (finding.LIST_SUFFIX, *TABLE_SUFFIXES)
@@ -82,9 +83,9 @@ def read_clip_list(listing: Path) -> tuple[list[ListedClip], int]:
     clips = []
     comments = 0
     for number, text in enumerate(lines, start=1):
-        if path := finding.existing_path(folder, text):
+        if path := existing_path(folder, text):
             clips.append(ListedClip(number, path))
-        elif text.lstrip().startswith(finding.COMMENT) and not finding.existing_path(folder, _split(text, folder)[0]):
+        elif text.lstrip().startswith(COMMENT) and not existing_path(folder, _split(text, folder)[0]):
             comments += 1
         elif text.strip(" \t,;|\x1a"):
             clips.append(ListedClip(number, *_split(text, folder)))
@@ -151,7 +152,7 @@ def _text_lines(listing: Path) -> list[str]:
         line = data.count(b"\n", 0, data.index(b"\0")) + 1
         raise ValueError(f"{listing}, line {line}: there is a NUL character; save the list as UTF-8 text")
     try:
-        return finding.read_lines(listing)
+        return read_lines(listing)
     except ValueError:
         if listing.suffix.lower() not in TABLE_SUFFIXES or is_utf16:
             raise
@@ -164,14 +165,14 @@ def _find_table(lines: Sequence[str], listing: Path) -> Table | None:
     """Return the rows below the first line that names a column of paths, and preferably one of labels."""
     headers = []
     for index, text in enumerate(lines[:HEADER_LINES]):
-        if finding.existing_path(listing.parent, text) or _FILE_AND_REST.fullmatch(text.strip()):
+        if existing_path(listing.parent, text) or _FILE_AND_REST.fullmatch(text.strip()):
             break  # the clips have begun
         for delimiter in DELIMITERS:
             header = [column_name(cell) for _, cells in _rows([text], delimiter, listing) for cell in cells]
             while header and not header[-1]:
                 header.pop()
             has_labels = _column(header, LABEL_COLUMNS) is not None
-            is_plain_title = not has_labels and (delimiter == " " or text.startswith(finding.COMMENT))
+            is_plain_title = not has_labels and (delimiter == " " or text.startswith(COMMENT))
             if _column(header, PATH_COLUMNS) is not None and not is_plain_title:
                 headers.append((not has_labels, index, delimiter, header))
     if not headers:
@@ -180,8 +181,8 @@ def _find_table(lines: Sequence[str], listing: Path) -> Table | None:
     _, index, delimiter, header = min(headers, key=lambda each: each[:2])
     rows = []
     for line, cells in _rows(lines, delimiter, listing):
-        is_comment = cells[0].startswith(finding.COMMENT) and not finding.kind_of(cells[0]) and not any(cells[1:])
-        if line <= index + 1 or is_comment or cells[0].startswith(f"{finding.COMMENT} "):
+        is_comment = cells[0].startswith(COMMENT) and not finding.kind_of(cells[0]) and not any(cells[1:])
+        if line <= index + 1 or is_comment or cells[0].startswith(f"{COMMENT} "):
             continue
         if any(cells[len(header) :]):
             raise ValueError(
@@ -227,7 +228,7 @@ def _split(text: str, folder: Path) -> tuple[str, str]:
     match = _FILE_AND_REST.fullmatch(text)
     if match is None:
         for gap in reversed([*re.finditer(r"[\s,;|]+", text)]):
-            if finding.existing_path(folder, text[: gap.start()]):
+            if existing_path(folder, text[: gap.start()]):
                 return text[: gap.start()], text[gap.end() :]
         match = _FOLDER_AND_REST.fullmatch(text)
     if match is None:
@@ -241,7 +242,7 @@ def _is_labelled_file(clip: ListedClip) -> bool:
 
 
 def _whole_line(clip: ListedClip, text: str, folder: Path) -> ListedClip:
-    return clip if clip.label is None else ListedClip(clip.line, finding.listed_path(folder, text))
+    return clip if clip.label is None else ListedClip(clip.line, listed_path(folder, text))
 
 
 def _single_label(clip: ListedClip, listing: Path) -> str:
@@ -268,7 +269,7 @@ def _located(clips: Sequence[ListedClip], listing: Path, *, is_published: bool) 
 def _class_names(index: Path) -> dict[str, str]:
     """Read lines such as `1 ApplyEyeMakeup`; a ValueError refuses others."""
     names = {}
-    for line, text in enumerate(finding.read_lines(index), start=1):
+    for line, text in enumerate(read_lines(index), start=1):
         match = re.fullmatch(r"(\d+)\s+(.+)", text.strip())
         if match:
             names[match[1]] = match[2]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from midway_hub.media import finding
 from midway_hub.media.files import some_of
+from midway_hub.media.path_lists import existing_path, listed_path
 
 USUAL_SUFFIXES = (".mp4", ".avi", ".webm", ".mkv", ".mov")  # tried for a name without an extension
 PROBES = 1000  # names that are looked for in each candidate folder, spread over the list
@@ -37,8 +38,8 @@ def locate_paths(names: Sequence[str], listing: Path, *, is_published: bool) -> 
     if root is not None:
         is_certain = is_published or root.is_relative_to(folder.resolve())
         logger.log(logging.INFO if is_certain else logging.WARNING, "%s: reading its clips from %s", listing, root)
-        return [str(root / (_find(root, name) or finding.listed_path(root, name))) for name in names]
-    return [path or finding.listed_path(folder, name) for path, name in zip(paths, names, strict=True)]
+        return [str(root / (_find(root, name) or listed_path(root, name))) for name in names]
+    return [path or listed_path(folder, name) for path, name in zip(paths, names, strict=True)]
 
 
 def locate_youtube_clips(
@@ -69,7 +70,7 @@ def locate_youtube_clips(
 
 def _find(folder: Path, name: str) -> str | None:
     """Return the spelling of a path that exists in a folder."""
-    if (path := finding.existing_path(folder, name)) or finding.kind_of(name):
+    if (path := existing_path(folder, name)) or finding.kind_of(name):
         return path
     return next((name + suffix for suffix in USUAL_SUFFIXES if os.access(folder / (name + suffix), os.F_OK)), None)
 
@@ -77,7 +78,7 @@ def _find(folder: Path, name: str) -> str | None:
 def _find_root(names: Sequence[str], listing: Path) -> Path | None:
     folder = listing.parent.resolve()
     siblings = _subfolders(folder.parent) if _has_only_files(folder) else []
-    first_parts = {Path(finding.listed_path(folder, name).replace("\\", "/")).parts[:1] for name in names}
+    first_parts = {Path(listed_path(folder, name).replace("\\", "/")).parts[:1] for name in names}
     stems = {Path(part).stem for parts in first_parts for part in parts}
 
     def has_clips(root: Path) -> bool:

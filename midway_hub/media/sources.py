@@ -12,6 +12,8 @@ from typing import Literal, TypeVar
 from midway_hub.media import finding
 from midway_hub.media.clip_lists import is_clip_list, read_clip_list
 from midway_hub.media.files import refuse_irregular, some_of
+from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.path_lists import read_list
 from midway_hub.media.video.images import numbered_pictures
 
 RECORD = "flow.json"  # marks folders that flow was written into: a search for clips skips them
@@ -264,7 +266,7 @@ def _files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
     """Return name and path of all files below a folder, in natural order."""
     depth = len(folder.parts)  # `relative_to` would take as long as the rest of the search
     found = (("/".join(path.parts[depth:]), path) for path in finding.files_below(folder, links_last=links_last))
-    return sorted(found, key=lambda item: finding.natural_path_key(item[0]))
+    return sorted(found, key=lambda item: natural_path_key(item[0]))
 
 
 def missing_file(path: Path, *, where: str = "") -> FileNotFoundError:
@@ -334,7 +336,7 @@ def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> tu
 def _flow_in_list(listing: Path) -> list[FlowSource]:
     """Find the pairs of images in a list, which are one source, and its clips."""
     pairs, clips = [], []
-    for number, written in finding.read_list(listing, columns=2, until_missing=True)[0]:
+    for number, written in read_list(listing, columns=2, until_missing=True)[0]:
         paths = [listing.parent / text for text in written]
         if missing := [path for path in paths if not path.exists()]:
             raise FileNotFoundError(f"{listing}, line {number}: there is no file {missing[0]}")

@@ -1,20 +1,25 @@
 """Loading without naming a class: the default model, and an encoder of any architecture."""
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from midway_hub._utils.moved import moved_names
-from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.hub.connection import CorruptWeightsError, WeightsError
-from midway_hub.hub.weight_files import stored_type
+from midway_hub.hub.weight_files import SEGMENTER_TYPE, stored_type
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import BEST_MODEL, is_name
+from midway_hub.registry import DEFAULT_CHECKPOINT, is_name
+
+if TYPE_CHECKING:
+    from midway_hub.experimental.motion_segmenter import MotionSegmenter
 
 logger = logging.getLogger("midway_hub")
 __getattr__ = moved_names(__name__)
@@ -25,14 +30,15 @@ def best_or_fallback(
 ) -> tuple[MidwayNetwork, str]:
     """Call `load` with the name of the best model, or with `fallback` if that cannot be downloaded."""
     try:
-        return load(BEST_MODEL), BEST_MODEL
+        return load(DEFAULT_CHECKPOINT), DEFAULT_CHECKPOINT
     except CorruptWeightsError:
         raise
     except WeightsError:
-        logger.debug("%s could not be loaded", BEST_MODEL, exc_info=True)
+        logger.debug("%s could not be loaded", DEFAULT_CHECKPOINT, exc_info=True)
     warn(
-        f"The encoder of {BEST_MODEL} could not be downloaded, so {fallback} is used instead; its features and classes "
-        f"come from synthetic scenes. With network access, run `midway-hub download {BEST_MODEL}` once."
+        f"The encoder of {DEFAULT_CHECKPOINT} could not be downloaded, so {fallback} is used instead; its features and "
+        "classes come from synthetic scenes. With network access, run "
+        f"`midway-hub download {DEFAULT_CHECKPOINT}` once."
     )
     return load(fallback), fallback
 
@@ -55,12 +61,14 @@ def load_encoder(
         ValueError: The name is unknown, or the weights do not fit the architecture.
         OSError: The files could not be found, downloaded or read.
     """
-    others: dict[str | None, type[ConvNetwork | MotionSegmenter]] = {
-        ConvConfig.model_type: ConvNetwork,
-        MotionSegmenterConfig.model_type: MotionSegmenter,
-    }
-    if not is_name(name) and (kind := others.get(stored_type(name))):
-        with TRANSFORMERS_LOCK:
-            network = kind.from_pretrained(name, **kwargs).eval()
-        return network if device is None else network.to(device)
-    return MidwayNetwork.from_pretrained(name, device=device, **kwargs)
+    model_type = None if is_name(name) else stored_type(name)
+    if model_type == ConvConfig.model_type:
+        model_class = ConvNetwork
+    elif model_type == SEGMENTER_TYPE:
+        model_class = import_module("midway_hub.experimental.motion_segmenter").MotionSegmenter
+    else:
+        return MidwayNetwork.from_pretrained(name, device=device, **kwargs)
+
+    with TRANSFORMERS_LOCK:
+        network = model_class.from_pretrained(name, **kwargs).eval()
+    return network if device is None else network.to(device)

@@ -21,6 +21,7 @@ from midway_hub.models.encoders.frozen import AnyEncoder, UnloadedEncoder, confi
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.frames import EncodedFrame, Frames, Network
+from midway_hub.models.head_hint import head_hint
 from midway_hub.models.heads.base import TASKS, Head, head_class
 from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.heads.segmentation import SegmentationHead
@@ -322,4 +323,4 @@ class MidwayBase(MidwayPreTrainedModel):
 
     def _require_head(self, task: str) -> None:
         if not hasattr(self, f"{task}_head"):
-            raise MissingHeadError(f"this checkpoint has no {task} head. {self._head_hint(task)}")
+            raise MissingHeadError(f"this checkpoint has no {task} head. {head_hint(task, self.load_report)}")

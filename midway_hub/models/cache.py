@@ -13,7 +13,7 @@ import torch
 
 import midway_hub
 from midway_hub._utils.warnings import warn_user
-from midway_hub.registry import BEST_MODEL, get_entry, is_name
+from midway_hub.registry import DEFAULT_CHECKPOINT, get_entry, is_name
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
@@ -58,7 +58,7 @@ class ModelCache:
 
         def load(name: str) -> MidwayNetwork:
             started = time.monotonic()
-            offline = options.get("local_files_only") or (name == BEST_MODEL and started < self._retry_at)
+            offline = options.get("local_files_only") or (name == DEFAULT_CHECKPOINT and started < self._retry_at)
             try:
                 return self.get(name, device, **{**options, "local_files_only": offline})
             except WeightsError:

@@ -23,7 +23,8 @@ from torch import Tensor
 
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.connection import CorruptWeightsError
-from midway_hub.hub.resolution import Resolved, beside
+from midway_hub.hub.local_files import beside
+from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import CONFIG, HEAD_TYPE, INDEX, WEIGHTS, read_object, stored_type, weight_files
 from midway_hub.media.files import some_of, whole_file, write_json
 from midway_hub.models.heads.base import Head, build_head, head_config
@@ -59,9 +60,18 @@ class Trunk:
         return cls(*stored_form(net), net.image_processor.normalisation)
 
     @classmethod
-    def of_checkpoint(cls, checkpoint: Resolved, source: str | Path | None = None) -> Trunk:
-        """Open a checkpoint without building its network; `source` is as for `beside`."""
-        config = MidwayConfig.from_pretrained(checkpoint.directory)
+    def of_checkpoint(
+        cls, checkpoint: Resolved, source: str | Path | None = None, *, without_heads: Iterable[str] = ()
+    ) -> Trunk:
+        """Open a checkpoint without building its network.
+
+        Args:
+            checkpoint: Its files.
+            source: As for `beside`.
+            without_heads: The tasks whose heads are about to be replaced, so that their code is not needed.
+        """
+        values, _ = MidwayConfig.get_config_dict(checkpoint.directory)
+        config = MidwayConfig.from_dict(values | {f"{task}_head": None for task in without_heads})
         default = Normalisation.of_transformers(config.encoder) if config.encoder else Normalisation()
         processor = read_processor(beside(checkpoint.directory, source), normalisation=default)
         return cls(config, map_tensors(checkpoint), processor.normalisation)

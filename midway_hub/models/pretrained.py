@@ -1,52 +1,43 @@
-"""What every model of the family shares with transformers: initialisation, attention kernels, strict loading."""
+"""Loading and saving the models of this package, and attaching heads to them."""
 
 from __future__ import annotations
 
 import logging
 import os
-import re
-import shlex
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 import torch
 from safetensors.torch import save_file
-from torch import Tensor, nn
-from transformers import PreTrainedModel
-from transformers.utils import ModelOutput
+from torch import Tensor
 
 from midway_hub import hub, registry
 from midway_hub._utils.moved import moved_names
-from midway_hub.config import MidwayConfig
-from midway_hub.hub.credits import Origin, encoder_origin, merged, origins_of, write_credits
+from midway_hub.hub.credits import Origin, merged, origins_of, write_credits
 from midway_hub.hub.weight_files import PREPROCESSOR, replacing_checkpoint, weight_names
-from midway_hub.media.files import IS_WINDOWS, some_of
+from midway_hub.media.files import some_of
 from midway_hub.models import load_options
 from midway_hub.models.devices import checked_device, choose_device
-from midway_hub.models.dynamics.attention import Dynamics
-from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
-from midway_hub.models.encoders.importing import imported
-from midway_hub.models.encoders.libraries import load_external
-from midway_hub.models.encoders.published import PRECISIONS, PublishedMixin
-from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
-from midway_hub.models.global_state import TRANSFORMERS_LOCK, quiet_loading, without_bars
-from midway_hub.models.layers.initialisation import SelfInitialising, SkipMetaInitialisation
+from midway_hub.models.encoders.published import PRECISIONS
+from midway_hub.models.global_state import quiet_loading, without_bars
 from midway_hub.models.layers.sampling import sample_weights
-from midway_hub.models.parts import Trunk, attach, map_tensors, read_heads, write_head
+from midway_hub.models.load_report import LoadReport
+from midway_hub.models.module import MidwayModule, default_processor
+from midway_hub.models.parts import Trunk, attach, read_heads, write_head
 from midway_hub.models.precision import best_precision, explain_precision
-from midway_hub.models.states import below, stored_form
+from midway_hub.models.states import stored_form
+from midway_hub.models.storage import upload
+from midway_hub.models.storage.alignment import align
 from midway_hub.models.storage.composition import record_head
-from midway_hub.models.storage.resolving import resolve_part
-from midway_hub.models.storage.upload import push_saved
-from midway_hub.models.weight_checks import StoredWeights, WeightsMismatchError, check_against_stored
-from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
-from midway_hub.processing.validation import check_frames, check_weights
+from midway_hub.models.storage.external_encoders import encoder_origins, encoder_provenance, load_stored_encoder
+from midway_hub.models.storage.resolving import resolve, resolve_part
+from midway_hub.models.weight_checks import StoredWeights
+from midway_hub.processing import read_processor
 from midway_hub.registry import HeadSource
 
 if TYPE_CHECKING:
@@ -56,55 +47,12 @@ __getattr__ = moved_names(__name__)
 
 logger = logging.getLogger("midway_hub")
 
-Output = TypeVar("Output", bound=ModelOutput)
 
 UPLOAD_OPTIONS = ("repo_id", "private", "revision", "commit_message", "commit_description", "create_pr", "tags", "base")
 SAMPLED = 16  # values of each tensor that are kept at loading, to tell whether it has been trained since
-ALIGNMENT = 64  # bytes that the start of a tensor's memory is a multiple of, as torch's own allocator has it
 
 
-@dataclass(frozen=True)
-class LoadReport:
-    """Where the weights of a network came from.
-
-    Attributes:
-        source: Description of the source: a registry name, Hub repo, directory or file.
-        directory: The local folder that was read.
-        commit: Commit of the Hub repo, if it came from one.
-        sha256: Checksum of each weights file, by file name; and of attached heads and their settings.
-        dtype: Current precision of the weights.
-        precision: The precision as text; for `dtype="best"`, with the reason for the choice and its effect on accuracy.
-        missing: Keys the network has and the file lacks (empty unless `strict=False`).
-        unexpected: Keys the file has and the network lacks (likewise).
-        seconds: Time from the call to the network being ready; 0 in a copy.
-        heads: Attached heads by task: their `source`, `commit`, `sha256`, and the `settings` that were overridden.
-        kind: `registry name`, `Hub repo`, `directory`, `file` or `encoder`.
-        name: The name or path, as `from_pretrained` takes it.
-    """
-
-    source: str
-    directory: Path
-    commit: str | None
-    sha256: Mapping[str, str]
-    dtype: torch.dtype
-    precision: str
-    missing: tuple[str, ...]
-    unexpected: tuple[str, ...]
-    seconds: float = field(compare=False)
-    heads: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    kind: str = ""
-    name: str = ""
-
-    def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "seconds": 0.0}  # so that caches which hash a pickle, as `datasets.map` does, are reused
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        # Pickles of earlier releases have the kind and the name only in `source`
-        parts = re.match(r"(?P<kind>registry name|Hub repo|\w+) (?P<name>.*)", state["source"], re.DOTALL)
-        vars(self).update({"heads": {}, **(parts.groupdict() if parts else {}), **state})
-
-
-class MidwayPreTrainedModel(PreTrainedModel):
+class MidwayPreTrainedModel(MidwayModule):
     """Base of `MidwayNetwork` and `MidwayBackbone`: loading, saving, and attaching heads.
 
     Attributes:
@@ -112,40 +60,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
         origins: The licensed checkpoints that the weights come from. They are saved with it, and credited on its card.
     """
 
-    config_class = MidwayConfig
-    base_model_prefix = ""
-    main_input_name = "pixel_values"
-    supports_gradient_checkpointing = True
-    _supports_sdpa = True
     load_report: LoadReport | None = None
     origins: tuple[Origin, ...] = ()
-    _image_processor: MidwayImageProcessor | None = None
     _loaded_samples: Mapping[str, Tensor] = MappingProxyType({})  # of the weights as they were loaded, by submodule
-
-    @property
-    def device(self) -> torch.device:
-        """The network's device."""
-        return self._token.device
-
-    @property
-    def dtype(self) -> torch.dtype:
-        """The dtype of the network's weights."""
-        return self._token.dtype
-
-    @property
-    def precision(self) -> str:
-        """The name of `dtype`, or `"int8"` if the encoder is quantised."""
-        is_quantised = any(isinstance(module, MidwayEncoder) and module.int8 for module in self.modules())
-        return "int8" if is_quantised else str(self.dtype).removeprefix("torch.")
-
-    def _quantise(self) -> None:
-        for encoder in (part for part in self.children() if isinstance(part, PublishedMixin)):
-            if not isinstance(encoder, MidwayEncoder) or encoder.rope:
-                source = self.config.encoder["source"] if self.config.encoder else "one with rotary positions"
-                raise ValueError(
-                    f"int8 is available for Midway encoders, DINO ViT-S/16 and DINOv2-small, got {source}; use float32"
-                )
-            encoder.quantise()
 
     def _is_finetuned(self) -> bool:
         """Return whether a sample of the weights differs from the loaded ones by more than their precision."""
@@ -157,79 +74,6 @@ class MidwayPreTrainedModel(PreTrainedModel):
                 if not any(torch.equal(sample, loaded.to(dtype).float()) for dtype in PRECISIONS):
                     return True
         return False
-
-    @property
-    def _token(self) -> Tensor:
-        return (self.student if hasattr(self, "student") else self.teacher).cls_token  # type: ignore[return-value, union-attr]
-
-    @property
-    def image_processor(self) -> MidwayImageProcessor:
-        """The checkpoint's image processor, or `default_processor` if it has none.
-
-        `net.image_processor.with_short_side(224)` returns a copy for another frame size. Assign to this property if the
-        network was trained with different preprocessing; `save_pretrained` saves it.
-        """
-        return self._image_processor or default_processor(self.config)
-
-    @image_processor.setter
-    def image_processor(self, processor: MidwayImageProcessor) -> None:
-        self._image_processor = processor
-
-    @classmethod
-    def get_init_context(cls, *args: Any, **kwargs: Any) -> list[Any]:
-        """Return the context managers in which transformers builds a network that is about to be loaded."""
-        return [*super().get_init_context(*args, **kwargs), SkipMetaInitialisation()]
-
-    @classmethod
-    def _from_config(cls, config: MidwayConfig, **kwargs: Any) -> Self:
-        with TRANSFORMERS_LOCK:
-            return super()._from_config(config, **kwargs)
-
-    def post_init(self) -> None:
-        """Initialise weights and choose between fused and eager attention (`attn_implementation="eager"`)."""
-        check_against_stored(self)
-        with TRANSFORMERS_LOCK:
-            super().post_init()
-        self._choose_attention()
-
-    def _choose_attention(self) -> None:
-        fused = self.config._attn_implementation != "eager"
-        for module in self.modules():
-            if hasattr(module, "fused_attn"):
-                module.fused_attn = fused
-
-    @torch.no_grad()
-    def _init_weights(self, module: nn.Module) -> None:
-        """Truncated normal weights, zero biases, unit norms, zero motion tokens and dynamics positions (paper 3).
-
-        Heads, warp dynamics and the pair decoder draw their own.
-        """
-        for part in self.children():
-            if isinstance(part, SelfInitialising) and part.holds(module):
-                part.initialise_module(module)
-                return
-        if isinstance(module, PublishedMixin) and module.published is not None:
-            # It was built on the meta device, inside a model that is being loaded from a file which may lack it.
-            if not any(getattr(parameter, "_is_hf_initialized", False) for parameter in module.parameters()):
-                module.load_state_dict(module.published_state())
-            return
-        std = self.config.initializer_range
-        if isinstance(module, nn.Linear | nn.Conv2d):
-            nn.init.trunc_normal_(module.weight, std=std)
-            if module.bias is not None:
-                nn.init.zeros_(module.bias)
-        elif isinstance(module, nn.LayerNorm):
-            nn.init.ones_(module.weight)
-            nn.init.zeros_(module.bias)
-        elif isinstance(module, MidwayEncoder):
-            if module.pos_embed is not None:
-                nn.init.trunc_normal_(module.pos_embed, std=std)
-            if module.reg_token is not None:
-                nn.init.normal_(module.reg_token, std=REGISTER_STD)
-            nn.init.trunc_normal_(module.cls_token, std=std)
-        elif isinstance(module, Dynamics):
-            nn.init.zeros_(module.motion_tokens)
-            nn.init.zeros_(module.position_embedding)
 
     @classmethod
     def from_pretrained(
@@ -307,12 +151,12 @@ class MidwayPreTrainedModel(PreTrainedModel):
             model = cls._of_encoder(source, kwargs, access).eval()
             if dtype != "auto":
                 model = model.to(getattr(torch, dtype) if isinstance(dtype, str) else dtype)
-            resolved = _encoder_provenance(model.config)
+            resolved = encoder_provenance(model.config)
             info: dict[str, Any] = {key: set() for key in ("missing_keys", "unexpected_keys", "mismatched_keys")}
             info["error_msgs"] = []
         else:
             files = {name: kwargs.pop(name, None) for name in ("subfolder", "variant")}
-            resolved = hub.resolve(pretrained_model_name_or_path, revision=revision, **files, **access)
+            resolved = resolve(pretrained_model_name_or_path, revision=revision, **files, **access)
             model, info = cls._of_files(
                 resolved,
                 pretrained_model_name_or_path,
@@ -365,7 +209,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         config.check_numbers()
         file = hub.beside(resolved.directory, name_or_path)
         processor = read_processor(file, patch_size=config.patch_size) if file else default_processor(config)
-        encoder = _load_encoder(config, resolved, access)  # first, so that a missing download fails at once
+        encoder = load_stored_encoder(config, resolved, access)  # first, so that a missing download fails at once
 
         shapes = load_options.renamed(resolved.shapes, kwargs.get("key_mapping"))
         stored = StoredWeights(shapes, resolved.source, strict, any_shapes=ignore_mismatched_sizes)
@@ -384,7 +228,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         if mismatched := sorted(key for key, *_ in info["mismatched_keys"]):
             logger.warning("newly initialised, because their stored shapes differ: %s", some_of(mismatched))
 
-        if encoder is not None:  # `_load_encoder` has checked its keys
+        if encoder is not None:  # `load_stored_encoder` has checked its keys
             for kind in ("missing_keys", "unexpected_keys"):
                 info[kind] = {key for key in info[kind] if not key.startswith("student.")}
 
@@ -517,7 +361,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
             OSError: The folder cannot be written, or the upload fails.
         """
         directory = Path(save_directory).expanduser()
-        upload = {name: kwargs.pop(name) for name in UPLOAD_OPTIONS if name in kwargs}
+        pushing = {name: kwargs.pop(name) for name in UPLOAD_OPTIONS if name in kwargs}
         config, tensors = stored_form(self, state_dict)
         options = {"state_dict": dict(tensors), "max_shard_size": max_shard_size, "variant": variant, **kwargs}
         if self.config.encoder is not None:
@@ -537,18 +381,18 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
         if self._image_processor is not None or not (directory / PREPROCESSOR).is_file():
             self.image_processor.save_pretrained(directory)
-        write_credits(directory, merged(self.origins, _encoder_origins(config, tensors)))
+        write_credits(directory, merged(self.origins, encoder_origins(config, tensors)))
         if push_to_hub:
-            repo_id = upload.pop("repo_id", None) or directory.resolve().name
-            push_saved(self, directory, repo_id, token=token, variant=variant, **upload)
+            repo_id = pushing.pop("repo_id", None) or directory.resolve().name
+            upload.push_saved(self, directory, repo_id, token=token, variant=variant, **pushing)
 
     def push_to_hub(self, repo_id: str, **kwargs: Any) -> str:
         """Upload weights, configuration, processor and a model card that credits `origins`, in one commit.
 
         Args:
             repo_id: `"owner/name"` of a repository, or `"name"` for one of your own. It is created if necessary.
-            **kwargs: For `midway_hub.hub.push_to_hub`: `private`, `revision`, `commit_message`, `commit_description`,
-                `create_pr`, `token`, `tags`, `max_shard_size`, `variant`, `base`, `processor`.
+            **kwargs: For `midway_hub.checkpoints.push_to_hub`: `private`, `revision`, `commit_message`,
+                `commit_description`, `create_pr`, `token`, `tags`, `max_shard_size`, `variant`, `base`, `processor`.
 
         Returns:
             The URL of the commit, or of the pull request.
@@ -557,137 +401,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
             OSError: The Hub cannot be reached, or the token has no write access.
             ValueError: `repo_id` is invalid, or the network uses an external encoder that exists only on this machine.
         """
-        return hub.push_to_hub(self, repo_id, **kwargs)
-
-    def _checked(self, frames: Tensor, name: str, *, axes: Sequence[int] = (4,), any_size: bool = False) -> Tensor:
-        """Check frames that a user passed, see `check_frames`, and return them in the precision of the weights."""
-        weights = self._token
-        check_weights(weights)
-        check_frames(
-            frames,
-            name=name,
-            axes=axes,
-            channels=self.config.num_channels,
-            multiple=1 if any_size else self.config.patch_size,
-            device=weights.device,
-            normalisation=lambda: self.image_processor.normalisation,
-        )
-        return frames.to(weights.dtype)
-
-    def _hidden_blocks(self, output_hidden_states: bool | None, output_attentions: bool | None) -> tuple[int, ...]:
-        """Return the blocks whose tokens `forward` is asked for: all or none."""
-        if output_attentions:
-            raise ValueError("output_attentions=True is not supported: the encoder does not return attention weights")
-        wanted = self.config.output_hidden_states if output_hidden_states is None else output_hidden_states
-        return tuple(range(self.config.depth)) if wanted else ()
-
-    def _as_requested(self, output: Output, return_dict: bool | None) -> Output:
-        """Return the output of `forward`, as a tuple if the caller or the configuration says so."""
-        as_dict = self.config.return_dict if return_dict is None else return_dict
-        return output if as_dict else cast(Output, output.to_tuple())
-
-    def head_pixels(self, task: str, frames: Tensor) -> Tensor:
-        """Convert frames from the network's normalisation to the one that a head was trained with.
-
-        They differ only where a pixel-only head of another network was attached.
-
-        Args:
-            task: `"flow"` or `"segmentation"`.
-            frames: (..., 3, H, W), normalised as `image_processor` does.
-
-        Returns:
-            Frames of the same shape; the input itself if the two normalisations are the same.
-        """
-        trained_with = (self.config.head_normalisation or {}).get(task)
-        if trained_with is None:
-            return frames
-        return Normalisation.of_transformers(trained_with)(self.image_processor.normalisation.undo(frames))
-
-    def _head_hint(self, task: str) -> str:
-        """Say what to type to get a head that this network lacks."""
-        names = registry.list_models(task=task)
-        report = self.load_report
-        own_name = report.name if report is not None and report.kind == "registry name" else ""
-        composed = [name for name in names if registry.get_entry(name).base == own_name]
-        if task == "flow":
-            line = f'You can also add one with net.attach_head("{registry.FLOW_MODEL}")'
-            suggestion = composed[0] if composed else registry.FLOW_MODEL
-        else:
-            line = (
-                'You can also add one that was trained on this encoder with net.attach_head("FOLDER"), fit one to a '
-                "few labelled images with `midway-hub segment VIDEO --examples DIR` or "
-                "midway_hub.segment(..., examples=DIR)"
-            )
-            suggestion = composed[0] if composed else registry.BEST_MODEL
-        checkpoint = "CHECKPOINT"
-        if self.load_report is not None and not registry.is_encoder(self.load_report.name):
-            checkpoint = shlex.quote(self.load_report.name)
-        return (
-            f"`{registry.COMPLETE_COMMAND} {checkpoint}` makes a checkpoint with both heads. "
-            f'{line}, or load another checkpoint: MidwayNetwork.from_pretrained("{suggestion}") or --model '
-            f"{suggestion}. Checkpoints with a {task} head: {', '.join(names)}"
-        )
+        return upload.push_to_hub(self, repo_id, **kwargs)
 
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         """Finish a network whose stored weights transformers has loaded."""
-
-
-def default_processor(config: MidwayConfig) -> MidwayImageProcessor:
-    """Return the preprocessing of a checkpoint without its own: a foreign encoder's normalisation, else ImageNet's."""
-    if config.encoder is None:
-        return MidwayImageProcessor(multiple=config.patch_size)
-    own = FrozenEncoderConfig.of(config.encoder)
-    return MidwayImageProcessor(multiple=config.patch_size, image_mean=own.image_mean, image_std=own.image_std)
-
-
-def _load_encoder(config: MidwayConfig, files: hub.Resolved, access: Mapping[str, Any]) -> AnyEncoder | None:
-    """Load the external encoder that a configuration names, with the checkpoint's weights for it if there are any."""
-    if config.encoder is None:
-        return None
-    encoder = imported(load_external(FrozenEncoderConfig.of(config.encoder), **access))
-    if any(key.startswith("student.") for key in files.shapes):
-        try:
-            encoder.load_state_dict(below(map_tensors(files), "student."))
-        except RuntimeError as error:
-            raise WeightsMismatchError(
-                f"the encoder's weights from {files.source} do not fit {encoder.config}. Merge adapters before "
-                f"saving, and load with the version of {encoder.config.library} that saved them. {error}"
-            ) from error
-    return encoder
-
-
-def _encoder_origins(config: MidwayConfig, tensors: Mapping[str, Tensor]) -> list[Origin]:
-    """Credit the publisher of the encoder, if a checkpoint stores weights that derive from it."""
-    source = config.encoder_source
-    if config.encoder is not None:
-        source = config.encoder["source"] if below(tensors, "student.") else None
-    return [] if source is None else [encoder_origin(source)]
-
-
-def _encoder_provenance(config: MidwayConfig) -> hub.Resolved:
-    """Say where a network came from that is an external encoder alone, and has no files of its own."""
-    assert config.encoder is not None
-    encoder = FrozenEncoderConfig.of(config.encoder)
-    return hub.Resolved(
-        directory=Path(),
-        source=f"encoder {encoder}",
-        kind="encoder",
-        location=str(encoder),
-        name=encoder.name,
-        commit=encoder.revision if encoder.trained else None,
-        sha256={"encoder": str(encoder.sha256)},
-    )
-
-
-@torch.no_grad()
-def align(model: PreTrainedModel) -> None:
-    """Move weights that start anywhere in memory, as safetensors maps a file, to where torch's allocator puts tensors.
-
-    The bits stay. Kernels for vectors take the ends of a row that starts askew one by one and round them differently,
-    so that the same weights would give other results when loaded than when made.
-
-    On Windows all are moved, because a mapped file could not be saved over.
-    """
-    for tensor in (*model.parameters(), *model.buffers()):
-        if tensor.device.type == "cpu" and (IS_WINDOWS or tensor.data_ptr() % ALIGNMENT):
-            tensor.data = tensor.data.clone()

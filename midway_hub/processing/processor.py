@@ -156,7 +156,7 @@ class MidwayImageProcessor(BaseImageProcessor):
             OSError: The checkpoint does not exist or cannot be fetched.
             ValueError: Its `preprocessor_config.json` is invalid or belongs to another processor.
         """
-        from midway_hub.hub.resolution import resolve_preprocessor
+        from midway_hub.hub.preprocessing import resolve_preprocessor
 
         options: dict[str, Any] = {"local_files_only": local_files_only, "token": token}
         if force_download or kwargs.get("subfolder"):  # transformers' own ways, for repositories and folders

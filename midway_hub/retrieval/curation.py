@@ -13,7 +13,7 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.media.files import whole_file
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
-from midway_hub.retrieval.search import STILL, MomentIndex, unit
+from midway_hub.retrieval.index import STILL, MomentIndex, unit
 
 DUPLICATE = 0.95  # cosine similarity from which two videos count as near-duplicates
 CUT = 0.1  # tolerance in seconds when a moment is cut at whole frames

@@ -29,7 +29,7 @@ from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.processing import IMAGENET, load_frame
 from midway_hub.processing.arrays import pixels_from_array
 from midway_hub.processing.geometry import Size, place, to_model
-from midway_hub.registry import BEST_MODEL, bundled_folder, config_of, get_entry
+from midway_hub.registry import DEFAULT_CHECKPOINT, bundled_folder, config_of, get_entry
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.online_tracker import OnlineTracker
 from midway_hub.tracking.point_features import FeatureMap, encode_frames, network_input, pretrained_encoder
@@ -135,7 +135,7 @@ def flow_network(net: MidwayNetwork, keyframes: int | None) -> MidwayNetwork | P
 
 def _is_default_head(head: FlowHead) -> bool:
     """Return whether a head has the settings and weights of the default model's, rather than a user's own."""
-    entry = get_entry(BEST_MODEL)
+    entry = get_entry(DEFAULT_CHECKPOINT)
     if head.config != head_config("flow", config_of(entry)["flow_head"]):
         return False
     published = load_file(bundled_folder(entry) / WEIGHTS)

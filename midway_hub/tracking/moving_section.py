@@ -194,3 +194,20 @@ class MovingSection:
 
     def _change(self, first: int, second: int) -> float:
         return float((self._thumbnails[first] - self._thumbnails[second]).abs().max())
+
+
+def seen_size(frame: tuple[int, int], short_side: int, patch_size: int) -> tuple[int, int]:
+    """Return the input height and width, in whole patches, nearest to a frame's aspect ratio."""
+    scale = short_side / min(frame)
+    height, width = (max(2, round(side * scale / patch_size)) * patch_size for side in frame)
+    return height, width
+
+
+class NothingMovesError(ValueError):
+    """A video has no motion to learn from; the message says why."""
+
+
+def check_length(count: int) -> None:
+    """Raise a NothingMovesError if a video of so many frames has no pair."""
+    if count < 2:
+        raise NothingMovesError(f"motion segmentation needs at least 2 frames; the video has {count}")

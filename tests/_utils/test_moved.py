@@ -5,8 +5,10 @@ import sys
 from importlib import import_module
 
 import pytest
+from locations import ROOT
 
-from midway_hub._utils.moved import HOMES, _Loader
+from midway_hub._legacy.module_names import HOMES, MOVED_NAMES
+from midway_hub._utils.moved import WERE_PACKAGES, _Loader
 
 pytestmark = pytest.mark.filterwarnings("ignore:midway_hub:DeprecationWarning")
 
@@ -30,6 +32,23 @@ def test_every_old_module_is_found_and_warns():
             import_module(f"midway_hub.{name}")
 
 
+def test_moved_names_are_found():
+    for module, homes in MOVED_NAMES.items():
+        for home, names in homes.items():
+            for name in names.split():
+                old, new = (getattr(import_module(f"midway_hub.{each}"), name) for each in (module, home))
+                assert old is new, f"{module}.{name}"
+
+
+def test_tables_match_the_tree():
+    def source(module):
+        return ROOT.joinpath("midway_hub", *module.split("."))
+
+    assert [old for old in HOMES if source(old).with_suffix(".py").exists() or any(source(old).glob("*.py"))] == []
+    packages = {old.rsplit(".", depth)[0] for old in HOMES for depth in range(1, old.count(".") + 1)}
+    assert {package for package in packages if source(package).with_suffix(".py").exists()} == set(WERE_PACKAGES)
+
+
 def test_an_old_module_gives_what_it_gave_and_refuses_what_it_never_had():
     from midway_hub.dense.flow_sources import find_flow_sources
     from midway_hub.video import open_video
@@ -44,7 +63,7 @@ def test_an_old_module_gives_what_it_gave_and_refuses_what_it_never_had():
 
 def test_the_packages_of_inference_are_served():
     import midway_hub
-    from midway_hub.inference import compat
+    from midway_hub._legacy import inference as compat
 
     assert {"clip_flow", "extract_features"} <= set(midway_hub.apply.__all__)
     assert midway_hub.apply.flow.clip_flow is compat.clip_flow

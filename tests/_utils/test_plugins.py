@@ -6,10 +6,11 @@ import sys
 
 import pytest
 from doc_pages import python_blocks
+from hub_client import unregister
 from locations import ROOT
 from processes import run_python
 
-from midway_hub import list_models, registry
+from midway_hub import list_models
 from midway_hub.registry import get_entry, register_checkpoint
 from midway_hub.training.data.flow import FLOW_DATASETS, FlowSet, register_flow_dataset
 from midway_hub.training.data.flow import registry as datasets
@@ -50,8 +51,8 @@ def test_a_plugin_that_cannot_be_imported_is_named(tmp_path):
     assert "broken (from MIDWAY_HUB_PLUGINS) cannot be imported: no good" in said.stderr
 
 
-def test_a_name_is_given_once(monkeypatch):
-    monkeypatch.setattr(registry, "_ENTRIES", dict(registry._ENTRIES))
+def test_a_name_is_given_once(request):
+    request.addfinalizer(unregister)
     names: dict = {}
     exec(CHECKPOINT, names)
     exec(CHECKPOINT, names)  # importing a module twice does no harm

@@ -26,7 +26,10 @@ from midway_hub.inference.flow import FlowOptions
 from midway_hub.inference.labels import SegmentOptions
 from midway_hub.media.clip import Reading
 from midway_hub.media.sources import FlowSource, Source
-from midway_hub.retrieval.search import MomentIndex, WindowSettings, build_index, search
+from midway_hub.retrieval.building import build_index
+from midway_hub.retrieval.descriptors import WindowSettings
+from midway_hub.retrieval.index import MomentIndex
+from midway_hub.retrieval.search import search
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.features import FeatureFacts, FeaturesError, claim_features

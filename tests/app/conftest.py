@@ -9,7 +9,7 @@ from midway_hub.app.clips import Limits, Uploads, VideoClip
 from midway_hub.app.session import Model, Session
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import TOY_MODEL
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def uploads(tmp_path):
 
 @pytest.fixture(scope="module")
 def pico():
-    return MidwayNetwork.from_pretrained(DEFAULT_MODEL)
+    return MidwayNetwork.from_pretrained(TOY_MODEL)
 
 
 @pytest.fixture
@@ -50,4 +50,4 @@ def small_inputs(monkeypatch):
 
 @pytest.fixture
 def session(video, uploads, pico):
-    return Session(VideoClip(video("bundled.mp4"), "bundled"), Model(DEFAULT_MODEL, pico), uploads)
+    return Session(VideoClip(video("bundled.mp4"), "bundled"), Model(TOY_MODEL, pico), uploads)

@@ -6,7 +6,7 @@ import pytest
 
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Models, PageOptions
-from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+from midway_hub.registry import FLOW_MODEL, TOY_MODEL
 
 pytestmark = pytest.mark.whole
 
@@ -64,5 +64,5 @@ def test_only_listed_models_are_loaded(app, minimal_net, tmp_path):
     assert "unlisted" in app.trigger("mw-load", str(tmp_path / "unlisted"))["mw-about"]
     assert app.sessions.of("first").model.name == FLOW_MODEL
 
-    app.trigger("mw-model", DEFAULT_MODEL)
-    assert app.sessions.of("first").model.name == DEFAULT_MODEL
+    app.trigger("mw-model", TOY_MODEL)
+    assert app.sessions.of("first").model.name == TOY_MODEL

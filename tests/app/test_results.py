@@ -18,7 +18,7 @@ from midway_hub.app import figures, results, selection
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, StoppedError, stoppable
 from midway_hub.media.labels import read_label_map
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import TOY_MODEL
 from midway_hub.tracking.tracks import Tracks
 
 pytestmark = pytest.mark.usefixtures("small_inputs")
@@ -65,7 +65,7 @@ def test_occlusions_are_marked_in_red(pico):
 
 def test_flow_without_a_head_names_models_that_have_one_and_is_read_off_the_correspondence(session, tiny_net):
     session.use(Model("/some/folder", tiny_net))
-    with pytest.raises(ValueError, match=rf"/some/folder has no flow head. .*{DEFAULT_MODEL}"):
+    with pytest.raises(ValueError, match=rf"/some/folder has no flow head. .*{TOY_MODEL}"):
         results.flow(session, no_progress, results.HEAD, False)
     assert results.flow(session, no_progress, results.COARSE, False).count("<img") == 1
 
@@ -100,7 +100,7 @@ def test_classes_have_a_legend_of_shares(with_heads):
 
 def test_only_classes_of_real_scenes_are_shown(session, with_heads, pico):
     assert with_heads.model.has_classes
-    assert not Model(DEFAULT_MODEL, pico).has_classes
+    assert not Model(TOY_MODEL, pico).has_classes
 
 
 @pytest.mark.parametrize(
@@ -207,7 +207,7 @@ def test_every_computation_ends_at_the_next_layer_and_leaves_no_file(with_heads,
 
 def test_two_users_responses_at_once_are_what_each_would_see_alone(pico, uploads, video):
     stoppable(pico)
-    sessions = [Session(VideoClip(video(f"{n}.mp4"), "clip"), Model(DEFAULT_MODEL, pico), uploads) for n in (0, 1)]
+    sessions = [Session(VideoClip(video(f"{n}.mp4"), "clip"), Model(TOY_MODEL, pico), uploads) for n in (0, 1)]
     sessions[1].choose_frames(0, 3)
     alone = [session.pair()[0].responses([(0.3, 0.6)]) for session in sessions]
     with ThreadPoolExecutor(2) as users:

@@ -14,7 +14,7 @@ from midway_hub._utils.progress import no_progress
 from midway_hub.app.clips import Limits, VideoClip
 from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL
+from midway_hub.registry import FLOW_MODEL, TOY_MODEL
 
 pytestmark = pytest.mark.usefixtures("small_inputs")
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("small_inputs")
 def test_a_session_starts_as_its_clip_says(video, uploads, pico):
     clip = VideoClip(video("bundled.mp4"), "bundled")
     clip.source, clip.gap, clip.far = 3, 1, 4
-    session = Session(clip, Model(DEFAULT_MODEL, pico), uploads)
+    session = Session(clip, Model(TOY_MODEL, pico), uploads)
     assert session.frames == (3, 1)
     assert session.pair()[1] == 7
 
@@ -55,7 +55,7 @@ def test_another_upload_deletes_the_one_before(session, video):
 
 def test_leaving_deletes_what_was_uploaded(video, pico, tmp_path):
     bundled = VideoClip(video("bundled.mp4"), "bundled")
-    sessions = Sessions(bundled, lambda: Model(DEFAULT_MODEL, pico), tmp_path / "kept", Limits())
+    sessions = Sessions(bundled, lambda: Model(TOY_MODEL, pico), tmp_path / "kept", Limits())
     for user in ("a", "b"):
         sessions.of(user).open_uploaded([video(f"{user}.mp4")], no_progress)
     kept = sessions.of("b").clip.path

@@ -12,7 +12,7 @@ from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.checkpoints.verify import GOLDEN, named_input, save_golden, verify
-from midway_hub.registry import DEFAULT_MODEL, FLOW_MODEL, own_models
+from midway_hub.registry import FLOW_MODEL, TOY_MODEL, own_models
 
 
 @pytest.fixture
@@ -35,10 +35,7 @@ def test_valid_checkpoint_passes_every_check(saved):
 
 @pytest.mark.parametrize(
     "name",
-    [
-        name if name in (DEFAULT_MODEL, FLOW_MODEL) else pytest.param(name, marks=pytest.mark.whole)
-        for name in own_models()
-    ],
+    [name if name in (TOY_MODEL, FLOW_MODEL) else pytest.param(name, marks=pytest.mark.whole) for name in own_models()],
 )
 def test_bundled_checkpoints_pass(name):
     assert [check for check in verify(name) if not check.passed] == []

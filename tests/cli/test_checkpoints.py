@@ -14,7 +14,7 @@ from midway_hub.cli.checkpoints import excerpt
 from midway_hub.hub import write_model_card
 from midway_hub.models.storage.cards import describe
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.registry import DEFAULT_MODEL, list_models
+from midway_hub.registry import TOY_MODEL, list_models
 
 SMALL = {"embed_dim": 12, "num_heads": 2, "depth": 2, "levels": (0,)}
 FLOW = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 8, "tile": (32, 48)}
@@ -80,7 +80,7 @@ def test_the_architecture_of_a_folder_is_told(saved, changes, name, words):
 
 def test_weights_processor_and_card_of_a_folder_are_told(saved):
     folder = saved()
-    write_model_card(folder, base=DEFAULT_MODEL)
+    write_model_card(folder, base=TOY_MODEL)
     text = info(folder)
     count = sum(tensor.numel() for tensor in load_file(folder / WEIGHTS).values())
     assert line_of(text, "weights").startswith(f"{count:,} parameters, F32, ")

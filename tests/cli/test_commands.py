@@ -73,7 +73,7 @@ def test_help_all_names_every_command():
 
 
 def test_version():
-    assert cli("--version").stdout.strip() == "0.1.0"
+    assert cli("--version").stdout.strip() == "0.2.0"
 
 
 def test_list_gives_every_registered_name():
@@ -176,7 +176,7 @@ def test_wrong_options_are_refused_in_words(tmp_path, picture, options, message)
 
 def test_doctor_examines_this_installation():
     found = json.loads(cli("doctor", "--json").stdout)
-    assert found["versions"]["midway-hub"] == "0.1.0"
+    assert found["versions"]["midway-hub"] == "0.2.0"
     assert found["versions"]["torch"]
     assert found["would_use"]["reader_for_the_sample_clip"] in found["readers"]
     assert found["cache"]["writable"] in (True, False)

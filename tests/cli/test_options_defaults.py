@@ -13,7 +13,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.cli import app
 from midway_hub.hub import resolve
 from midway_hub.hub.connection import WeightsError
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL, RegisteredName, offline_flow_models
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, TOY_MODEL, RegisteredName, offline_flow_models
 
 OTHERS = [name for name in offline_flow_models() if name != FLOW_MODEL]
 
@@ -43,7 +43,7 @@ def requested(tmp_path, monkeypatch):
 
     def load_offline(name, **options):
         names.append(name)
-        if name == BEST_MODEL:
+        if name == DEFAULT_CHECKPOINT:
             raise WeightsError("no connection")
         return load(name, **options)
 
@@ -60,56 +60,56 @@ def run(line):
 @pytest.mark.parametrize(
     ("line", "fallback", "out"),
     [
-        ("segment a.png", DEFAULT_MODEL, "segmentation.png"),
-        ("pca clip.mp4 --every 3", DEFAULT_MODEL, "pca.mp4"),
-        ("perturb a.png b.png --at 9,9 --draws 1", DEFAULT_MODEL, "perturbation.png"),
-        ("propagate frames --labels mask.png --size original", DEFAULT_MODEL, "propagation.mp4"),
+        ("segment a.png", TOY_MODEL, "segmentation.png"),
+        ("pca clip.mp4 --every 3", TOY_MODEL, "pca.mp4"),
+        ("perturb a.png b.png --at 9,9 --draws 1", TOY_MODEL, "perturbation.png"),
+        ("propagate frames --labels mask.png --size original", TOY_MODEL, "propagation.mp4"),
         ("track frames --grid 2 --size original --every 3", FLOW_MODEL, "tracks.mp4"),
     ],
 )
 def test_the_best_model_is_the_default_and_offline_the_former_one(requested, line, fallback, out):
     facts, notes = run(line)
-    assert requested[:2] == [BEST_MODEL, fallback]
+    assert requested[:2] == [DEFAULT_CHECKPOINT, fallback]
     assert (facts["model"], facts["out"]) == (fallback, out)
     assert Path(out).is_file()
     assert fallback in notes
 
 
 def test_a_named_model_is_never_replaced(requested):
-    assert run_cli("segment", "a.png", "-m", BEST_MODEL).exit_code == 1
-    assert requested == [BEST_MODEL]
+    assert run_cli("segment", "a.png", "-m", DEFAULT_CHECKPOINT).exit_code == 1
+    assert requested == [DEFAULT_CHECKPOINT]
 
 
 @pytest.mark.parametrize("line", ["features a.png", "motion a.png b.png", "trajectories frames --size 32"])
 def test_extraction_keeps_its_model_and_names_the_better_one(requested, line):
     facts, notes = run(line)
-    assert (facts["model"], requested) == (DEFAULT_MODEL, [DEFAULT_MODEL])
-    assert BEST_MODEL in notes
-    assert BEST_MODEL not in run(f"{line} -m {DEFAULT_MODEL}")[1]
+    assert (facts["model"], requested) == (TOY_MODEL, [TOY_MODEL])
+    assert DEFAULT_CHECKPOINT in notes
+    assert DEFAULT_CHECKPOINT not in run(f"{line} -m {TOY_MODEL}")[1]
 
 
 @pytest.mark.parametrize("line", ["segment a.png b.png", "index frames --length 0.04 --frame-interval 0.04"])
 def test_other_folders_continue_with_their_model_too(requested, line):
     run(f"{line} -m midway_pico_synthetic")
     assert run(line)[0]["model"] == "midway_pico_synthetic"
-    assert BEST_MODEL not in requested
+    assert DEFAULT_CHECKPOINT not in requested
 
 
 def test_an_unfinished_index_continues_with_the_former_default(requested):
     line = "index frames --length 0.04 --frame-interval 0.04 --size 32"
-    assert run(line)[0]["model"] == DEFAULT_MODEL
-    assert requested == [BEST_MODEL, DEFAULT_MODEL]
+    assert run(line)[0]["model"] == TOY_MODEL
+    assert requested == [DEFAULT_CHECKPOINT, TOY_MODEL]
     Path("index/windows.safetensors").unlink()
     requested.clear()
     assert run(line)[0]["new"] == 0
-    assert requested == [DEFAULT_MODEL]
+    assert requested == [TOY_MODEL]
 
 
 def test_a_fit_continues_with_the_former_default(requested):
     line = "fit-video clip.mp4 --frames 3 --steps 1 --size 32"
     assert run(f"{line} -o new")[0]["model"] == FLOW_MODEL
-    run(f"{line} --flow {DEFAULT_MODEL}")
-    assert run(line)[0]["model"] == DEFAULT_MODEL
+    run(f"{line} --flow {TOY_MODEL}")
+    assert run(line)[0]["model"] == TOY_MODEL
     assert run_cli(*line.split(), "--flow", FLOW_MODEL).exit_code == 1
 
 
@@ -127,7 +127,7 @@ def test_default_option_is_registered(command):
 
 
 def test_folders_do_not_hide_models(requested):
-    small_network().save_pretrained(DEFAULT_MODEL)
-    assert run("motion a.png b.png")[0]["model"] == DEFAULT_MODEL
+    small_network().save_pretrained(TOY_MODEL)
+    assert run("motion a.png b.png")[0]["model"] == TOY_MODEL
     Path("midway_pico_fast").mkdir()
     assert resolve("midway_pico_fast").source == "registry name midway_pico_fast"

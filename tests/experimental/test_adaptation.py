@@ -12,7 +12,7 @@ from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.experimental.adaptation import NotBetterError, adapt_flow, census_distance, photometric, smoothness
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import TOY_MODEL
 from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
 
 
@@ -114,7 +114,7 @@ def clip(tmp_path_factory):
 @pytest.fixture(scope="module")
 def spoiled(tmp_path_factory):
     """The bundled checkpoint with noise on its head."""
-    net = MidwayNetwork.from_pretrained(DEFAULT_MODEL)
+    net = MidwayNetwork.from_pretrained(TOY_MODEL)
     torch.manual_seed(0)
     with torch.no_grad():
         for parameter in net.flow_head.parameters():
@@ -182,7 +182,7 @@ def test_what_cannot_be_adapted_is_refused(clip, tmp_path):
     dpt = make_tiny_net(flow_head={"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4})
     with pytest.raises(ValueError, match=r"uses pixels.*'dpt'"):
         adapt_flow(dpt, folder, tmp_path / "out")
-    net = MidwayNetwork.from_pretrained(DEFAULT_MODEL)
+    net = MidwayNetwork.from_pretrained(TOY_MODEL)
     (tmp_path / "full").mkdir()
     (tmp_path / "full/file").touch()
     with pytest.raises(FileExistsError, match="is not empty"):

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from midway_hub.experimental.motion_masks import explained_flow, left_of_flow, quadratic_terms, unexplained
+from midway_hub.tracking.explained_flow import explained_flow, left_of_flow, quadratic_terms, unexplained
 
 HEIGHT, WIDTH = 24, 36
 

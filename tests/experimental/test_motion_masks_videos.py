@@ -10,7 +10,6 @@ from PIL import Image
 
 from midway_hub.experimental.motion_masks import (
     Moves,
-    NothingMovesError,
     adapted,
     explained_shares,
     load_segmenter,
@@ -18,6 +17,7 @@ from midway_hub.experimental.motion_masks import (
     two_sides,
 )
 from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
+from midway_hub.tracking.moving_section import NothingMovesError
 
 SIZE, SIDE, STEP = (48, 64), 16, 2
 ENCODER = {"image_size": 32, "patch_size": 8, "embed_dim": 16, "depth": 1, "num_heads": 2}

@@ -283,8 +283,8 @@ def test_authors_repository_suggests_registry_names(hub: Hub, cache: Cache, pth:
 def bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, bytes], sha256: str | None) -> Path:
     folder = write(tmp_path / "package" / "boxed", files)
     entry = registry.RegistryEntry("boxed", "A test.", ("features",), {}, bundled=True, sha256=sha256)
-    monkeypatch.setitem(registry._ENTRIES, "boxed", entry)
-    monkeypatch.setattr("midway_hub.registry.files", lambda package: folder.parent)
+    monkeypatch.setitem(registry.lookup.ENTRIES, "boxed", entry)
+    monkeypatch.setattr("midway_hub.registry.lookup.weights_folder", lambda: folder.parent)
     return folder
 
 

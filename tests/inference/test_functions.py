@@ -19,7 +19,7 @@ from midway_hub.hub.connection import WeightsUnavailableError
 from midway_hub.inference import collecting, extract_features, extract_motion, loading
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video.writer import write_video
-from midway_hub.registry import BEST_MODEL, FLOW_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL
 from midway_hub.tracking.tracks import Tracks
 
 HEIGHT, WIDTH = 64, 80
@@ -214,7 +214,7 @@ def test_a_model_is_loaded_once_and_again_when_its_files_change(net, tmp_path):
 
 def test_only_the_default_model_falls_back_when_it_cannot_be_downloaded(net, monkeypatch, caplog):
     def from_pretrained(name, **options):
-        if name == BEST_MODEL:
+        if name == DEFAULT_CHECKPOINT:
             raise WeightsUnavailableError("no connection")
         return net
 
@@ -223,7 +223,7 @@ def test_only_the_default_model_falls_back_when_it_cannot_be_downloaded(net, mon
         assert load_default(fallback=FLOW_MODEL) == (net, FLOW_MODEL)
     assert FLOW_MODEL in caplog.text
     with pytest.raises(WeightsUnavailableError):
-        load_default(BEST_MODEL)
+        load_default(DEFAULT_CHECKPOINT)
 
 
 @pytest.mark.parametrize(

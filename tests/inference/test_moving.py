@@ -9,11 +9,11 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub.experimental import motion_masks
 from midway_hub.experimental.motion_segmenter import MotionSegmenter
 from midway_hub.inference import moving as moving_task
 from midway_hub.inference.moving import MovingOptions, get_motion_model
 from midway_hub.tracking import moving_section
+from midway_hub.tracking.moving_section import NothingMovesError
 
 
 def moving_square(count, step=3):
@@ -114,7 +114,7 @@ def test_iterator_is_read_in_sections(monkeypatch, length):
 
 @pytest.mark.parametrize(("count", "step"), [(1, 3), (3, 0)])
 def test_clip_without_motion_is_refused(count, step):
-    with pytest.raises(motion_masks.NothingMovesError):
+    with pytest.raises(NothingMovesError):
         mh.segment_motion(moving_square(count, step), model=make_minimal_net(), progress=False)
 
 

@@ -14,7 +14,7 @@ from midway_hub.live import Live, Recent, Watched, Watcher, write_live
 from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.sources import TimedFrame
 from midway_hub.models.flow_peers import make_peer
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import TOY_MODEL
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
 
 SHIFT = (3, 2)
@@ -53,7 +53,7 @@ class Given:
 
 @pytest.fixture(scope="module")
 def pico():
-    return MidwayNetwork.from_pretrained(DEFAULT_MODEL)
+    return MidwayNetwork.from_pretrained(TOY_MODEL)
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from midway_hub.app.session import LiveSession
 from midway_hub.live import Live, Watcher, play_video, write_live
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import make_peer
-from midway_hub.registry import DEFAULT_MODEL
+from midway_hub.registry import TOY_MODEL
 
 FRAMES, WITH_NETWORK = 5000, 2000
 """Frames that are looked at; many more come meanwhile."""
@@ -68,7 +68,7 @@ def film(tmp_path):
 
 def test_web_app_memory_is_constant(film):
     session, memory, seen = LiveSession(), Memory(WITH_NETWORK), 0
-    watcher = Watcher(MidwayNetwork.from_pretrained(DEFAULT_MODEL), DEFAULT_MODEL, size=64)
+    watcher = Watcher(MidwayNetwork.from_pretrained(TOY_MODEL), TOY_MODEL, size=64)
     run = session.start(lambda: play_video(film, loop=True), [watcher], flow=True)
     while seen < WITH_NETWORK:
         shown = session.view(run)
@@ -102,7 +102,7 @@ def test_recording_memory_is_constant(film, tmp_path):
 def test_clean_exit_during_processing(film):
     script = (
         "from midway_hub.live import *; from midway_hub import MidwayNetwork;"
-        f"watcher = Watcher(MidwayNetwork.from_pretrained({DEFAULT_MODEL!r}), 'pico');"
+        f"watcher = Watcher(MidwayNetwork.from_pretrained({TOY_MODEL!r}), 'pico');"
         f"live = Live(play_video({str(film)!r}, loop=True), [watcher]); live.take(); live.take()"
     )
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=300)

@@ -5,7 +5,8 @@ import random
 
 import pytest
 
-from midway_hub.media.finding import natural_key, natural_path_key, one_series, series_of
+from midway_hub.media.natural_order import natural_key, natural_path_key
+from midway_hub.media.series import one_series, series_of
 
 
 def shuffled(names):

@@ -12,7 +12,7 @@ import midway_hub as mh
 from midway_hub.hub import FallbackWarning, WeightsUnavailableError
 from midway_hub.inference import loading
 from midway_hub.models import cache
-from midway_hub.registry import BEST_MODEL, DEFAULT_MODEL, FLOW_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, TOY_MODEL
 
 IMAGE = np.zeros((32, 32, 3), np.uint8)
 
@@ -26,7 +26,7 @@ class Loader:
 
     def __call__(self, name, **options):
         self.calls.append((name, options.get("local_files_only", False)))
-        if name == BEST_MODEL and not self.online:
+        if name == DEFAULT_CHECKPOINT and not self.online:
             raise WeightsUnavailableError("no connection")
         return small_network()
 
@@ -65,14 +65,14 @@ def test_least_recent_is_dropped(loader):
 def test_fallback_warns_until_download(loader):
     loader.online = False
     for _ in range(2):
-        with pytest.warns(FallbackWarning, match=DEFAULT_MODEL) as caught:
+        with pytest.warns(FallbackWarning, match=TOY_MODEL) as caught:
             mh.embed(IMAGE, size=32, device="cpu")
         assert caught[0].filename == __file__
-    assert loader.calls.count((DEFAULT_MODEL, False)) == 1
+    assert loader.calls.count((TOY_MODEL, False)) == 1
 
     loader.online = True
     _, name = loading.get_model(None, "cpu")
-    assert (name, type(name)) == (BEST_MODEL, str)
+    assert (name, type(name)) == (DEFAULT_CHECKPOINT, str)
 
 
 def test_timeout_is_not_repeated(loader, monkeypatch):
@@ -81,11 +81,11 @@ def test_timeout_is_not_repeated(loader, monkeypatch):
     for _ in range(2):
         with pytest.warns(FallbackWarning):
             network()
-    assert [local for name, local in loader.calls if name == BEST_MODEL] == [False, True]
+    assert [local for name, local in loader.calls if name == DEFAULT_CHECKPOINT] == [False, True]
 
 
 def test_folder_is_not_the_default(loader, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     small_network().save_pretrained("midway_dinov2_v2")
     assert network() is not network("midway_dinov2_v2")
-    assert loading._networks.get(BEST_MODEL, torch.device("cpu")) is network()
+    assert loading._networks.get(DEFAULT_CHECKPOINT, torch.device("cpu")) is network()

@@ -78,7 +78,7 @@ def folder(example_files, tmp_path, monkeypatch):
     monkeypatch.setattr(torch.hub, "load", lambda repository, *args, **kwargs: load(*args, **kwargs))
     heads.head_classes("flow")  # imports the built-in heads, which must stay registered
     with ExitStack() as stack:
-        for known in (METHODS, FLOW_DATASETS, datasets._SETS, registry._ENTRIES, heads._registry["flow"]):
+        for known in (METHODS, FLOW_DATASETS, datasets._SETS, registry.lookup.ENTRIES, heads._registry["flow"]):
             stack.enter_context(patch.dict(known))
         yield Path.cwd()
 

@@ -21,22 +21,18 @@ from midway_hub.inference import OutputExistsError, find_sources
 from midway_hub.media.drawing import strip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
+from midway_hub.retrieval.building import build_index
 from midway_hub.retrieval.curation import curate, farthest_first
-from midway_hub.retrieval.search import (
-    STILL,
-    TABLE,
+from midway_hub.retrieval.descriptors import (
     Described,
-    MomentIndex,
     WindowSettings,
-    build_index,
-    clip_and_time,
     describe_frames,
     describe_moment,
     pooled,
-    search,
-    unit,
     usual_processor,
 )
+from midway_hub.retrieval.index import STILL, TABLE, MomentIndex, unit
+from midway_hub.retrieval.search import clip_and_time, search
 from midway_hub.training.data.packs import PackSettings, pack
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource

@@ -109,14 +109,15 @@ def register(**fields: Any) -> None:
     from midway_hub import registry
 
     defaults = {"summary": "A test.", "task": ("features",), "architecture": {}}
-    registry._ENTRIES[fields["name"]] = registry.RegistryEntry(**{**defaults, **fields})
+    registry.lookup.ENTRIES[fields["name"]] = registry.RegistryEntry(**{**defaults, **fields})
 
 
 def unregister() -> None:
     """Leave no entry but the package's own in this process's registry."""
     from midway_hub import registry
 
-    registry._ENTRIES = {entry.name: entry for entry in registry._ALL}
+    registry.lookup.ENTRIES.clear()
+    registry.lookup.ENTRIES.update({entry.name: entry for entry in registry.catalog.BUILT_IN})
 
 
 def never_wait() -> None:

@@ -8,7 +8,8 @@ from typing import NamedTuple
 import numpy as np
 
 from midway_hub._utils.console import text_table
-from midway_hub.media.finding import SPLITS, VIDEO_SUFFIXES, files_in, split_folder
+from midway_hub.media.finding import VIDEO_SUFFIXES, files_in
+from midway_hub.media.splits import SPLITS, split_folder
 from midway_hub.media.video import FrameReader, VideoError, open_video
 
 LICENCE = "CC-BY, by the channels that published them"

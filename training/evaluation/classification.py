@@ -17,7 +17,8 @@ from torch import Tensor
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub._utils.reuse import IDENTITY, cached, files_identity, without_identity
 from midway_hub.media.files import write_json
-from midway_hub.media.finding import SPLITS, files_below, find_splits, folders, kind_of, split_folder
+from midway_hub.media.finding import files_below, folders, kind_of
+from midway_hub.media.splits import SPLITS, find_splits, split_folder
 from midway_hub.processing import load_frame
 from midway_hub.training.engine.run_directory import versions
 from midway_hub.training.evaluation.loop import RESULTS, Progress, Rows, network_settings, plain, shown
@@ -54,7 +55,7 @@ def read_pictures(root: Path, *, test_share: float = 0.2) -> ClassificationDatas
     """List the images of a classification dataset.
 
     Three layouts are supported: `root/SPLIT/CLASS/*.jpg`, `root/CLASS/SPLIT/*.jpg` and `root/CLASS/*.jpg`. Splits may
-    have any of the usual names, such as `train` and `val` (`midway_hub.media.finding.SPLITS`).
+    have any of the usual names, such as `train` and `val` (`midway_hub.media.splits.SPLITS`).
 
     Args:
         test_share: Fraction of every class that is held out if the dataset has no splits. Images are chosen by a hash

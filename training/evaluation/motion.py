@@ -4,21 +4,19 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal, Protocol, Unpack
+from typing import Any, Protocol, Unpack
 
 import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub._utils.reuse import IDENTITY, network_identity
-from midway_hub.checkpoints.verify import weights_digest
-from midway_hub.experimental import motion_masks
-from midway_hub.experimental.motion_segmenter import MotionSegmenter
+from midway_hub._utils.moved import moved_names
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.moving import MovingOptions, SectionSegmentation
 from midway_hub.media.drawing import strip
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.explained_flow import FlowBetween
 from midway_hub.tracking.moving_objects import otsu_threshold
 from midway_hub.training.data.flow_provider import FlowProvider
 from midway_hub.training.data.synthetic import WorldSettings
@@ -28,6 +26,9 @@ from midway_hub.training.data.synthetic.surfaces import find_photographs
 from midway_hub.training.evaluation.labelled_videos import MOVING, SequenceSet
 from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, by_name, evaluate, network_settings, part
 from midway_hub.training.evaluation.propagation_scores import region_similarity
+from midway_hub.visualization.labels import overlay_moving
+
+__getattr__ = moved_names(__name__)
 
 FRAME_RATE = 2  # frames per unit of time of a synthetic scene, as in training
 
@@ -137,7 +138,7 @@ def open_moving_videos(name: str, root: Path) -> SequenceSet:
     return MOVING[name](root)
 
 
-def flow_teller(video: MovingVideo, provider: FlowProvider | None) -> motion_masks.FlowBetween:
+def flow_teller(video: MovingVideo, provider: FlowProvider | None) -> FlowBetween:
     """Return a function that maps two frame indices of a video to the flow (2, H, W) between them.
 
     Args:
@@ -173,72 +174,9 @@ class MaskMaker(Protocol):
     name: str  # in tables
     settings: dict[str, Any]  # everything that its masks depend on; JSON-serialisable
 
-    def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
+    def __call__(self, video: MovingVideo, flow: FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
         """Yield the index and the predicted mask (H, W) bool of every frame that has ground truth."""
         ...
-
-
-class SegmenterMasks:
-    """Masks from a motion segmenter, which takes single frames as input.
-
-    Args:
-        short_side: Short side of the segmenter's input in pixels.
-        merge: How its masks are merged into two segments: by the video's `motion`, or by their appearance (`looks`).
-            The paper merges by appearance, which needs no flow.
-        steps: Training steps on each video before it is segmented (test-time adaptation).
-        lr: Learning rate of those steps.
-    """
-
-    def __init__(
-        self,
-        net: MotionSegmenter,
-        *,
-        name: str = "masks",
-        short_side: int = motion_masks.SHORT_SIDE,
-        merge: Literal["motion", "looks"] = "motion",
-        steps: int = 0,
-        lr: float = 1e-4,
-    ) -> None:
-        if merge not in ("motion", "looks"):
-            raise ValueError(f"merge must be 'motion' or 'looks' (--merge appearance), got {merge!r}")
-        self.net = net
-        self.name = name
-        self._short_side = short_side
-        self._merge = merge
-        self._steps = steps
-        self._lr = lr
-        self.settings = {
-            "kind": "motion segmenter",
-            "sha256": weights_digest(net),
-            IDENTITY: {"network": network_identity(net)},
-            "short_side": short_side,
-            "merge": merge,
-            "adaptation": {"steps": steps, "lr": lr} if steps else None,
-        }
-
-    def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
-        indices = list(video.numbers)
-        first = video.frame(indices[0])
-        frame_size = (first.shape[0], first.shape[1])
-        input_size = motion_masks.seen_size(frame_size, self._short_side, self.net.patch_size)
-
-        # Test-time adaptation and merging by motion both need the flow of the video.
-        net = self.net
-        segments = None
-        frames = None
-        if self._merge == "motion" or self._steps:
-            frames = [video.frame(index) for index in range(len(video))]
-            frames_and_flow = motion_masks.Moves.gathered(net, frames, flow, input_size)
-            net = motion_masks.adapted(net, frames_and_flow, steps=self._steps, lr=self._lr)
-            segments = motion_masks.sides_of(net, frames_and_flow) if self._merge == "motion" else None
-
-        # Predict the masks of the annotated frames, and take the union of those in the moving segment.
-        predictions = [
-            motion_masks.mark(net, frames[index] if frames else video.frame(index), input_size) for index in indices
-        ]
-        is_moving = motion_masks.moving_sides(predictions, segments)
-        for index, prediction, selected in zip(indices, predictions, is_moving, strict=True):
-            yield index, prediction.moving(selected, frame_size)
 
 
 class RegressedMasks:
@@ -262,7 +200,7 @@ class RegressedMasks:
             **network_settings(net),
         }
 
-    def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
+    def __call__(self, video: MovingVideo, flow: FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
         clip = open_clip([video.frame(index) for index in range(len(video))])
         segmentation = SectionSegmentation(self.net, self._estimator, clip, self._options)
         return ((index, mask) for index, (_, mask) in enumerate(segmentation.masks()) if index in video.numbers)
@@ -280,7 +218,7 @@ class ThresholdedFlow:
         self.name = "flow less its median, thresholded" if relative else "flow, thresholded"
         self.settings = {"kind": "Otsu's threshold", "relative": relative}
 
-    def __call__(self, video: MovingVideo, flow: motion_masks.FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
+    def __call__(self, video: MovingVideo, flow: FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
         for index in video.numbers:
             neighbour = index + 1 if index + 1 < len(video) else index - 1
             vectors = flow(index, neighbour)
@@ -390,8 +328,8 @@ def measure_video(
             frame = video.frame(index)
             caption = f"{video.name}, frame {index}"
             panels = (
-                (caption, motion_masks.overlay_moving(frame, truth == 1)),
-                (maker.name, motion_masks.overlay_moving(frame, predicted)),
+                (caption, overlay_moving(frame, truth == 1)),
+                (maker.name, overlay_moving(frame, predicted)),
             )
     if panels is None:
         raise ValueError(

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import hashlib
-import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from functools import lru_cache, partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
 import torch
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.moved import moved_names
 from midway_hub._utils.plugins import how_to_install
-from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.inference.flow import FlowOptions, estimate_flow
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.layers.flow import occluded
@@ -28,6 +24,8 @@ from midway_hub.tracking.points import PointQueries, track_points, track_queries
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
 from midway_hub.training.evaluation.loop import network_settings
 from midway_hub.training.evaluation.tapvid import PredictedTracks, Queries
+
+__getattr__ = moved_names(__name__)
 
 MovePoints = Callable[[int, int, np.ndarray], tuple[np.ndarray, np.ndarray]]
 """Moves points (P, 2) from a source frame to an adjacent target frame, both given by number.
@@ -262,67 +260,6 @@ def _sample_flow(flow: np.ndarray, points: np.ndarray) -> np.ndarray:
     upper = flow[top, left] * (1 - weight_x) + flow[top, right] * weight_x
     lower = flow[bottom, left] * (1 - weight_x) + flow[bottom, right] * weight_x
     return upper * (1 - weight_y) + lower * weight_y
-
-
-class FitTracker:
-    """Fits a field to the flow between all frames, as `midway-hub fit-video` does, and reads the tracks from it.
-
-    It takes minutes per video, and recovers points that reappear.
-
-    Args:
-        size: Short side in pixels at which the frames are fitted.
-        folder: Where to store the fits, so that an interrupted one resumes. Default: a temporary folder.
-    """
-
-    def __init__(
-        self,
-        network: MidwayNetwork,
-        settings: FitSettings,
-        *,
-        name: str,
-        size: int = 96,
-        folder: Path | None = None,
-        progress: Callable[[str, int, int], None] = lambda what, done, total: None,
-    ) -> None:
-        network.require_flow_head()
-        self.network = network
-        self.fit = settings
-        self.name = name
-        self.size = size
-        self._folder = folder
-        self._progress = progress
-        self.settings: dict[str, Any] = {
-            "kind": "a field fitted to the video",
-            "size": size,
-            **asdict(settings),
-            **network_settings(network),
-        }
-
-    def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
-        """Track the queries; see `PointTracker`."""
-        # Fit the field
-        video = np.stack([frames[number] for number in range(len(frames))])
-        with TemporaryDirectory() as temporary:
-            folder = Path(temporary) / "fit" if self._folder is None else self._folder / self._cache_key(video)
-            folder.parent.mkdir(parents=True, exist_ok=True)
-            fit_frames(self.network, list(video), folder, settings=self.fit, size=self.size, progress=self._progress)
-            fitted = FittedVideo.load(folder)
-
-        # Read the tracks, one query frame at a time
-        positions = np.empty((len(queries.frames), len(frames), 2))
-        hidden = np.ones(positions.shape[:2], dtype=bool)
-        max_xy = np.array(video.shape[2:0:-1]) - 1
-        for frame in np.unique(queries.frames):
-            in_frame = queries.frames == frame
-            tracks = fitted.track(queries.points[in_frame].clip(0, max_xy), frame=int(frame))
-            positions[in_frame] = tracks.positions.swapaxes(0, 1)
-            hidden[in_frame] = tracks.lost.T
-        return positions, hidden
-
-    def _cache_key(self, frames: np.ndarray) -> str:
-        """Hash everything that a fit depends on."""
-        settings = json.dumps(self.settings, sort_keys=True, default=str).encode()
-        return hashlib.sha256(settings + frames.tobytes()).hexdigest()[:16]
 
 
 class ChainedDIS:

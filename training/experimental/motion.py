@@ -13,9 +13,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from midway_hub.experimental.motion_masks import RIDGE, left_of_flow
 from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.processing import IMAGENET, Normalisation
+from midway_hub.tracking.explained_flow import RIDGE, left_of_flow
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.clip import ClipSource
 from midway_hub.training.data.loader import ClipBatches

@@ -10,8 +10,8 @@ import torch
 from PIL import Image
 from pydantic import Field
 
-from midway_hub.experimental.motion_masks import segmenter_folder
-from midway_hub.experimental.motion_segmenter import ENCODER, MotionSegmenter, MotionSegmenterConfig, is_segmenter
+from midway_hub.experimental.motion_segmenter import ENCODER, MotionSegmenter, MotionSegmenterConfig
+from midway_hub.hub.local_files import is_segmenter, segmenter_folder
 from midway_hub.media.drawing import strip
 from midway_hub.media.files import read_json, write_text
 from midway_hub.media.flow import flow_picture
@@ -23,6 +23,7 @@ from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_of_step
 from midway_hub.training.evaluation import motion
 from midway_hub.training.experimental.motion import FRAMES, MotionBatches, MotionData, MotionSettings, MotionTask
+from midway_hub.training.experimental.segmenter_masks import SegmenterMasks
 from midway_hub.training.recipes.configuration import Configuration, validate
 from midway_hub.training.runs.finetuning import ARCHITECTURE, Evaluating
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun
@@ -212,7 +213,7 @@ class SegmentingMotion(TrainingRun[MotionConfig]):
             videos = motion.open_moving_videos(name, evaluation.root)
 
         def evaluate(model: Any) -> dict[str, float]:
-            masks = motion.SegmenterMasks(model, short_side=short_side, merge="motion" if name == "world" else "looks")
+            masks = SegmenterMasks(model, short_side=short_side, merge="motion" if name == "world" else "looks")
             indices = range(min(evaluation.limit, len(videos)))
             return {"motion/j": fmean(motion.measure_video(videos[index], masks)[0]["j"] for index in indices)}
 

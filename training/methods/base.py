@@ -3,7 +3,8 @@
 import copy
 import difflib
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
+from importlib import import_module
 from typing import Any, ClassVar, TypeVar
 
 import torch
@@ -53,6 +54,7 @@ class Method(Trainable):
         oddities: The class of its `compat` section, the quirks of released code that it can reproduce.
         unit: The name of a sample in logs, such as "pairs".
         dynamics: Whether it trains dynamics.
+        trains_conv_encoder: Whether it can train a convolutional encoder.
         shares_batch_norm: Whether BatchNorm is synchronised across processes.
         formulas: The function behind each loss, by name prefix, for the `trace` command.
         numbers: The hyperparameters of this instance, an object of the class `settings`.
@@ -71,6 +73,7 @@ class Method(Trainable):
     oddities: ClassVar[type[Oddities]] = Oddities
     unit: ClassVar[str] = "pairs"
     dynamics: ClassVar[bool] = False
+    trains_conv_encoder: ClassVar[bool] = False
     shares_batch_norm: ClassVar[bool] = True
     formulas: ClassVar[Mapping[str, Callable[..., Any]]] = {}
     numbers: optimization.MethodSettings
@@ -430,7 +433,39 @@ def copy_for_export(trained: MidwayNetwork) -> MidwayNetwork:
     return exported.eval()
 
 
-METHODS: dict[str, type[Method]] = {}
+BASELINES = "midway_hub.training.methods.baselines"
+
+
+class _MethodTable(MutableMapping[str, type[Method]]):
+    """Methods by name. The baselines are imported when a name is missing, and when the table is listed."""
+
+    def __init__(self) -> None:
+        self.imported: dict[str, type[Method]] = {}
+
+    def _complete(self) -> dict[str, type[Method]]:
+        import_module(BASELINES)
+        return self.imported
+
+    def __getitem__(self, name: str) -> type[Method]:
+        return self.imported[name] if name in self.imported else self._complete()[name]
+
+    def __setitem__(self, name: str, method: type[Method]) -> None:
+        self.imported[name] = method
+
+    def __delitem__(self, name: str) -> None:
+        del self._complete()[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._complete())
+
+    def __len__(self) -> int:
+        return len(self._complete())
+
+    def __repr__(self) -> str:
+        return repr(self._complete())
+
+
+METHODS = _MethodTable()
 """The registered methods by name, including those of plugins."""
 
 M = TypeVar("M", bound=type[Method])
@@ -449,7 +484,9 @@ def register(method: M) -> M:
         ValueError: The name is taken, or differs from the default `name` of its settings.
     """
     # The same class may be registered again, as happens when its module is reloaded.
-    existing = METHODS.get(method.name, method)
+    # A plugin must not take the name of a baseline that has not been imported yet.
+    is_builtin = method.__module__.startswith(__name__.rpartition(".")[0])
+    existing = (METHODS.imported if is_builtin else METHODS).get(method.name, method)
     if (existing.__module__, existing.__qualname__) != (method.__module__, method.__qualname__):
         raise ValueError(
             f"a method named {method.name!r} is already registered ({existing.__module__}.{existing.__qualname__}); "

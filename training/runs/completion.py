@@ -13,6 +13,7 @@ from midway_hub.hub.completed import TRIAL
 from midway_hub.hub.weight_files import CONVERSION, hash_file, is_pickle, read_note
 from midway_hub.media.files import write_json
 from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.report.record import without_folder
@@ -54,9 +55,9 @@ class Completion:
             if not (out / CONVERTED / CONVERSION).is_file():
                 convert_checkpoint(file, out / CONVERTED, overwrite=True)
             weights = os.path.join(os.curdir, out, CONVERTED)  # noqa: PTH118  # without ./, it could be a repository
-            resolved = hub.resolve(weights)
+            resolved = resolve(weights)
         else:
-            resolved = hub.resolve(weights)
+            resolved = resolve(weights)
             identity = {"config": config_identity(MidwayConfig.from_pretrained(resolved.directory))}
             self._claim_folder({"sha256": sorted(resolved.sha256.values()), IDENTITY: identity})
 

@@ -6,20 +6,21 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, cast
 
-from midway_hub import MidwayConfig, MidwayNetwork, hub
+from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.weight_files import PREPROCESSOR
 from midway_hub.media.files import read_json, write_text
 from midway_hub.models.heads.base import HeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig
+from midway_hub.models.storage.resolving import resolve
 from midway_hub.processing import read_processor
 from midway_hub.registry import is_encoder
 from midway_hub.training.data.segmentation.cached import CachedExamples
+from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, Trainable
 from midway_hub.training.evaluation.flow import flow_probe
 from midway_hub.training.evaluation.segmentation import segmentation_probe
-from midway_hub.training.methods.baselines.backbone import synchronise_batch_norm
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.runs.run import TrainingRun
 from midway_hub.training.tasks import base
@@ -171,7 +172,7 @@ def explain_initial_weights(config: AnyConfig) -> Iterator[Derived]:
 
     # Read the checkpoint's configuration, if it is available locally
     try:
-        resolved = hub.resolve(start.weights, revision=start.revision, local_files_only=True)
+        resolved = resolve(start.weights, revision=start.revision, local_files_only=True)
     except WeightsNotFoundError as error:
         yield Derived("kept of the checkpoint", "known after the download", str(error))
         return

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from midway_hub.hub import WeightsNotFoundError
-from midway_hub.hub.resolution import as_path
+from midway_hub.hub.paths import as_path
 from midway_hub.media.files import read_json, write_json
 from midway_hub.processing import IMAGENET
 from midway_hub.training.configuration.text import ConfigError
@@ -24,6 +24,7 @@ from midway_hub.training.data.sources import build_source
 from midway_hub.training.data.sources.videos import VideoSource, find_videos
 from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
 from midway_hub.training.data.views import contact_sheet, draw_views
+from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.loop import Outcome, run_probes
 from midway_hub.training.engine.processes import Collectives, processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, Trainable
@@ -31,7 +32,6 @@ from midway_hub.training.evaluation.learning import SPREAD
 from midway_hub.training.evaluation.pretraining import Probe, ProbeSettings, held_out_pairs, make_probes
 from midway_hub.training.evaluation.pretraining import run_probes as measure
 from midway_hub.training.methods import Method, make_method
-from midway_hub.training.methods.baselines.backbone import synchronise_batch_norm
 from midway_hub.training.runs.cached_videos import CachedVideos, cache_videos, held_out_features
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values

@@ -100,7 +100,7 @@ class RunConfig(Configuration):
         if not isinstance(value, Mapping):
             return value
         name = value.get("name")
-        if name not in METHODS:
+        if not isinstance(name, str) or name not in METHODS:
             raise ValueError(f"unknown method.name {name!r}; choose from: {', '.join(sorted(METHODS))}")
         return METHODS[name].settings.model_validate(value, context=info.context)
 

@@ -5,10 +5,11 @@ import logging
 from pathlib import Path
 from typing import Any, Protocol
 
-from midway_hub import hub, registry
+from midway_hub import registry
 from midway_hub._utils.progress import told
 from midway_hub.media.files import differences, read_json, write_json
 from midway_hub.models.devices import checked_device
+from midway_hub.models.storage.resolving import resolve
 from midway_hub.training.data import mixed_clips
 from midway_hub.training.engine.processes import choose_accelerator
 from midway_hub.training.engine.run_directory import CONFIG, stored_config
@@ -129,7 +130,7 @@ class TrainingStage:
         check_writers(run.engine)
         start = run.config.start
         if start.weights and not (self._follows or run.resumes or registry.is_encoder(start.weights)):
-            hub.resolve(start.weights, revision=start.revision)
+            resolve(start.weights, revision=start.revision)
 
 
 class ClipsStage:

@@ -17,7 +17,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from midway_hub import MidwayConfig, MidwayNetwork, hub, load_encoder
+from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
 from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.media.files import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
@@ -25,12 +25,12 @@ from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.states import without_published_weights
+from midway_hub.models.storage.resolving import resolve_heads
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.registry import is_encoder
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.protocol import Derived
 from midway_hub.training.methods import METHODS, Method
-from midway_hub.training.methods.baselines.backbone import BackboneMethod
 from midway_hub.training.methods.latent_dynamics import FrozenEncoderMethod
 from midway_hub.training.methods.midway import Midway
 from midway_hub.training.runs.pretraining_config import RunConfig
@@ -221,7 +221,7 @@ def open_checkpoint(start: ContinuedSettings, *, local_files_only: bool = False)
     name = str(start.weights)
     revision = {} if start.revision is None else {"revision": start.revision}
     network = load_encoder(name, local_files_only=local_files_only, **revision)
-    heads_file = None if is_encoder(name) else hub.resolve_heads(name, local_files_only=local_files_only, **revision)
+    heads_file = None if is_encoder(name) else resolve_heads(name, local_files_only=local_files_only, **revision)
 
     # Record exactly which weights these are
     report = network.load_report if isinstance(network, MidwayNetwork) else None
@@ -290,8 +290,8 @@ def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, An
     # Read the checkpoint's architecture; new dynamics may have any sizes
     overridable = OVERRIDABLE_KEYS
     if isinstance(network_config, ConvConfig):
-        if not issubclass(method, BackboneMethod):
-            others = ", ".join(sorted(name for name, other in METHODS.items() if issubclass(other, BackboneMethod)))
+        if not method.trains_conv_encoder:
+            others = ", ".join(sorted(name for name, other in METHODS.items() if other.trains_conv_encoder))
             raise ConfigError(
                 f"start.weights={checkpoint.name} is a convolutional encoder ({network_config.timm}), but method "
                 f"{method.name} trains a ViT; use one of these methods: {others}"

@@ -8,8 +8,8 @@ from typing import ClassVar, Literal, TypeAlias
 
 from pydantic import Field, model_validator
 
-from midway_hub import hub
 from midway_hub.hub.weight_files import CONFIG, read_object
+from midway_hub.models.storage.resolving import resolve
 from midway_hub.segmentation.crops import CROP
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError
@@ -245,7 +245,7 @@ def _trained_parts(start: StartSettings) -> Derived:
         return Derived("trains", f"everything from the encoder's last {blocks} blocks on", reason)
     if not blocks and start.weights is not None:
         try:
-            files = hub.resolve(start.weights, revision=start.revision, local_files_only=True)
+            files = resolve(start.weights, revision=start.revision, local_files_only=True)
         except (OSError, ValueError):  # it is not downloaded yet; or the run will report what is wrong with it
             return Derived("trains", "everything but an external encoder", reason)
         if read_object(files.directory / CONFIG).get("encoder"):

@@ -16,7 +16,7 @@ from midway_hub._utils.reuse import IDENTITY, claim, files_identity, network_ide
 from midway_hub.media.clip import check_integer
 from midway_hub.media.files import whole_file
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import BEST_MODEL, FLOW_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL
 from midway_hub.tracking.point_network import PointNetwork
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.sampler import generator
@@ -47,7 +47,7 @@ class TrackerSettings:
     steps: int = 250  # per round
     batch_size: int = 96  # tracks
     lr: float = 5e-3  # it decays linearly in the second half
-    encoder: str = BEST_MODEL
+    encoder: str = DEFAULT_CHECKPOINT
 
     def __post_init__(self) -> None:
         for name in ("clips", "rounds", "rollouts", "points", "steps", "batch_size"):

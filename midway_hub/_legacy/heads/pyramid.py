@@ -15,22 +15,23 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from midway_hub._utils.moved import moved_names
 from midway_hub.models.encoders.base import FeatureInfo
+from midway_hub.models.heads.all_pairs.state import FlowState
 from midway_hub.models.heads.base import HeadInput, register_head
 from midway_hub.models.heads.flow import FlowSequence, FrameFeatures, RecurrentHead, RecurrentHeadConfig, Tile
+from midway_hub.models.layers.candidates import MEAN_DAMPING, NEIGHBOURS, Readout, matching_cost, normed, soft_peak
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.correlation import local_correlation, unit
-from midway_hub.models.layers.flow import constant, doubled, halved, resize_flow, upsample_convex, warp
+from midway_hub.models.layers.flow import doubled, halved, upsample_convex, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
-from midway_hub.models.layers.modes import full_precision, without_gradients
+from midway_hub.models.layers.modes import without_gradients
 from midway_hub.models.rules import LARGEST, Rule, between
 from midway_hub.models.windows import pad_to, round_up
 
+__getattr__ = moved_names(__name__)
+
 COARSEST = 40  # pixels of the short side at which halving ends
-NEIGHBOURS = ((0, 0), (0, -2), (0, 2), (-2, 0), (2, 0), (-4, -4), (-4, 4), (4, -4), (4, 4))  # rows, columns of cells
-SHARPNESS = 20.0  # inverse temperature of cosines in a window
-MEAN_DAMPING = 0.8  # share of the mean colour that the stem ignores: it would drown the texture that matching needs
-COST_CHANNELS = 8  # features that candidates are compared by: ten warps of all of them would be too slow
 RIDGE = 3e-4  # of the Lucas-Kanade step
 LARGEST_GATE = 1.5  # a proposed step is scaled by 0 to this
 RESIDUAL_SCALE = 0.02  # cells per unit of the learned residual
@@ -56,40 +57,6 @@ class PyramidHeadConfig(RecurrentHeadConfig):
         "match_dim": between(2, LARGEST),
         "radius": between(0, 16),
     }
-
-
-@dataclass(frozen=True)
-class FlowState:
-    """What passes from step to step.
-
-    Attributes:
-        flow: (B, 2, h, w) in cells of the current level.
-        hidden: The recurrent state (B, C, h, w).
-        estimates: All intermediate flows so far, for the loss.
-    """
-
-    flow: Tensor
-    hidden: Tensor
-    estimates: tuple[Tensor, ...] = ()
-
-    @classmethod
-    def start(cls, coarsest: FrameFeatures, initial: Tensor | None) -> FlowState:
-        """Return the state before the first step: zero flow, or `initial` (B, 2, H, W) in pixels."""
-        batch, _, height, width = coarsest.context.shape
-        if initial is None:
-            flow = coarsest.match.new_zeros(batch, 2, height, width)
-        else:
-            flow = resize_flow(initial.float(), (height, width))
-        return cls(flow=flow, hidden=torch.zeros_like(coarsest.context))
-
-    def at_level(self, level: FrameFeatures) -> FlowState:
-        """Return the state on the grid of a level, which is the current one or the next finer one."""
-        height, width = level.match.shape[-2:]
-        if self.flow.shape[-2:] == (height, width):
-            return self
-        flow = doubled(2 * self.flow)[..., :height, :width]
-        hidden = doubled(self.hidden)[..., :height, :width]
-        return FlowState(flow=flow, hidden=hidden, estimates=self.estimates)
 
 
 @register_head("flow", "pyramid")
@@ -175,17 +142,6 @@ def coarse_to_fine(source: FrameFeatures, target: FrameFeatures) -> list[tuple[F
     return [*coarser, (source, target)]
 
 
-class Readout(nn.Conv2d):
-    """A 1x1 convolution to a few planes in fp32. On a CPU a matrix product makes them in a third of the time."""
-
-    def __init__(self, dim: int, planes: int) -> None:
-        super().__init__(dim, planes, 1)
-
-    def forward(self, maps: Tensor) -> Tensor:
-        weight = self.weight.flatten(1).expand(len(maps), -1, -1)
-        return torch.baddbmm(self.bias[:, None], weight, maps.flatten(2)).float().unflatten(2, maps.shape[2:])
-
-
 class Propagation(nn.Module):
     """Each cell chooses softly among its own flow, its neighbours' and no motion, by how well these match.
 
@@ -227,16 +183,6 @@ class Propagation(nn.Module):
             penalty = self.stop_penalty * flow.abs().sum(1, keepdim=True)
             logits = torch.cat([logits[:, :-1], logits[:, -1:] - penalty], 1)
         return (logits.softmax(1)[:, :, None] * candidates).sum(1), hidden
-
-
-def matching_cost(source: Tensor, target: Tensor, candidates: Tensor) -> Tensor:
-    """Return the cost (B, K, h, w) of candidate flows (B, K, 2, h, w) between features (B, C, h, w); no gradients."""
-    source = unit(source[:, :COST_CHANNELS].contiguous())
-    target = unit(target[:, :COST_CHANNELS].contiguous())
-    repeated = target[:, None].expand(-1, candidates.shape[1], -1, -1, -1)
-    warped = warp(repeated.flatten(0, 1), candidates.flatten(0, 1)).unflatten(0, candidates.shape[:2])
-    cosines = warped.mul_(source[:, None]).sum(2)
-    return (1.01 - cosines).sqrt_()
 
 
 class Search(nn.Module):
@@ -297,27 +243,9 @@ class Search(nn.Module):
         return fixed + match_step, flow + RESIDUAL_SCALE * residual + gated.sum(1), hidden
 
 
-def soft_peak(volume: Tensor, radius: int) -> Tensor:
-    """Return the soft argmax (B, 2, h, w), x then y, of correlations (B, (2r + 1)^2, h, w) averaged over 3x3 cells."""
-    count = volume.shape[1]
-    logits = F.conv2d(volume, volume.new_full((count, 1, 3, 3), SHARPNESS / 9), padding=1, groups=count)
-    places = [(x, y, 1) for y in range(-radius, radius + 1) for x in range(-radius, radius + 1)]
-    # Cosines are bounded, so the softmax needs no maximum, and one product gives its numerators and its denominator.
-    with full_precision(volume.device):
-        shares = logits.float().exp().permute(0, 2, 3, 1)
-        sums = (shares @ constant(places, shares)).permute(0, 3, 1, 2).contiguous()
-    return sums[:, :2] / sums[:, 2:]
-
-
 def neighbours(maps: Tensor, offsets: Offsets) -> Tensor:
     """Stack maps (B, C, h, w) as seen from each offset, and zeros: (B, K, C, h, w)."""
     height, width = maps.shape[-2:]
     padded = F.pad(maps, (4,) * 4, mode="replicate")
     shifted = [padded[..., 4 + y : 4 + y + height, 4 + x : 4 + x + width] for y, x in offsets]
     return torch.stack([*shifted, torch.zeros_like(maps)], 1)
-
-
-def normed(maps: Tensor) -> Tensor:
-    """Layer normalisation of every cell of maps (B, C, h, w); weak ones stay weak."""
-    ones = maps.new_ones(maps.shape[1])  # torch is faster with a weight and a bias than without
-    return F.layer_norm(maps.permute(0, 2, 3, 1), ones.shape, ones, 0 * ones, eps=1e-3).permute(0, 3, 1, 2)

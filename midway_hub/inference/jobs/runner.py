@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Literal, Protocol, TypeVar
 
-from midway_hub._utils import progress as _progress
+from midway_hub._utils import progress as reporting
 from midway_hub._utils.launch import current_launch
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub.inference.feature_files import StorageError
@@ -198,7 +198,7 @@ def _failure_reason(error: Exception) -> str | None:
     return None
 
 
-def as_steps(progress: _progress.Progress) -> Callable[[Progress], None]:
+def as_steps(progress: reporting.Progress) -> Callable[[Progress], None]:
     """Adapt a callback of (step, done, total) to a job: every clip is a step, and so are the files as a whole."""
 
     def update(event: Progress) -> None:

@@ -13,8 +13,9 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, ImageSequence
 
-from midway_hub.media.finding import ANIMATION_FORMATS, files_in, one_series
+from midway_hub.media.finding import ANIMATION_FORMATS, files_in
 from midway_hub.media.picture_files import check_pixel_count, opened_picture, upright_pixels, upright_size
+from midway_hub.media.series import one_series
 from midway_hub.media.tiff import frame_pages, hyperstack_axes
 from midway_hub.media.video.reader import IMAGES, STILL, FrameReader, FrameValueError, VideoIndex
 

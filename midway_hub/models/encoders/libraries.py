@@ -27,11 +27,12 @@ from midway_hub.hub.connection import (
     hub_answers,
 )
 from midway_hub.hub.credits import origin_of_repository
+from midway_hub.hub.paths import looks_like_path, missing_path
 from midway_hub.hub.repository import Repository, commit_of
-from midway_hub.hub.resolution import lies_here, looks_like_path, missing_path
 from midway_hub.hub.weight_files import CONFIG, own_cache, read_note, write_note
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
+from midway_hub.models.encoders.paths import lies_here
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.processing import IMAGENET, Normalisation
 

@@ -24,6 +24,9 @@ TASKS = HEAD_TASKS
 KIND_KEYS = {"flow": "kind", "segmentation": "name"}  # the configuration key that selects the class
 DEFAULT_KINDS = {"flow": "dpt", "segmentation": "linear"}
 
+LEGACY_HEADS = {"affine": "midway_hub._legacy.heads.affine", "pyramid": "midway_hub._legacy.heads.pyramid"}
+"""The modules of the flow heads that only superseded checkpoints use, by kind. They are imported on first use."""
+
 _registry: dict[str, dict[str, type[Head]]] = {task: {} for task in TASKS}
 
 
@@ -143,8 +146,8 @@ def register_head(task: str, kind: str) -> Callable[[type[H]], type[H]]:
     def register(head: type[H]) -> type[H]:
         if task not in TASKS or getattr(head, "task", None) != task:
             raise ValueError(f"{head.__name__} is not a {task!r} head; derive it from FlowHead or SegmentationHead")
-        if not head.__module__.startswith(f"{heads.__name__}."):
-            _import_builtin_heads()  # so that their names are taken
+        if not head.__module__.startswith(f"{heads.__name__}.") and head.__module__ not in LEGACY_HEADS.values():
+            head_classes(task)  # imports the built-in heads, so that their names are taken
         taken = _registry[task].get(kind, head)
         if taken.__module__ != head.__module__:
             raise ValueError(f"the {task} head {kind!r} is already registered by {taken.__module__}")
@@ -159,18 +162,23 @@ def head_classes(task: str) -> dict[str, type[Head]]:
     if task not in TASKS:
         raise ValueError(f"task must be one of {', '.join(TASKS)}, got {shown(task)}")
     _import_builtin_heads()
+    for module in LEGACY_HEADS.values():
+        import_module(module)
     kinds = sorted(_registry[task], key=lambda kind: (kind != DEFAULT_KINDS[task], kind))
     return {kind: _registry[task][kind] for kind in kinds}
 
 
 def head_class(task: str, config: HeadConfig | Mapping[str, Any]) -> type[Head]:
     """Return the class that a configuration selects, or raise a ValueError that lists the known kinds."""
-    classes = head_classes(task)
+    if task not in TASKS:
+        raise ValueError(f"task must be one of {', '.join(TASKS)}, got {shown(task)}")
     key = KIND_KEYS[task]
     if isinstance(config, Mapping):
         kind = config.get(key, DEFAULT_KINDS[task])
     else:
         kind = getattr(config, key, DEFAULT_KINDS[task])
+    _import_builtin_heads()
+    classes = _registry[task] if isinstance(kind, str) and kind in _registry[task] else head_classes(task)
     if not isinstance(kind, str) or kind not in classes:
         raise ValueError(
             f"{key} must be one of {', '.join(classes)}, got {shown(kind)}; a plugin's head must be imported first"

@@ -16,9 +16,9 @@ import huggingface_hub
 from midway_hub._utils.moved import moved_names
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.credits import Origin, encoder_origin, licence_of, merged, read_credits, registered_origin
+from midway_hub.hub.local_files import open_local
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.hub.repository import Repository, commit_of
-from midway_hub.hub.resolution import open_local
 from midway_hub.hub.weight_files import (
     CARD,
     CONFIG,

@@ -33,8 +33,8 @@ from midway_hub.registry import HeadSource, RegistryEntry, bundled_folder
 
 if TYPE_CHECKING:
     from midway_hub.config import MidwayConfig
-    from midway_hub.hub.resolution import Resolved
-    from midway_hub.models.pretrained import LoadReport
+    from midway_hub.hub.resolved import Resolved
+    from midway_hub.models.load_report import LoadReport
 
 MANIFEST = "composition.json"  # the sha256 of every other file of the folder; written last
 
@@ -146,7 +146,7 @@ class Composition:
         from midway_hub.models.parts import Trunk, attached_config, read_heads  # a finished folder needs no torch
 
         heads = [head for source, files in self.heads for head in read_heads(source, files)]
-        return attached_config(Trunk.of_checkpoint(self.base), heads)
+        return attached_config(Trunk.of_checkpoint(self.base, without_heads=[head.task for head in heads]), heads)
 
     def _shards(self) -> Iterator[tuple[Path, list[str]]]:
         """Yield the weight files of the parts, each with the names of the tensors that are used."""

@@ -2,16 +2,51 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from dataclasses import replace
 from pathlib import Path
 
-from midway_hub.hub.connection import WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError
-from midway_hub.hub.repository import commit_of
-from midway_hub.hub.resolution import Composed, Registered, Resolved, locate, open_local
-from midway_hub.hub.weight_files import CARD, HEAD_TYPE, own_cache, shapes_of, stored_type
+from midway_hub.hub.connection import (
+    WeightsAccessError,
+    WeightsNotFoundError,
+    WeightsUnavailableError,
+)
+from midway_hub.hub.local_files import checked_heads, open_local
+from midway_hub.hub.registered import Bundled, Composed, Published, Registered
+from midway_hub.hub.repository import Repository, commit_of
+from midway_hub.hub.resolution import locate
+from midway_hub.hub.resolved import Resolved
+from midway_hub.hub.weight_files import (
+    CARD,
+    HEAD_TYPE,
+    HEADS,
+    own_cache,
+    shapes_of,
+    stored_type,
+)
 from midway_hub.models.storage.composition import Composition, record_head
-from midway_hub.registry import UnknownModelError, is_completed_name, suggest
+from midway_hub.registry import (
+    UnknownModelError,
+    is_completed_name,
+    suggest,
+)
+
+logger = logging.getLogger("midway_hub")
+
+
+class _Converter:
+    """The `Converter` of the authors' files. It imports torch and timm only when there is something to convert."""
+
+    def checkpoint(self, source: Path, folder: Path) -> None:
+        from midway_hub.models.storage.convert import convert_checkpoint
+
+        convert_checkpoint(source, folder)
+
+    def heads(self, source: Path, folder: Path) -> Path | None:
+        from midway_hub.models.storage.convert import convert_heads
+
+        return convert_heads(source, folder)
 
 
 def resolve(
@@ -121,8 +156,10 @@ def resolve_part(
 
 def _open_registered(location: Registered) -> Resolved:
     """Get and verify a registered checkpoint; the parts of a composition are laid out as one checkpoint."""
-    if not isinstance(location, Composed):
+    if isinstance(location, Bundled):
         return location.open()
+    if isinstance(location, Published):
+        return location.open(_Converter())
 
     entry = location.entry
     base = _open_registered(location.base)
@@ -135,3 +172,35 @@ def _open_registered(location: Registered) -> Resolved:
     for source, part in heads:
         resolved = record_head(resolved, str(source.task), part, source.settings)
     return resolved
+
+
+def resolve_heads(
+    name_or_path: str | os.PathLike[str],
+    *,
+    revision: str | None = None,
+    cache_dir: str | os.PathLike[str] | None = None,
+    local_files_only: bool = False,
+) -> Path | None:
+    """Find a checkpoint's pretraining heads (`heads.safetensors`), and download them if necessary.
+
+    Arguments and errors are those of `resolve`; the folder of a convolutional encoder is also accepted.
+
+    Returns:
+        The file, or None if the checkpoint has none.
+    """
+    location = locate(name_or_path, revision, cache_dir, local_files_only)
+    if isinstance(location, Path):
+        return checked_heads(location if location.is_dir() else location.parent)
+    while isinstance(location, Composed):
+        location = location.base
+    if isinstance(location, Bundled):
+        return location.open_heads()
+    try:
+        if isinstance(location, Repository):
+            return location.fetch_if_published(HEADS)
+        return location.open_heads(_Converter())
+    except WeightsNotFoundError as error:  # offline, with the weights in the cache
+        logger.warning(
+            "could not check whether %s has pretraining heads; continuing without them: %s", name_or_path, error
+        )
+        return None

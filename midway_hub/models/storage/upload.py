@@ -16,7 +16,7 @@ from huggingface_hub import CommitOperationAdd, CommitOperationDelete, HfApi, Mo
 from midway_hub._utils.version import __version__
 from midway_hub.hub.connection import REFUSALS, WeightsAccessError, WeightsUnavailableError, limited_waits
 from midway_hub.hub.credits import merged, read_credits, registered_origin, write_credits
-from midway_hub.hub.resolution import lies_here, open_local
+from midway_hub.hub.local_files import open_local
 from midway_hub.hub.weight_files import (
     CARD,
     CONFIG,
@@ -32,6 +32,7 @@ from midway_hub.hub.weight_files import (
     weight_names,
 )
 from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.paths import lies_here
 from midway_hub.models.storage.cards import HEAD_TITLE, NETWORK_TITLE, credit_lines, generated_card, is_handwritten
 
 if TYPE_CHECKING:

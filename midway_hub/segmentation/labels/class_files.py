@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from midway_hub.media.finding import read_lines
+from midway_hub.media.path_lists import read_lines
 from midway_hub.models.heads import IGNORE
 
 CLASS_FILE = "classes.txt"

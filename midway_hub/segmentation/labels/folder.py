@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub.media.files import refuse_irregular, some_of
-from midway_hub.media.finding import SPLITS, entries, files_below, files_in, natural_key
+from midway_hub.media.finding import entries, files_below, files_in
+from midway_hub.media.natural_order import natural_key
+from midway_hub.media.splits import SPLITS
 from midway_hub.segmentation.labels import coco, label_studio, labelme
 from midway_hub.segmentation.labels.cityscapes import cityscapes_classes
 from midway_hub.segmentation.labels.class_files import CLASS_FILE, TOOL_CLASS_FILES, YOLO_CLASS_FILES, read_classes

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePosixPath
 
 from midway_hub.media.files import some_of
-from midway_hub.media.finding import IMAGE_SUFFIXES, SPLITS
+from midway_hub.media.finding import IMAGE_SUFFIXES
+from midway_hub.media.splits import SPLITS
 
 MASK_SUFFIXES = (*IMAGE_SUFFIXES, ".npy")
 LABEL_STUDIO_LAYER = re.compile(r"task-\d+-annotation-\d+-.*")

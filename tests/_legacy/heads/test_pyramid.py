@@ -6,11 +6,11 @@ import torch
 import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
-from midway_hub._legacy.heads.pyramid import SHARPNESS, soft_peak
 from midway_hub._legacy.inference import clip_flow, flow_between
 from midway_hub.inference.flow import predict_ahead
 from midway_hub.inference.inputs import ImageClip
 from midway_hub.models.flow_peers import DIS
+from midway_hub.models.layers.candidates import SHARPNESS, soft_peak
 from midway_hub.models.layers.correlation import local_correlation
 from midway_hub.training.data.flow import PhotographedFlow
 

@@ -16,7 +16,7 @@ from midway_hub.experimental.fitting.video import STATE, Fit, to_pixels, to_unit
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import DIS
 from midway_hub.training.evaluation.tapvid import Queries
-from midway_hub.training.evaluation.trackers import FitTracker
+from midway_hub.training.experimental.fitted_tracks import FitTracker
 
 SMALL = FitSettings(steps=6, pairs=2, points=8, couplings=3, hidden=8, canonical=8, samples=4)
 

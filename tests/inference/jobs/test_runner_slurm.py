@@ -8,7 +8,7 @@ from doc_pages import DOCS, blocks_of
 from extraction import make_video
 from slurm import slurm, slurm_folder  # noqa: F401
 
-from midway_hub.retrieval.search import MomentIndex
+from midway_hub.retrieval.index import MomentIndex
 
 parquet = pytest.importorskip("pyarrow.parquet")
 pytestmark = pytest.mark.slow

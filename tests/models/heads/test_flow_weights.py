@@ -9,7 +9,7 @@ import midway_hub as mh
 from midway_hub import MidwayNetwork, open_video
 from midway_hub._legacy.inference import flow_between
 from midway_hub.models.flow_peers import DIS
-from midway_hub.registry import BEST_MODEL, get_entry
+from midway_hub.registry import DEFAULT_CHECKPOINT, get_entry
 from midway_hub.training.data.flow import PhotographedFlow
 
 OLDER = [pytest.param(name, marks=pytest.mark.whole) for name in ("midway_pico_flow", "midway_dinov2")]
@@ -76,7 +76,7 @@ def test_default_keeps_a_small_subject(pair, subject_step, pan):
 
 @pytest.mark.whole
 def test_latents_resolve_steps_below_a_patch(pair):
-    net = MidwayNetwork.from_pretrained(BEST_MODEL)
+    net = MidwayNetwork.from_pretrained(DEFAULT_CHECKPOINT)
     for step in (2, 4):
         first, second = (pair.first[100:324, left : left + 224] for left in (200, 200 - step))
         latents = mh.motion(first, second, model=net)

@@ -11,7 +11,7 @@ from midway_hub import MidwayNetwork
 from midway_hub._legacy.inference import labels_of
 from midway_hub.hub import resolve
 from midway_hub.models.heads.guided import refine
-from midway_hub.registry import BEST_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.data.segmentation.classes import COCO_STUFF
 
@@ -41,7 +41,7 @@ def test_the_encoder_sees_at_most_max_patches(size, encoded):
 
 @pytest.mark.whole
 def test_midway_dinov2_segments_real_photographs(real_data):
-    net = AutoModel.from_pretrained(resolve(BEST_MODEL).directory)
+    net = AutoModel.from_pretrained(resolve(DEFAULT_CHECKPOINT).directory)
     assert isinstance(net, MidwayNetwork)
     assert net.segmentation_head.config.classes == COCO_STUFF.names
 

@@ -57,7 +57,7 @@ def test_measured_numbers_name_their_command(name: str) -> None:
 def test_missing_card_is_generated_from_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = {"measured": {"flow": Measured("0.7", "evaluate")}, "reported": (Reported("mIoU", "40", "Table 1"),)}
     entry = RegistryEntry("theirs", "A test.", ("features",), {}, repo_id="me/net", licence="CC0-1.0", **numbers)
-    monkeypatch.setitem(registry._ENTRIES, "theirs", entry)
+    monkeypatch.setitem(registry.lookup.ENTRIES, "theirs", entry)
     card = cards.card_of("theirs")
     assert ModelCard(card).data.to_dict()["license"] == "cc0-1.0"
     assert "| flow | 0.7 | `evaluate` |" in card

@@ -9,6 +9,7 @@ import pytest
 import torch
 from authors_checkpoint import build_authors_checkpoint
 from commands import run_cli
+from hub_client import unregister
 from huggingface_hub import constants
 from locations import ROOT
 from PIL import Image
@@ -29,9 +30,10 @@ SLOWER = HeadSource("midway_pico_fast", settings={"updates": 2})
 @pytest.fixture(autouse=True)
 def _registry(monkeypatch, tmp_path):
     """Register `mine`, which is midway_pico with another flow head, in a registry and a cache of the test's own."""
-    monkeypatch.setattr(registry, "_ENTRIES", dict(registry._ENTRIES))
     monkeypatch.setattr(constants, "HF_ASSETS_CACHE", tmp_path / "assets")
     register_checkpoint(compose("mine", "A test.", base="midway_pico", heads=[SLOWER]))
+    yield
+    unregister()
 
 
 @pytest.fixture(scope="module")
@@ -104,11 +106,13 @@ def test_training_starts_from_a_composition(tmp_path):
 @pytest.mark.whole
 def test_files_are_linked_and_lone_head_refused(tmp_path, monkeypatch):
     weights = tmp_path / "weights"
-    monkeypatch.setattr(registry, "files", lambda package: weights)
+    monkeypatch.setattr(registry.lookup, "weights_folder", lambda: weights)
     MidwayNetwork.from_pretrained(ROOT / "midway_hub/weights/midway_pico_fast").save_head("flow", weights / "head")
     (weights / "midway_pico_untrained").symlink_to(ROOT / "midway_hub/weights/midway_pico_untrained")
     sha256 = hash_file(weights / "head" / WEIGHTS)
-    registry._ENTRIES["head"] = registry._head(name="head", summary="A test.", task=("flow",), sha256=sha256)
+    registry.lookup.ENTRIES["head"] = registry.catalog._head(
+        name="head", summary="A test.", task=("flow",), sha256=sha256
+    )
     entry = register_checkpoint(compose("linked", "A test.", base="midway_pico_untrained", heads=["head"]))
 
     shards = sorted(resolve("linked").directory.glob("model-*"))
@@ -121,7 +125,7 @@ def test_files_are_linked_and_lone_head_refused(tmp_path, monkeypatch):
     # Golden outputs are the composition's own, and cover its settings.
     save_golden(MidwayNetwork.from_pretrained("linked"), bundled_folder(entry))
     assert all(check.passed for check in verify("linked"))
-    registry._ENTRIES["linked"] = dataclasses.replace(entry, heads=(HeadSource("head", "flow", {"updates": 3}),))
+    registry.lookup.ENTRIES["linked"] = dataclasses.replace(entry, heads=(HeadSource("head", "flow", {"updates": 3}),))
     assert verify("linked")[-1].passed is False
 
 

@@ -1,7 +1,6 @@
 """The `init` command, which saves the untrained network of a recipe."""
 
 import re
-from importlib.resources import files
 
 import pytest
 import torch
@@ -11,7 +10,7 @@ from typer.testing import Result
 
 from midway_hub import MidwayNetwork
 from midway_hub.checkpoints.verify import verify
-from midway_hub.registry import get_entry
+from midway_hub.registry import get_entry, weights_folder
 from midway_hub.training.recipes import list_recipes, load_recipe
 from midway_hub.training.runs.chain import initialise
 
@@ -25,7 +24,7 @@ def test_init_matches_bundled_tensor_layout(tmp_path):
     ran = command("init", "pico_untrained", str(tmp_path / "made"))
     assert ran.exit_code == 0, ran.stderr
     assert "7.41 M parameters, torch.float16, untrained" in ran.stdout
-    bundled = load_file(str(files("midway_hub.weights") / "midway_pico_untrained" / "model.safetensors"))
+    bundled = load_file(str(weights_folder() / "midway_pico_untrained" / "model.safetensors"))
     made = load_file(tmp_path / "made" / "model.safetensors")
     assert made.keys() == bundled.keys()
     assert all(value.shape == bundled[key].shape and value.dtype == bundled[key].dtype for key, value in made.items())
@@ -33,7 +32,7 @@ def test_init_matches_bundled_tensor_layout(tmp_path):
 
 
 def test_bundled_weights_leave_room_for_heads():
-    size = (files("midway_hub.weights") / "midway_pico_untrained" / "model.safetensors").stat().st_size
+    size = (weights_folder() / "midway_pico_untrained" / "model.safetensors").stat().st_size
     assert size <= 15 * 2**20
 
 

@@ -17,7 +17,8 @@ from midway_hub.training.data.synthetic import WorldSettings, render_pairs
 from midway_hub.training.data.synthetic.settings import CLEAR, PLANES, SHIFT_ONLY, STILL
 from midway_hub.training.tasks.base import StartSettings, freeze_unused_parameters, starting_network
 from midway_hub.training.tasks.data import FlowData
-from midway_hub.training.tasks.flow import FlowNetwork, FlowSettings, balancing_weights, matching_cross_entropy
+from midway_hub.training.tasks.flow import FlowNetwork, FlowSettings
+from midway_hub.training.tasks.supervised_losses import balancing_weights, matching_cross_entropy
 
 
 def started(weights="midway_pico_fast", **settings):

@@ -17,7 +17,8 @@ from midway_hub.training.methods.optimization import OptimizationSettings, layer
 from midway_hub.training.report.export import JoinError, join_heads
 from midway_hub.training.tasks.base import StartSettings, starting_network
 from midway_hub.training.tasks.config import load_task_config
-from midway_hub.training.tasks.flow import FlowSettings, FlowTask, sample_initial_flow, sequence_l1, upsample_estimates
+from midway_hub.training.tasks.flow import FlowSettings, FlowTask, sample_initial_flow, upsample_estimates
+from midway_hub.training.tasks.supervised_losses import sequence_l1
 
 LINE = RunLength(steps=100, steps_per_epoch=10, batch_size=2, visits_per_step=2)
 TILED = CorrelationHeadConfig.of({**CORRELATION, "tile": (32, 48)})

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from midway_hub.training.tasks.flow import bounded_laplacian, sequence_l1
+from midway_hub.training.tasks.supervised_losses import bounded_laplacian, sequence_l1
 
 B, H, W = 2, 3, 5
 

@@ -13,7 +13,7 @@ from midway_hub.app.demo import sample_clip
 from midway_hub.models.layers.flow import warp
 from midway_hub.training.methods.optimization import Muon
 from midway_hub.training.tasks.data import FlowData
-from midway_hub.training.tasks.flow import multiscale_robust
+from midway_hub.training.tasks.supervised_losses import multiscale_robust
 
 
 def test_multiscale_loss_uses_valid_pixels():

@@ -24,7 +24,8 @@ from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.tasks.base import StartSettings, starting_network
 from midway_hub.training.tasks.config import load_task_config
-from midway_hub.training.tasks.flow import FlowSettings, FlowTask, UnsupervisedLosses, UnsupervisedSettings
+from midway_hub.training.tasks.flow import FlowSettings, FlowTask
+from midway_hub.training.tasks.unsupervised import UnsupervisedLosses, UnsupervisedSettings
 
 LINE = RunLength(steps=100, steps_per_epoch=10, batch_size=2, visits_per_step=2)
 DPT = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 8}

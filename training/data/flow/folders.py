@@ -4,16 +4,12 @@ import logging
 from collections.abc import Iterator
 from pathlib import Path
 
-from midway_hub.media.finding import (
-    files_below,
-    kind_of,
-    natural_path_key,
-    one_series,
-    read_list,
-    split_folder,
-    warn_of_splits,
-)
+from midway_hub.media.finding import files_below, kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES
+from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.path_lists import read_list
+from midway_hub.media.series import one_series
+from midway_hub.media.splits import split_folder, warn_of_splits
 from midway_hub.training.data.flow.files import PairFiles
 from midway_hub.training.data.sources.frames import places_of
 
@@ -36,7 +32,7 @@ def folder_pairs(
 
     Args:
         pairs: The list file. Each line has the first frame, the second frame and the flow, relative to `root`, in the
-            format of `midway_hub.media.finding.read_list`.
+            format of `midway_hub.media.path_lists.read_list`.
         images: The folder of frames.
         flow: The folder of flow files.
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import numpy as np
 
-from midway_hub.media.finding import entries, folders, split_folder
+from midway_hub.media.finding import entries, folders
 from midway_hub.media.flow import read_flow
+from midway_hub.media.splits import split_folder
 from midway_hub.training.data.flow.files import FileForm, FlowSet, PairFiles
 
 CAMERAS = ("left", "right")

@@ -13,8 +13,9 @@ from pydantic import Field, field_validator
 
 from midway_hub.media import labels as label_files
 from midway_hub.media.files import some_of
-from midway_hub.media.finding import IMAGE_SUFFIXES, entries, files_below, folders, split_folder, warn_of_splits
+from midway_hub.media.finding import IMAGE_SUFFIXES, entries, files_below, folders
 from midway_hub.media.picture_files import read_picture
+from midway_hub.media.splits import split_folder, warn_of_splits
 from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import LabelFolder, open_label_folder
 from midway_hub.segmentation.labels.class_files import is_background

@@ -21,6 +21,10 @@ from huggingface_hub import constants
 from midway_hub.hub.connection import downloads
 from midway_hub.media import finding
 from midway_hub.media.files import read_json, write_json
+from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.path_lists import read_list
+from midway_hub.media.series import one_series
+from midway_hub.media.splits import SPLITS, find_splits
 from midway_hub.training.data.clip import Clip, SampleError
 from midway_hub.training.data.dataset import exceeds
 from midway_hub.training.data.needs import PAIR, Frames
@@ -166,7 +170,7 @@ class ShardSource:
     ) -> list[Clip]:
         files = [member.name.rpartition("/")[2] for member in sample.members]
         try:
-            positions = places_of(finding.one_series(files), self._clock.frame_times)
+            positions = places_of(one_series(files), self._clock.frame_times)
         except ValueError as error:
             raise SampleError(name, str(error), always=True) from None
 
@@ -324,7 +328,7 @@ def _list_shards(address: str, *, must_exist: bool = False) -> list[str]:
         return [str(path.absolute())]
 
     # A list has one pattern per line, with paths relative to the list's folder
-    lines, _ = finding.read_list(path)
+    lines, _ = read_list(path)
     patterns = [line if is_url(line) else str(path.parent / line) for _, (line,) in lines]
     shards: list[str] = []
     for pattern in patterns:
@@ -343,7 +347,7 @@ def _select_tar_files(files: Iterable[str], folder: str) -> list[str]:
             f"folder {folder} contains no .tar shards (found {', '.join(suffixes[:6]) or 'nothing'}); check data.path "
             "and data.source"
         )
-    return sorted(shards, key=finding.natural_path_key)
+    return sorted(shards, key=natural_path_key)
 
 
 # Datasets of the Hugging Face Hub
@@ -378,7 +382,7 @@ def find_dataset_files(place: str, split: str, subset: str | None = None) -> lis
 
     # Find the split under its own name or a synonym
     files = {str(name): [str(file) for file in paths] for name, paths in (builder.config.data_files or {}).items()}
-    split = split if split in files else finding.find_splits(files).get(finding.SPLITS.get(split.lower(), ""), split)
+    split = split if split in files else find_splits(files).get(SPLITS.get(split.lower(), ""), split)
     if split not in files:
         raise ValueError(
             f"dataset {place} has no split {split!r}; set data.split to one of: {', '.join(files) or 'none'}"

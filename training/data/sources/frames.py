@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from midway_hub.media.finding import Series, count_endings, series_of
+from midway_hub.media.finding import count_endings
 from midway_hub.media.picture_files import read_picture
+from midway_hub.media.series import Series, series_of
 from midway_hub.training.data.clip import (
     TIME_TOLERANCE,
     Clip,
@@ -49,7 +50,7 @@ def find_frame_folders(path: Path, pattern: str = "*") -> list[FrameFolder]:
     """Find the videos that are stored as images in `path` and its subfolders.
 
     Frames are sorted in natural order. Several videos in one folder, such as those of two cameras, are distinguished by
-    their file names (`midway_hub.media.finding.series_of`). Files that fit no video are skipped with a warning.
+    their file names (`midway_hub.media.series.series_of`). Files that fit no video are skipped with a warning.
 
     Args:
         path: The root of the dataset.

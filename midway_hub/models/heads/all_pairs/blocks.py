@@ -4,7 +4,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub._legacy.heads.pyramid import MEAN_DAMPING, normed
+from midway_hub.models.layers.candidates import MEAN_DAMPING, normed
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import doubled
 

@@ -15,9 +15,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub._legacy.heads.global_update import MESSAGE_DIM, SIGMAS, AffineAttention, leaving
-from midway_hub._legacy.heads.pyramid import Readout, normed
 from midway_hub.models.heads.all_pairs.blocks import Block, CueReader, Stem, WideBlock
+from midway_hub.models.layers.affine_attention import MESSAGE_DIM, SIGMAS, AffineAttention
+from midway_hub.models.layers.candidates import Readout, leaving, normed
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.correlation import unit
 from midway_hub.models.layers.cost_volume import CostVolume

@@ -11,9 +11,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub._legacy.heads.pyramid import NEIGHBOURS, FlowState, Readout, matching_cost, normed, soft_peak
 from midway_hub._utils.records import TensorRecord
 from midway_hub.models.heads.all_pairs.blocks import CueReader, LightBlock, Stem, WideBlock, doubled_to
+from midway_hub.models.heads.all_pairs.state import FlowState
+from midway_hub.models.layers.candidates import NEIGHBOURS, Readout, matching_cost, normed, soft_peak
 from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import doubled, upsample_convex, warp
 from midway_hub.models.layers.modes import without_gradients

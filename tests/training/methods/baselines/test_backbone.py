@@ -13,8 +13,8 @@ from torch import nn
 from training_runs import finish
 
 from midway_hub import MidwayNetwork
+from midway_hub.training.engine.batch_norm import SharedBatchNorm2d, synchronise_batch_norm
 from midway_hub.training.engine.protocol import RunLength
-from midway_hub.training.methods.baselines.backbone import SharedBatchNorm2d, synchronise_batch_norm
 from midway_hub.training.methods.baselines.densecl import encode_shuffled
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.tasks.base import StartSettings, starting_network

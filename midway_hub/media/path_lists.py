@@ -1,0 +1,114 @@
+"""Read text files that list paths, as people and other programs write them."""
+
+import os
+import re
+import unicodedata
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from midway_hub.media.files import refuse_irregular
+
+COMMENT = "#"
+_LINE_ENDS = re.compile(r"\r\n|\n|\r")
+_QUOTES = ('""', "''", "“”", "‘’")
+_WORD = re.compile(r"""(?:"[^"]+"|'[^']+'|“[^”]+”|‘[^’]+’)(?!\S)|["'“‘].+|\S+""")
+_REMARK, _ESCAPE = re.compile(r"\s+#"), re.compile(r"\\(?=[\s()&'])")
+Line = tuple[int, list[str]]  # number of a line of a list, from 1, and the paths in it, without what surrounds them
+
+
+def read_list(
+    listing: Path, *, columns: int = 1, root: Path | None = None, until_missing: bool = False
+) -> tuple[list[Line], int]:
+    """Read a list of files as people and systems write them: a path per line, or several.
+
+    What exists is taken to the letter. Else quotes and blanks around a path, and a comment behind it, are left out, and
+    backslashes part folders or stand before blanks. Empty lines, and those that begin with `#`, are skipped.
+
+    Args:
+        columns: Paths that a line usually has; several are parted by tabs, or by blanks outside of quotes.
+        root: What the paths are relative to; default: the list's own folder. `~` is the home folder.
+        until_missing: Stop after the first line with a path that does not exist, for callers that refuse such a list.
+
+    Returns:
+        The lines in order, and how many comments were skipped. Paths may not exist.
+    """
+    folder = listing.parent if root is None else root
+    lines: list[Line] = []
+    comments = 0
+    for number, text in enumerate(read_lines(listing), start=1):
+        if not text.strip():
+            continue
+        paths = [*_paths_of(folder, text, columns)]
+        if paths:
+            lines.append((number, paths))
+        else:
+            comments += 1
+        if until_missing and not all(os.access(folder / path, os.F_OK) for path in paths):
+            break
+    return lines, comments
+
+
+def read_lines(file: Path) -> list[str]:
+    """Return the lines of a text in UTF-8 or UTF-16, with or without a byte order mark, of any line ends.
+
+    Raises:
+        ValueError: The text is of another form.
+    """
+    refuse_irregular(file)
+    data = file.read_bytes()
+    marked = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
+    try:
+        return _LINE_ENDS.split(data.decode("utf-16" if marked else "utf-16-le" if b"\0" in data else "utf-8-sig"))
+    except UnicodeDecodeError as error:
+        raise ValueError(f"the list {file} is neither UTF-8 nor UTF-16 text ({error}); save it as UTF-8") from None
+
+
+def _paths_of(folder: Path, text: str, columns: int) -> Iterator[str]:
+    """Part a line into paths, each as it is there; none for a comment."""
+    parts = [text]
+    if columns > 1 and existing_path(folder, text) is None:
+        parts = text.split("\t") if "\t" in text.strip() else _words(folder, text, columns)
+    for part in filter(str.strip, parts):
+        found = existing_path(folder, part)
+        if found is None and part.lstrip().startswith(COMMENT):
+            return
+        yield _bare(part) if found is None else found
+
+
+def _words(folder: Path, text: str, columns: int) -> list[str]:
+    """Part a line at blanks outside of quotes; where that gives too many parts, names with blanks are looked for."""
+    spans, words = [match.span() for match in _WORD.finditer(text)], list[str]()
+    while spans:
+        start, end = spans[0]
+        if len(words) + len(spans) > columns:
+            end = next(
+                (last for _, last in reversed(spans) if existing_path(folder, text[start:last]) is not None), end
+            )
+        words.append(text[start:end])
+        spans = [span for span in spans if span[0] >= end]
+    return words
+
+
+def existing_path(folder: Path, text: str) -> str | None:
+    """Return the first spelling of a list's path that exists in a folder, starting with the literal one."""
+    bare = _bare(text)
+    own = _bare(_ESCAPE.sub("", bare).replace("\\", "/"))
+    path = _bare(_REMARK.split(own)[0])
+    readings = (text, bare, own, path, *(unicodedata.normalize(form, path) for form in ("NFC", "NFD")))
+    return next((each for each in dict.fromkeys(readings) if each and os.access(folder / each, os.F_OK)), None)
+
+
+def listed_path(folder: Path, text: str) -> str:
+    """Do as `existing_path`, but return a path that does not exist without what surrounds it."""
+    return existing_path(folder, text) or _bare(text)
+
+
+def _bare(text: str) -> str:
+    """Return a path without the blanks and quotes around it, and with the home folder for `~`."""
+    text = text.strip()
+    text = text[1:-1] if len(text) > 2 and text[0] + text[-1] in _QUOTES else text
+    with suppress(RuntimeError):  # there is no such user
+        return str(Path(text).expanduser()) if text.startswith("~") else text
+    return text

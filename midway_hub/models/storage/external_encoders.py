@@ -1,0 +1,59 @@
+"""Load and credit the external encoder of a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from midway_hub import hub
+from midway_hub.config import MidwayConfig
+from midway_hub.hub.credits import Origin, encoder_origin
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.frozen import AnyEncoder
+from midway_hub.models.encoders.importing import imported
+from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.parts import map_tensors
+from midway_hub.models.states import below
+from midway_hub.models.weight_checks import WeightsMismatchError
+
+
+def load_stored_encoder(config: MidwayConfig, files: hub.Resolved, access: Mapping[str, Any]) -> AnyEncoder | None:
+    """Load the external encoder that a configuration names, with the checkpoint's weights for it if there are any."""
+    if config.encoder is None:
+        return None
+    encoder = imported(load_external(FrozenEncoderConfig.of(config.encoder), **access))
+    if any(key.startswith("student.") for key in files.shapes):
+        try:
+            encoder.load_state_dict(below(map_tensors(files), "student."))
+        except RuntimeError as error:
+            raise WeightsMismatchError(
+                f"the encoder's weights from {files.source} do not fit {encoder.config}. Merge adapters before "
+                f"saving, and load with the version of {encoder.config.library} that saved them. {error}"
+            ) from error
+    return encoder
+
+
+def encoder_origins(config: MidwayConfig, tensors: Mapping[str, Tensor]) -> list[Origin]:
+    """Credit the publisher of the encoder, if a checkpoint stores weights that derive from it."""
+    source = config.encoder_source
+    if config.encoder is not None:
+        source = config.encoder["source"] if below(tensors, "student.") else None
+    return [] if source is None else [encoder_origin(source)]
+
+
+def encoder_provenance(config: MidwayConfig) -> hub.Resolved:
+    """Say where a network came from that is an external encoder alone, and has no files of its own."""
+    assert config.encoder is not None
+    encoder = FrozenEncoderConfig.of(config.encoder)
+    return hub.Resolved(
+        directory=Path(),
+        source=f"encoder {encoder}",
+        kind="encoder",
+        location=str(encoder),
+        name=encoder.name,
+        commit=encoder.revision if encoder.trained else None,
+        sha256={"encoder": str(encoder.sha256)},
+    )

@@ -1,0 +1,171 @@
+"""Build an index of the windows of many videos."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from midway_hub.inference.jobs.arrays import Settings, run
+from midway_hub.inference.jobs.merging import STATE, merge_outputs
+from midway_hub.inference.jobs.records import claim_folder, recorded_request
+from midway_hub.inference.jobs.runner import Extraction, Progress
+from midway_hub.media.clip import Reading
+from midway_hub.media.files import no_empty_folder, read_json
+from midway_hub.media.outputs import output_folder
+from midway_hub.media.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.processing import MidwayImageProcessor
+from midway_hub.retrieval.descriptors import WindowJob, WindowSettings, usual_processor
+from midway_hub.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project_appearance, project_motion
+
+MOTION_AXES, LOOKS_AXES = 32, 128
+"""Maximum dimensions of a half window's motion, and of a window's appearance: millions of them fit into memory."""
+WHITENING = 0.1  # share of the strongest axis's variance that is added before whitening the motion
+CLIP_WHITENING = 0.5  # the same for `Described.clip`, whose parts are balanced already
+
+
+def build_index(
+    net: MidwayNetwork,
+    inputs: StrPath | Sequence[StrPath],
+    output: StrPath,
+    *,
+    windows: WindowSettings | None = None,
+    model: str | None = None,
+    batch: int | None = None,
+    processor: MidwayImageProcessor | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Callable[[Progress], None] | None = None,
+) -> Extraction:
+    """Describe all windows of videos by motion and appearance, and write them to one table.
+
+    Every video has its own file below `output`: the same call resumes after an interruption, and a call with other
+    videos adds them. Unreadable ones are in `failed` of the result, with the reason. Several processes share the
+    videos, and the last to finish writes the table.
+
+    Args:
+        inputs: Videos, multi-page TIFFs, folders of frames, and folders or `.txt` lists of them.
+        model: Name of the network, for searches to load it; default: the folder it was loaded from.
+        processor: Makes model input; default: `usual_processor`.
+        stretch: As for `open_video`; searches then stretch their query too.
+        overwrite: Replace an index that was made with other options, instead of an `OutputExistsError`.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
+    """
+    windows, folder = windows or WindowSettings(), Path(output)
+    processor = processor or usual_processor(net)
+    settings = Settings(net, Reading(reader=reader, stretch=stretch), batch, processor, "safetensors", windows.apart)
+    recorded = {} if overwrite else recorded_request(folder, RECORD)  # an existing index keeps its descriptor
+    job = WindowJob(settings, windows, uses_clip=net.config.dynamics and (not recorded or "descriptor" in recorded))
+    sources = _by_full_path(inputs)
+    with no_empty_folder(folder):
+        made_of = {source.name: str(source.paths[0]) for source in sources.items}
+        request = {**settings.request, **job.request}
+        claim_folder(output_folder(folder), RECORD, made_of, request, overwrite=overwrite)
+        parts = folder / PARTS
+        result = run(
+            job, settings, sources, parts, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress
+        )
+
+    # The table also has the videos of earlier calls, if they still exist.
+    record = read_json(folder / RECORD, REMEDY, keys=("request", "sources"))
+    videos = {name: path for name, path in record["sources"].items() if name in made_of or Path(path).exists()}
+    loaded = net.load_report
+    about = {"model": model or (str(loaded.directory) if loaded else ""), "request": record["request"]}
+    write = partial(_write_table, videos=videos, about=about)
+    result.table = merge_outputs(
+        folder / TABLE, parts, result, names=videos, awaited=made_of, request=request, write=write, label=about["model"]
+    )
+    return result
+
+
+def _by_full_path(inputs: StrPath | Sequence[StrPath]) -> Sources:
+    """Find videos and name them by their full path, since names can repeat in several folders."""
+    given = [inputs] if isinstance(inputs, str | os.PathLike) else [*inputs]
+    found = [find_motion_sources(each) for each in given] or [find_sources(given)]
+    resolve_folder = cache(Path.resolve)
+
+    def resolve(path: Path) -> Path:
+        return path.resolve() if path.name == ".." or path.is_symlink() else resolve_folder(path.parent) / path.name
+
+    places = dict.fromkeys(resolve(source.paths[0]) for some in found for source in some.items)
+    items = tuple(Source((place,), "/".join(place.parts[1:]), "video") for place in places)
+    left_out = sum((Counter(some.left_out.files) for some in found), Counter[str]())
+    return Sources(items, LeftOut(left_out, sum(some.left_out.comments for some in found)))
+
+
+def _write_table(
+    path: Path, outputs: Mapping[str, Path], state: str, *, videos: Mapping[str, str], about: Mapping[str, Any]
+) -> None:
+    """Write the table of an index; a `WriteTable`, given the paths of the videos by name and `MomentIndex.about`.
+
+    Motion and appearance are projected on their principal axes. Motion is whitened, since the few axes that most
+    motions share would dominate the similarity.
+    """
+    from safetensors.torch import save_file
+
+    parts = [*outputs.values()]
+    seconds, strengths = ([*_columns(parts, name)] for name in ("seconds", "strength"))
+    count = sum(map(len, seconds))
+    halves, whitening = (1, CLIP_WHITENING) if "descriptor" in about["request"] else (2, WHITENING)
+    variances, motion_axes = _principal(_moments(parts, "motion")[1], halves * count, 2 * MOTION_AXES // halves)
+    motion_axes = (motion_axes * (variances + whitening * variances[-1]).clamp_min(1e-12).rsqrt()).float()
+    centre, products = _moments(parts, "looks")
+    if count == 1:
+        centre = torch.zeros_like(centre)  # else nothing of it would be left
+    looks_axes = _principal(products - centre.outer(centre), count, LOOKS_AXES)[1].float()
+    centre = centre.float()
+    motion = [
+        project_motion(rows, motion_axes) * (strength >= STILL)[:, None]
+        for rows, strength in zip(_columns(parts, "motion"), strengths, strict=True)
+    ]
+    table = {
+        "video": torch.arange(len(parts)).repeat_interleave(torch.tensor([len(part) for part in seconds])),
+        "seconds": torch.cat(seconds),
+        "strength": torch.cat(strengths),
+        "motion": torch.cat(motion),
+        "looks": torch.cat([project_appearance(rows, centre, looks_axes) for rows in _columns(parts, "looks")]),
+        "motion_axes": motion_axes.contiguous(),
+        "looks_axes": looks_axes.contiguous(),
+        "looks_centre": centre,
+    }
+    facts = {"videos": [videos[name] for name in outputs], **about}
+    save_file(table, path, {STATE: state} | {name: json.dumps(value) for name, value in facts.items()})
+
+
+def _columns(parts: Iterable[Path], name: str) -> Iterator[Tensor]:
+    """Read one array of each video in turn: together they may not fit into memory."""
+    from safetensors import safe_open
+
+    for part in parts:
+        with safe_open(part, framework="pt") as file:
+            yield file.get_tensor(name)
+
+
+def _moments(parts: Iterable[Path], name: str) -> tuple[Tensor, Tensor]:
+    """Return the mean (D,) and the mean outer product (D, D) of an array's vectors, in float64."""
+    count, total, products = 0, torch.zeros(()), torch.zeros(())
+    for rows in _columns(parts, name):
+        vectors = rows.float().flatten(0, -2)
+        count += len(vectors)
+        total = total + vectors.sum(dim=0).double()
+        products = products + (vectors.T @ vectors).double()
+    return total / count, products / count
+
+
+def _principal(products: Tensor, count: int, most: int) -> tuple[Tensor, Tensor]:
+    """Return the variances (C,) along principal axes (D, C), the strongest last; all axes if there are few vectors."""
+    variances, axes = torch.linalg.eigh(products)
+    kept = slice(-most if count > len(products) else 0, None)
+    return variances[kept].clamp_min(0), axes[:, kept]

@@ -1,0 +1,187 @@
+"""Describe short windows of a video by their motion and their appearance."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from midway_hub._utils.batching import Batcher, Marked, mark_first
+from midway_hub.actions.descriptor import DESCRIPTOR, FrameFeatures, describe, frame_features
+from midway_hub.inference.features import Rows, model_inputs
+from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings
+from midway_hub.media.clip import Frame
+from midway_hub.media.video import open_video
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.processing import MidwayImageProcessor
+from midway_hub.processing.validation import need_finite
+
+CAMERA_EMPHASIS = 3.0  # a pan or a zoom distracts from an action's class, but is something that people search for
+TOO_SHORT = "too short: motion needs two frames {:g} s apart; index with a smaller --frame-interval to include it"
+
+
+class Described(NamedTuple):
+    """Descriptor of a window."""
+
+    motion: Tensor  # (2, K), the mean motion of its first and second half, see `describe_frames`
+    looks: Tensor  # (D,), the mean CLS token
+    strength: float  # mean norm of `motion`: 0 where nothing changes
+    clip: Tensor | None = None  # (1, C), the motion vector of `embed_clip`; None without dynamics
+
+    def indexed_motion(self, uses_clip: bool) -> Tensor:
+        """Return the motion as an index stores it; indexes of earlier releases do not use `clip`."""
+        return self.clip if uses_clip and self.clip is not None else self.motion
+
+
+@dataclass(frozen=True)
+class WindowSettings:
+    """How videos are cut into windows."""
+
+    length: float = 2.0  # length of a window in seconds
+    step: float = 1.0  # seconds from the start of one to the next
+    apart: float = 0.5  # seconds between sampled frames
+
+    def __post_init__(self) -> None:
+        for name in ("length", "step", "apart"):
+            value = getattr(self, name)
+            if not (math.isfinite(value) and 0 < value <= 24 * 3600):
+                raise ValueError(f"{name} must be a positive number of seconds (at most 24 hours), got {value:g}")
+        if self.apart > min(self.length, self.step):
+            raise ValueError(
+                f"the frame interval of {self.apart:g} s is too long for windows of {self.length:g} s with a step of "
+                f"{self.step:g} s; use a smaller --frame-interval, or a longer window and step"
+            )
+
+    @property
+    def pairs(self) -> int:
+        """Pairs of neighbouring frames in a window."""
+        return max(1, round(self.length / self.apart))
+
+    def spans(self, frames: int) -> list[tuple[int, int]]:
+        """Return the first and last of so many sampled frames for every window; a short video is one window."""
+        last, stride = frames - 1, max(1, round(self.step / self.apart))
+        starts = list(range(0, max(1, last - self.pairs + 1), stride))
+        if starts[-1] + self.pairs < last:
+            starts.append(last - self.pairs)
+        return [(start, min(start + self.pairs, last)) for start in starts]
+
+
+@dataclass(frozen=True)
+class WindowJob(Extractor):
+    """Describes every window of a video; rows are as in `Described`, and `seconds` (W, 2) its start and end."""
+
+    settings: Settings
+    windows: WindowSettings
+    uses_clip: bool = False  # whether `Described.clip` is stored as the motion
+
+    @property
+    def request(self) -> dict[str, Any]:
+        descriptor = {"descriptor": DESCRIPTOR} if self.uses_clip else {}
+        return {"kind": "moments", "length": self.windows.length, "step": self.windows.step, **descriptor}
+
+    def count(self, frames: Frames) -> int:
+        if len(frames) < 2:
+            raise ValueError(TOO_SHORT.format(self.windows.apart))
+        return len(self.windows.spans(len(frames)))
+
+    def compute(self, sources: Iterable[Iterable[Frame]]) -> Generator[Iterator[tuple[Frame, FrameFeatures]]]:
+        batcher = self.settings.batcher()
+
+        def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameFeatures]:
+            images = model_inputs(batcher, self.settings.processor, frames)
+            return frame_features(self.settings.net, batcher, images, with_latents=True)
+
+        return batcher.map_clips(encode, sources)
+
+    def rows(self, frames: Frames, results: Iterator[tuple[Frame, FrameFeatures]]) -> Iterator[Rows]:
+        net = self.settings.net
+        starts = {last: first for first, last in self.windows.spans(len(frames))}
+        recent: deque[FrameFeatures] = deque(maxlen=self.windows.pairs + 1)
+        for last, (_, frame) in enumerate(results):
+            recent.append(frame)
+            if last in starts:
+                window = _describe_window(net, [*recent])
+                yield {
+                    "motion": window.indexed_motion(self.uses_clip)[None].half().numpy(),
+                    "looks": window.looks[None].numpy(),
+                    "strength": np.array([window.strength], dtype=np.float32),
+                    "seconds": frames.timestamps[None, [starts[last], last]],
+                }
+
+
+def _encode_clip(net: MidwayNetwork, batches: Iterable[Tensor]) -> list[FrameFeatures]:
+    """Encode the frames of one clip, given as normalised batches (n, 3, H, W)."""
+    images = mark_first(image for batch in batches for image in batch)
+    return [*frame_features(net, Batcher(net.device), images, with_latents=True)]
+
+
+def _describe_window(net: MidwayNetwork, frames: Sequence[FrameFeatures]) -> Described:
+    window = pooled(*_appearance_and_motion(frames))
+    if not net.config.dynamics:
+        return window
+    _, motion = describe(frames, with_latents=not net.config.has_warp_dynamics, camera_emphasis=CAMERA_EMPHASIS)
+    return window._replace(clip=motion[None])
+
+
+def _appearance_and_motion(frames: Sequence[FrameFeatures]) -> tuple[Tensor, Tensor]:
+    latents = [frame.latents.flatten() for frame in frames[1:] if frame.latents is not None]
+    moves = torch.stack(latents) if latents else torch.zeros(len(frames) - 1, 1)
+    return torch.stack([frame.cls for frame in frames]), moves
+
+
+def describe_frames(net: MidwayNetwork, batches: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield the arguments of `pooled` for consecutive frames, given as normalised batches (n, 3, H, W).
+
+    They are the CLS tokens (T, D), and the flattened `FrameFeatures.latents` (T-1, K): zero between equal frames, and
+    negated for reversed ones. Without dynamics, K is 1 and the motion is zero.
+    """
+    yield _appearance_and_motion(_encode_clip(net, batches))
+
+
+def pooled(looks: Sequence[Tensor] | Tensor, moves: Sequence[Tensor] | Tensor) -> Described:
+    """Pool the appearance of a window's frames and the motion between them."""
+    half = (len(moves) + 1) // 2
+    halves = torch.stack([torch.stack([*part]).mean(dim=0) for part in (moves[:half], moves[-half:])])
+    return Described(halves, torch.stack([*looks]).mean(dim=0), float(torch.linalg.vector_norm(halves, dim=1).mean()))
+
+
+def describe_moment(
+    net: MidwayNetwork,
+    video: Path,
+    at: float | None = None,
+    *,
+    windows: WindowSettings,
+    processor: MidwayImageProcessor,
+    reader: str = "auto",
+    stretch: bool = False,
+) -> tuple[Described, float, float]:
+    """Describe one window of a video, as an index does, and return also its start and end in seconds.
+
+    `at` is its middle in seconds; default: the middle of the video.
+    """
+    with open_video(video, reader=reader, stretch=stretch) as opened:
+        step = max(1, round(windows.apart * opened.fps))
+        pairs = min(windows.pairs, (len(opened) - 1) // step)
+        if pairs < 1:
+            raise ValueError(f"{video}: {TOO_SHORT.format(windows.apart)}")
+        middle = opened.index_at(opened.duration / 2 if at is None else at)
+        first = min(max(0, middle - pairs * step // 2), len(opened) - 1 - pairs * step)
+        numbers = range(first, first + pairs * step + 1, step)
+        frames = torch.from_numpy(opened.get_frames(numbers, full_depth=True)).movedim(-1, 1)
+        start, end = opened.timestamps[[numbers[0], numbers[-1]]].tolist()
+    parts = (processor(part)["pixel_values"].to(net.device) for part in frames.split(8))
+    found = _describe_window(net, _encode_clip(net, parts))
+    need_finite(found.looks, "the embedding of the query")
+    return found, start, end
+
+
+def usual_processor(net: MidwayNetwork) -> MidwayImageProcessor:
+    """Return the default processor: 16 patches along the short side, which is fast and accurate enough."""
+    return net.image_processor.with_short_side(16 * net.config.patch_size)

@@ -1,0 +1,143 @@
+"""An index of windows of videos, stored in one memory-mapped table."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal, get_args
+
+import torch.nn.functional as F
+from torch import Tensor
+
+from midway_hub.inference.feature_files import read_metadata
+from midway_hub.media.files import IS_WINDOWS, damaged
+from midway_hub.media.sources import StrPath
+from midway_hub.retrieval.descriptors import Described
+
+STILL = 0.006
+"""Strength of motion below which a window counts as still, tuned with `midway_pico`: noise and flicker give less, a few
+percent of moving pixels more."""
+
+By = Literal["motion", "looks", "both"]
+WAYS: tuple[By, ...] = get_args(By)
+RECORD, TABLE, PARTS = "index.json", "windows.safetensors", "videos"
+COLUMNS = ("video", "seconds", "strength", "motion", "looks", "motion_axes", "looks_axes", "looks_centre")
+REMEDY = "delete it and run `midway-hub index` again; finished videos are not processed twice"
+
+
+@dataclass(frozen=True)
+class Moment:
+    """A window of a video."""
+
+    video: str  # its path
+    start: float  # in seconds
+    end: float  # in seconds
+    score: float  # cosine similarity to the query
+
+
+@dataclass(frozen=True)
+class MomentIndex:
+    """W windows of videos."""
+
+    videos: tuple[str, ...]  # paths of the videos
+    video: Tensor  # (W,) int64, index of each window's video
+    seconds: Tensor  # (W, 2) float64, start and end
+    strength: Tensor  # (W,) of the motion, as in `Described`
+    motion: Tensor  # (W, A), or (W, 2·A) of both halves: along `motion_axes`, of norm 1, or zero where nothing moves
+    looks: Tensor  # (W, C), CLS tokens relative to `looks_centre`, along `looks_axes`, of norm 1
+    motion_axes: Tensor  # (K, A)
+    looks_axes: Tensor  # (D, C)
+    looks_centre: Tensor  # (D,)
+    about: Mapping[str, Any]  # how it was made
+
+    def __len__(self) -> int:
+        return len(self.video)
+
+    @property
+    def stretched(self) -> bool:
+        """Whether each clip's range of values was stretched."""
+        return bool(self.about["request"].get("stretch"))
+
+    @classmethod
+    def open(cls, folder: StrPath) -> MomentIndex:
+        from safetensors import safe_open
+
+        path = Path(folder) / TABLE
+        if not path.exists():
+            begun = "no finished index" if (Path(folder) / RECORD).exists() else "no index"
+            raise FileNotFoundError(
+                f"there is {begun} in {folder}; build it with `midway-hub index VIDEOS -o {folder}`"
+            )
+        try:
+            about = {name: json.loads(text) for name, text in read_metadata(path).items()}
+            videos = tuple(about.pop("videos"))
+            with safe_open(path, framework="pt") as file:
+                tensors = {name: file.get_tensor(name) for name in COLUMNS}
+            if IS_WINDOWS:  # a mapped table could not be extended
+                tensors = {name: tensor.clone() for name, tensor in tensors.items()}
+        except (ValueError, KeyError) as error:
+            raise damaged(path, str(error), REMEDY) from None
+        return cls(videos=videos, about=about, **tensors)
+
+    def scores(self, wanted: Described, by: By) -> Tensor:
+        """Return the cosine similarity (W,) of every window in motion, appearance, or the mean of both."""
+        if by not in WAYS:
+            raise ValueError(f"by must be one of {', '.join(WAYS)}, got {by!r}")
+        if by != "looks":
+            if not self.strength.any():
+                raise ValueError(
+                    "this index has no motion embeddings because its model has no dynamics; use --by appearance "
+                    "(by='looks' in Python)"
+                )
+            if wanted.strength < STILL:
+                raise ValueError(
+                    "nothing moves in the query clip at that time; choose another time, or use --by appearance "
+                    "(by='looks' in Python)"
+                )
+            query = wanted.indexed_motion("descriptor" in self.about.get("request", {}))
+            motion = self.motion @ project_motion(query, self.motion_axes)
+            if by == "motion":
+                return motion
+        looks = self.looks @ project_appearance(wanted.looks, self.looks_centre, self.looks_axes)
+        return looks if by == "looks" else (motion + looks) / 2
+
+    def nearest(
+        self, wanted: Described, *, by: By = "motion", count: int = 10, without: tuple[str, float, float] | None = None
+    ) -> list[Moment]:
+        """Return the most similar moments, the best first; of overlapping windows only the best.
+
+        Args:
+            by: `"motion"`, `"looks"` or `"both"`.
+            without: A video, start and end in seconds to exclude.
+        """
+        if count < 1:
+            raise ValueError(f"count must be at least 1, got {count}")
+        scores, taken = self.scores(wanted, by), 8 * count
+        while True:
+            best = scores.topk(min(taken, len(self)))
+            found = [] if without is None else [Moment(*without, 1.0)]
+            for row, score in zip(best.indices.tolist(), best.values.tolist(), strict=True):
+                video, (start, end) = self.videos[int(self.video[row])], self.seconds[row].tolist()
+                if not any(each.video == video and start < each.end and each.start < end for each in found):
+                    found.append(Moment(video, start, end, score))
+            found = found[without is not None :]
+            if len(found) >= count or taken >= len(self):
+                return found[:count]
+            taken *= 8
+
+
+def project_motion(halves: Tensor, axes: Tensor) -> Tensor:
+    """Project the motion of windows (..., 2, K) onto the index's axes, (..., 2·A), with norm 1."""
+    return unit((halves.float() @ axes).flatten(-2))
+
+
+def project_appearance(looks: Tensor, centre: Tensor, axes: Tensor) -> Tensor:
+    """Project the appearance of windows (..., D) onto the index's axes, (..., C), with norm 1."""
+    return unit((looks.float() - centre) @ axes)
+
+
+def unit(vectors: Tensor) -> Tensor:
+    """Normalise vectors (..., D); zero stays zero."""
+    return F.normalize(vectors, dim=-1)

@@ -1,0 +1,104 @@
+"""How much of the flow masks explain, each by a quadratic motion model (Guess What Moves, section 3.1)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import numpy as np
+import torch
+from torch import Tensor
+
+RIDGE = 1e-10  # ridge term of the normal equations, per pixel, so that empty masks have a solution: zero motion
+TERMS = 6
+LEAST = 0.05  # error of good flow estimates in squared pixels; smaller residuals are not distinguished
+
+
+def quadratic_terms(height: int, width: int, *, device: torch.device | str = "cpu") -> Tensor:
+    """Return x, y, x², y², xy and 1 at every pixel, (6, H·W) float64; x and y are column/W and row/H, from 0 to 1."""
+    exact = torch.float32 if torch.device(device).type == "mps" else torch.float64  # MPS has no float64
+    rows, columns = (torch.arange(side, dtype=exact, device=device) / side for side in (height, width))
+    y, x = torch.meshgrid(rows, columns, indexing="ij")
+    return torch.stack([x, y, x * x, y * y, x * y, torch.ones_like(x)]).flatten(1)
+
+
+def explained_flow(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, ridge: float = RIDGE) -> Tensor:
+    """Reconstruct flow from one quadratic motion per mask: the sum over masks of mask times polynomial.
+
+    Each polynomial is the least-squares fit of mask times flow by mask times terms. Everything is differentiable.
+
+    Args:
+        flow: (B, C, H, W) in pixels: x and y, of one flow out of the frame or of several.
+        masks: (B, K, H, W) from 0 to 1.
+        known: (B, H, W) bool, pixels with valid flow; default: all.
+    """
+    known = check_masks(flow, masks, known)
+    terms = quadratic_terms(flow.shape[-2], flow.shape[-1], device=flow.device)
+    seen = torch.where(known[:, None], flow, 0.0).flatten(2).to(terms)
+    weights = (masks * known[:, None]).flatten(2).to(terms) ** 2 / terms.shape[1]
+    left = (weights @ (terms[:, None] * terms).flatten(0, 1).mT).unflatten(-1, (TERMS, TERMS))
+    right = weights @ (seen[:, :, None] * terms).flatten(1, 2).mT  # (B, K, C·6)
+    right = right.unflatten(-1, (flow.shape[1], TERMS)).mT
+    identity = torch.eye(TERMS, dtype=terms.dtype, device=terms.device)
+    fitted = torch.linalg.solve_ex(left + ridge * identity, right).result  # `solve` would wait for the device
+    motions = (fitted.mT @ terms).unflatten(-1, flow.shape[-2:])  # (B, K, C, H, W)
+    return (masks[:, :, None].to(terms) * motions).sum(dim=1).to(flow.dtype)
+
+
+def unexplained(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, ridge: float = RIDGE) -> Tensor:
+    """Return the mean squared residual (B,) of `explained_flow` over channels and known pixels."""
+    known = check_masks(flow, masks, known)
+    difference = torch.where(known[:, None], explained_flow(flow, masks, known, ridge=ridge) - flow, 0.0)
+    return difference.square().sum(dim=(1, 2, 3)) / (flow.shape[1] * known.sum(dim=(1, 2)).clamp(min=1))
+
+
+def left_of_flow(
+    flow: Tensor,
+    masks: Tensor,
+    known: Tensor | None = None,
+    *,
+    largest: float | None = None,
+    ridge: float = RIDGE,
+    least: float = LEAST,
+) -> tuple[Tensor, Tensor]:
+    """Return the residual of the masks, and that of a single motion of the whole frame, (B,) each.
+
+    Flow is clamped to `largest` pixels along either axis, and the second residual to at least `least` squared pixels,
+    so that frames that move as one, or not at all, count little.
+    """
+    if largest is not None:
+        flow = flow.clamp(-largest, largest)
+    with torch.no_grad():
+        whole = unexplained(flow, torch.ones_like(masks[:, :1]), known, ridge=ridge)
+    return unexplained(flow, masks, known, ridge=ridge), whole.clamp(min=least)
+
+
+def check_masks(flow: Tensor, masks: Tensor, known: Tensor | None) -> Tensor:
+    """Return the known pixels with finite flow, (B, H, W) bool; a ValueError says which shapes do not match."""
+    batch, _, *size = flow.shape
+    if flow.ndim != 4 or flow.shape[1] % 2 or masks.ndim != 4 or masks.shape[0] != batch:
+        raise ValueError(
+            f"expected flow (B, C, H, W) with even C and masks (B, K, H, W), got {[*flow.shape]} and {[*masks.shape]}"
+        )
+    if [*masks.shape[2:]] != size:
+        raise ValueError(
+            f"the masks are {masks.shape[2]}×{masks.shape[3]} pixels (height×width), but the flow is "
+            f"{size[0]}×{size[1]}; resize the masks to match"
+        )
+    finite = flow.isfinite().all(dim=1)
+    return finite if known is None else finite & known
+
+
+FlowBetween = Callable[[int, int], np.ndarray]
+"""Returns the flow (2, H, W) in pixels between two frames by their numbers, NaN where unknown."""
+
+
+def shares_explained_by(frames: Iterable[tuple[Tensor, Tensor]]) -> dict[str, np.ndarray]:
+    """Do as `explained_shares`, given the flows (P, 2, h, w) and the masks (K, h, w) of each frame."""
+    shares: dict[str, list[float]] = {"masks": [], "one motion": []}
+    for flow, frame_masks in frames:
+        masks = frame_masks.expand(len(flow), -1, -1, -1)
+        whole = torch.ones_like(masks[:, :1])
+        length = unexplained(flow, torch.zeros_like(whole)).sum().clamp(min=1e-9)
+        for name, each in (("masks", masks), ("one motion", whole)):
+            shares[name].append(float(1 - unexplained(flow, each).sum() / length))
+    return {name: np.array(values) for name, values in shares.items()}

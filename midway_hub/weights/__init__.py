@@ -1,1 +1,0 @@
-"""Checkpoints that ship inside the package, one folder per registry name."""

@@ -1,0 +1,77 @@
+"""The experimental motion segmenter as a method of `evaluate segment-motion`."""
+
+from collections.abc import Iterator
+from typing import Literal
+
+import numpy as np
+
+from midway_hub._utils.reuse import IDENTITY, network_identity
+from midway_hub.checkpoints.verify import weights_digest
+from midway_hub.experimental import motion_masks
+from midway_hub.experimental.motion_segmenter import MotionSegmenter
+from midway_hub.tracking.explained_flow import FlowBetween
+from midway_hub.tracking.moving_section import seen_size
+from midway_hub.training.evaluation.motion import MovingVideo
+
+
+class SegmenterMasks:
+    """Masks from a motion segmenter, which takes single frames as input.
+
+    Args:
+        short_side: Short side of the segmenter's input in pixels.
+        merge: How its masks are merged into two segments: by the video's `motion`, or by their appearance (`looks`).
+            The paper merges by appearance, which needs no flow.
+        steps: Training steps on each video before it is segmented (test-time adaptation).
+        lr: Learning rate of those steps.
+    """
+
+    def __init__(
+        self,
+        net: MotionSegmenter,
+        *,
+        name: str = "masks",
+        short_side: int = motion_masks.SHORT_SIDE,
+        merge: Literal["motion", "looks"] = "motion",
+        steps: int = 0,
+        lr: float = 1e-4,
+    ) -> None:
+        if merge not in ("motion", "looks"):
+            raise ValueError(f"merge must be 'motion' or 'looks' (--merge appearance), got {merge!r}")
+        self.net = net
+        self.name = name
+        self._short_side = short_side
+        self._merge = merge
+        self._steps = steps
+        self._lr = lr
+        self.settings = {
+            "kind": "motion segmenter",
+            "sha256": weights_digest(net),
+            IDENTITY: {"network": network_identity(net)},
+            "short_side": short_side,
+            "merge": merge,
+            "adaptation": {"steps": steps, "lr": lr} if steps else None,
+        }
+
+    def __call__(self, video: MovingVideo, flow: FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
+        indices = list(video.numbers)
+        first = video.frame(indices[0])
+        frame_size = (first.shape[0], first.shape[1])
+        input_size = seen_size(frame_size, self._short_side, self.net.patch_size)
+
+        # Test-time adaptation and merging by motion both need the flow of the video.
+        net = self.net
+        segments = None
+        frames = None
+        if self._merge == "motion" or self._steps:
+            frames = [video.frame(index) for index in range(len(video))]
+            frames_and_flow = motion_masks.Moves.gathered(net, frames, flow, input_size)
+            net = motion_masks.adapted(net, frames_and_flow, steps=self._steps, lr=self._lr)
+            segments = motion_masks.sides_of(net, frames_and_flow) if self._merge == "motion" else None
+
+        # Predict the masks of the annotated frames, and take the union of those in the moving segment.
+        predictions = [
+            motion_masks.mark(net, frames[index] if frames else video.frame(index), input_size) for index in indices
+        ]
+        is_moving = motion_masks.moving_sides(predictions, segments)
+        for index, prediction, selected in zip(indices, predictions, is_moving, strict=True):
+            yield index, prediction.moving(selected, frame_size)
