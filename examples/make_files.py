@@ -5,8 +5,7 @@ from pathlib import Path
 
 from PIL import Image
 
-from midway_hub import open_video
-from midway_hub.media.samples import sample_clip
+from midway_hub import open_video, sample_clip
 from midway_hub.media.video.writer import write_video
 
 for folder in ("videos", "labelled/images", "labelled/labels", "actions/forward", "actions/backward"):

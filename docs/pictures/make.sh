@@ -19,7 +19,7 @@ from PIL import Image
 
 from midway_hub import open_video
 from midway_hub.media.video.writer import write_video
-from midway_hub.media.samples import sample_clip
+from midway_hub import sample_clip
 
 first, stop, name, scale = sys.argv[1:]
 with open_video(sample_clip()) as video:

@@ -35,11 +35,12 @@ REFERENCE = {
     ),
     "Frames and videos": (
         *("midway_hub.MidwayImageProcessor", "midway_hub.open_video", "midway_hub.media.video.FrameReader"),
-        *("midway_hub.MotionStream", "midway_hub.media.samples.sample_clip"),
+        *("midway_hub.MotionStream", "midway_hub.sample_clip"),
     ),
     "Checkpoints": (
         *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.load_report.LoadReport"),
         *("midway_hub.list_models", "midway_hub.load_encoder", "midway_hub.registry"),
+        "midway_hub.checkpoints",
     ),
     "Processing files": ("midway_hub.inference", "midway_hub.load_features", "midway_hub.load_motion"),
     "Analysis": (

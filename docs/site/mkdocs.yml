@@ -59,6 +59,7 @@ nav:
   - Model:
       - The model: docs/model.md
       - Benchmarks: docs/numbers.md
+      - Glossary: docs/glossary.md
   - Train:
       - Pretraining: docs/training.md
       - Many GPUs: docs/clusters.md

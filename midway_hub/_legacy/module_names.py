@@ -307,6 +307,7 @@ WAS: dict[str, str] = {
     "checkpoints.prefetch": "hub.prefetch",
     "checkpoints.publishing": "hub.publishing",
     "training.commands.evaluating.options": "training.commands._evaluating",
+    "_utils.moved": "_moved",
 }
 """Today's modules, and the old ones that are found there now, all below `midway_hub`; `a.{b,c}` is a.b and a.c."""
 
@@ -351,7 +352,6 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "training.methods": {
         "training.methods.baselines": "Cmp Croco Densecl Dora Dynamo DynamoWindow Flowe Poodle Tcore Tdv",
     },
-    "training.runs.cached_videos": {"training.data.examples": "MIN_CHANGE MIN_MOVING_SHARE"},
     "hub.resolution": {
         "hub.resolved": "Resolved",
         "hub.paths": "looks_like_path missing_path",

@@ -26,7 +26,7 @@ def site(tmp_path_factory):
 
 
 def test_every_page_is_there_and_fetches_nothing(site):
-    pages = [page.relative_to(ROOT).with_suffix(".html") for page in (ROOT / "docs").glob("*.*")]
+    pages = [page.relative_to(ROOT).with_suffix(".html") for page in (ROOT / "docs").glob("*.md")]
     assert all((site / page).is_file() for page in pages)
     for page in site.rglob("*.html"):
         fetched = re.findall(r"<(?:script|link|img)[^>]+(?:src|href)=\"?(https?://[^\s\">]+)", page.read_text())

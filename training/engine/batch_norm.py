@@ -7,8 +7,6 @@ import torch.distributed as dist
 from timm.layers import convert_sync_batchnorm
 from torch import Tensor, nn
 
-from midway_hub.training.methods.losses import at_least_float32
-
 
 def synchronise_batch_norm(network: nn.Module, device: torch.device) -> None:
     """Make the BatchNorm layers of a network compute their statistics over all processes.
@@ -38,7 +36,7 @@ class SharedBatchNorm2d(nn.BatchNorm2d):
 
         with torch.autocast(input.device.type, enabled=False):
             # Per-channel mean and variance; the processes may have different batch sizes.
-            values = at_least_float32(input)
+            values = input.to(torch.promote_types(input.dtype, torch.float32))
             count = _all_reduce_sum(values.new_tensor([values.numel() / values.shape[1]]))
             mean = _all_reduce_sum(values.sum(dim=(0, 2, 3))) / count
             centred = values - mean[:, None, None]

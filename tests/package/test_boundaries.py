@@ -1,0 +1,93 @@
+"""The boundaries of the tree: what the model needs, what is only imported on first use, and what is public."""
+
+import ast
+import subprocess
+import sys
+
+import pytest
+from locations import ROOT
+from releases import look_up, public_names
+from source_trees import imports_in, tree_of
+
+PACKAGE = ROOT / "midway_hub"
+SET_APART = {"experimental", "_legacy", "baselines"}
+PUBLIC_API = ROOT / "docs" / "public_api.txt"
+
+EVERYDAY_USE = """
+import sys
+import numpy as np
+import midway_hub as mh
+from midway_hub.training.__main__ import app
+
+mh.MidwayNetwork.from_pretrained("midway_pico_flow_v2", cache_dir="cache")  # composed here for the first time
+mh.MidwayNetwork.from_pretrained("midway_dino_s16")
+
+with mh.open_video(mh.sample_clip()) as video:
+    clip = video.get_frames([200, 202, 204])[:, 40:232:3, :320:3]
+mask = np.zeros(clip.shape[1:3], np.uint8)
+mask[10:40, 20:60] = 1
+mh.flow(clip).plot()
+mh.propagate(clip, mask, size=56)
+for task in (mh.segment, mh.track, mh.segment_motion, mh.embed, mh.motion, mh.embed_clip):
+    task(clip, size=56)
+
+app(["pretrain", "smoke", "steps=1", "data.workers=0", "data.world.textures.tiles=4"], standalone_mode=False)
+print(*sys.modules)
+"""
+
+
+def imported_modules(nodes):
+    """Return the modules that import statements name, and what they take from them as if it were a module too."""
+    names = set()
+    for node in nodes:
+        prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+        names |= {prefix + alias.name for alias in node.names}
+    return names
+
+
+def is_set_apart(module):
+    return module.startswith("midway_hub.") and not SET_APART.isdisjoint(module.split("."))
+
+
+@pytest.mark.whole
+def test_everyday_use_imports_nothing_that_is_set_apart(tmp_path):
+    result = subprocess.run([sys.executable, "-c", EVERYDAY_USE], cwd=tmp_path, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    modules = result.stdout.splitlines()[-1].split()
+    assert "midway_hub.training.methods.midway" in modules
+    assert list(filter(is_set_apart, modules)) == []
+
+
+def test_living_code_imports_what_is_set_apart_only_on_first_use():
+    files = [*PACKAGE.rglob("*.py"), *(ROOT / "training").rglob("*.py")]
+    for file in (file for file in files if SET_APART.isdisjoint(file.relative_to(ROOT).parts)):
+        at_import = [node for node in tree_of(file).body if isinstance(node, ast.Import | ast.ImportFrom)]
+        assert list(filter(is_set_apart, imported_modules(at_import))) == [], file
+
+
+@pytest.mark.parametrize(
+    ("folder", "above"),
+    [
+        ("hub", ("models", "config", "processing", "checkpoints")),
+        ("processing", ("models", "config", "checkpoints")),
+        ("models", ("checkpoints", "inference", "tracking", "training", "cli")),
+    ],
+)
+def test_model_api_has_no_circle(folder, above):
+    forbidden = tuple(f"midway_hub.{name}." for name in above)
+    for file in (PACKAGE / folder).rglob("*.py"):
+        imported = imported_modules(imports_in(tree_of(file)))
+        assert [name for name in imported if f"{name}.".startswith(forbidden)] == [], file
+
+
+def test_top_of_the_package_is_small():
+    entries = [path for path in PACKAGE.iterdir() if path.suffix == ".py" or (path / "__init__.py").is_file()]
+    assert len([path for path in entries if path.name != "model_cards"]) <= 24
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_public_api_is_the_listed_one():
+    listed = [line for line in PUBLIC_API.read_text(encoding="utf-8").splitlines() if line and line[0] != "#"]
+    assert sorted(set(public_names()) - set(listed)) == []
+    for name in listed:
+        look_up(name)
