@@ -107,7 +107,7 @@ def test_reading_without_pread(monkeypatch):
     ],
 )
 def test_pretraining_resumes(folder, monkeypatch, recipe):
-    monkeypatch.setattr("midway_hub.training.runs.cached_videos.HELD_OUT_PAIRS", 8)
+    monkeypatch.setattr("midway_hub.training.runs.validation.CACHED_PAIRS", 8)
     write_clip(folder / "videos/été 日本.mp4", 40, rate=8)
     succeed(run_training("pretrain", *recipe.split(), "steps=2", "--run-dir", folder / "run"))
     before = mh.MidwayNetwork.from_pretrained("run/export")

@@ -62,13 +62,14 @@ def describe_name(name):
 
 
 def public_names():
-    """Return the dotted names in every `__all__`, and those that the documentation imports."""
+    """Return the dotted names in the `__all__` of every public module, and those that the documentation imports."""
     names = set()
     for path in [*(ROOT / "midway_hub").rglob("*.py"), *(ROOT / "training").rglob("*.py")]:
         if any(ast.unparse(node).startswith("__all__ =") for node in ast.parse(path.read_bytes()).body):
             parts = path.relative_to(ROOT).with_suffix("").parts
             module = ".".join(["midway_hub", *(part for part in parts if part not in ("midway_hub", "__init__"))])
-            names |= {f"{module}.{name}" for name in import_module(module).__all__}
+            if "._" not in module:
+                names |= {f"{module}.{name}" for name in import_module(module).__all__}
 
     for page in [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "examples").glob("*.ipynb")]:
         for module, imported in re.findall(r"from (midway_hub[\w.]*) import ([\w, ]+)", page.read_text("utf-8")):

@@ -7,7 +7,7 @@ start:
   layer_decay: 0.8
 method:
   name: midway
-  base_lr: 1.0e-4             # a fifth of its pretraining rate
+  base_lr: 5.0e-4             # x 64/256 = 1.25e-4, a third of its pretraining rate
   warmup_epochs: 5            # 50 steps
   teacher_momentum: 0.99      # low, so that the teacher (used for features) catches up within a few hundred steps
   weight_decay_end: 0.04

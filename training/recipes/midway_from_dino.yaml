@@ -7,6 +7,4 @@ start:
   weights: timm:vit_small_patch16_224.dino
   layer_decay: 0.7            # new dynamics need the paper's rate, and the pretrained blocks a lower one
 method:
-  base_lr: 5.0e-4
   warmup_epochs: 100          # 1,000 steps
-  teacher_momentum: 0.996

@@ -22,7 +22,11 @@ class Revision(NamedTuple):
     new: Any
 
 
-REVISIONS = (Revision("validation.held_out", 0.0, 0.2),)
+REVISIONS = (
+    Revision("validation.held_out", 0.0, 0.2),
+    Revision("method.base_lr", 1e-4, 5e-4),
+    Revision("method.teacher_momentum", 0.996, 0.99),
+)
 """Changes that affect what a run learns. Add one whenever such a value of a released recipe changes."""
 
 

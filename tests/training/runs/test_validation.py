@@ -104,7 +104,8 @@ def test_too_little_footage_is_named(caplog):
 
 @pytest.mark.whole
 @pytest.mark.parametrize(("overrides", "fails"), [([], False), (["method.base_lr=19.2"], True)])
-def test_too_high_a_learning_rate_is_reported(overrides, fails, caplog):
+def test_too_high_a_learning_rate_is_reported(overrides, fails, caplog, monkeypatch):
+    monkeypatch.setattr("midway_hub.training.runs.validation.ENCODED_PAIRS", 4)
     data = [f"data.path={sample_clip()}", "data.visits_per_step=1", "views={dense_size: 96, global_size: 32}"]
     brief = ["steps=6", "start.head_warmup_steps=0", "method.warmup_epochs=0", "validation.every_steps=6"]
     run = finished(load_config("continue_small", [*data, *brief, *overrides]))
