@@ -1,1 +1,1 @@
-"""Code that only serves programs and files of earlier releases. Nothing else imports it, except on first use."""
+"""Code that only serves the programs, files and checkpoints of earlier releases. It is imported on first use."""

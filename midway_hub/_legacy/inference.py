@@ -1,4 +1,4 @@
-"""The functions of earlier releases, as wrappers. Nothing in the package uses them; `_moved` serves their old paths.
+"""The functions of earlier releases, as wrappers. Nothing in the package uses them; their old paths lead here.
 
 Unlike everywhere else, `size=None` means the original size in the functions for flow and tracks.
 """

@@ -14,7 +14,7 @@ from midway_hub.inference.loading import Estimator
 from midway_hub.inference.moving import MotionSegmentation, MovingOptions
 from midway_hub.inference.sizes import of_one_clip, short_side
 from midway_hub.media.clip import Clip, Frame, size_of
-from midway_hub.tracking.moving_section import seen_size
+from midway_hub.tracking.moving_section import patch_aligned_size
 
 SEGMENTER_FLOW_SIDE = 160  # short side in pixels at which the flow for a segmenter is estimated
 
@@ -29,7 +29,7 @@ class AdaptedSegmentation(MotionSegmentation):
     ) -> None:
         self._clip = clip
         side = short_side(options.size, default=motion_masks.SHORT_SIDE) or min(clip.size)
-        size = seen_size(clip.size, side, net.patch_size)
+        size = patch_aligned_size(clip.size, side, net.patch_size)
 
         # Adapt the segmenter to the flow of a few frames
         flow = _SampledFlow(estimator, clip, size)

@@ -129,7 +129,7 @@ def seen_frames(net: MotionSegmenter | MidwayNetwork, frames: Sequence[np.ndarra
 
 @torch.no_grad()
 def mark(net: MotionSegmenter, frame: np.ndarray, size: tuple[int, int]) -> Marked:
-    """Predict the masks of a frame (H, W, 3) uint8 at an input size from `seen_size`."""
+    """Predict the masks of a frame (H, W, 3) uint8 at an input size from `patch_aligned_size`."""
     images = seen_frames(net, [frame], size)
     maps = torch.cat(net.maps(images), dim=1)
     logits = net.decoder(images, maps)

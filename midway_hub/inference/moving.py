@@ -39,7 +39,13 @@ from midway_hub.models.devices import choose_device
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import MOTION_SEGMENTER
 from midway_hub.tracking.explained_flow import shares_explained_by
-from midway_hub.tracking.moving_section import FLOW_SIDE, MovingSection, NothingMovesError, check_length, seen_size
+from midway_hub.tracking.moving_section import (
+    FLOW_SIDE,
+    MovingSection,
+    NothingMovesError,
+    check_length,
+    patch_aligned_size,
+)
 from midway_hub.tracking.regions import as_image
 from midway_hub.visualization.explained_flow import plot_explained
 from midway_hub.visualization.labels import MOVING, LabelStyle
@@ -182,8 +188,8 @@ class SectionSegmentation(MotionSegmentation):
         self._net = net
         self._flow_options = FlowOptions(batch=options.batch)
         side = short_side(options.size, default=ENCODER_SIDE) or min(self._size)
-        self._reduced_size = seen_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
-        input_size = seen_size(self._size, side, net.config.patch_size)
+        self._reduced_size = patch_aligned_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
+        input_size = patch_aligned_size(self._size, side, net.config.patch_size)
         self._new_section = partial(
             MovingSection,
             net=net,

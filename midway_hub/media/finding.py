@@ -1,7 +1,7 @@
 """Find the images and videos in a user's folders, by one rule for the whole package.
 
-Hidden files do not count, nor what systems, network drives and archivers leave beside the data (`@eaDir`, `__MACOSX`,
-`Thumbs.db`). Links to folders are followed. What cannot be read is named in a warning, and the rest continues.
+Hidden files are skipped, as are the files of operating systems, network drives and archivers (`@eaDir`, `__MACOSX`,
+`Thumbs.db`). Links to folders are followed. An unreadable folder is skipped with a warning.
 """
 
 import logging
@@ -20,7 +20,7 @@ __getattr__ = moved_names(__name__)
 
 logger = logging.getLogger("midway_hub")
 Kind = Literal["image", "video"]
-HEIF_SUFFIXES = (".heic", ".heif", ".hif")  # endings of pictures that Pillow opens with the package pillow-heif
+HEIF_SUFFIXES = (".heic", ".heif", ".hif")  # image extensions that Pillow opens with the package pillow-heif
 
 IMAGE_SUFFIXES = (
     *(".bmp", ".jpeg", ".jpg", ".png", ".tif", ".tiff", ".webp", ".dib", ".j2c", ".j2k", ".jfif", ".jp2", ".jpc"),
@@ -28,7 +28,7 @@ IMAGE_SUFFIXES = (
     *((".avif",) if find_spec("PIL._avif") else ()),
     *(HEIF_SUFFIXES if find_spec("pillow_heif") else ()),
 )
-"""Endings of pictures that Pillow opens here, the usual ones first."""
+"""The image extensions that Pillow can open on this machine, the common ones first."""
 
 VIDEO_SUFFIXES = (
     *(".avi", ".gif", ".mkv", ".mov", ".mp4", ".webm", ".3g2", ".3gp", ".264", ".265", ".amv", ".apng", ".asf"),
@@ -36,17 +36,18 @@ VIDEO_SUFFIXES = (
     *(".m2v", ".m4v", ".mj2", ".mjpeg", ".mjpg", ".mk3d", ".mpe", ".mpeg", ".mpg", ".mpv", ".mts", ".mxf", ".nut"),
     *(".obu", ".ogm", ".ogv", ".qt", ".rm", ".rmvb", ".ts", ".vob", ".wmv", ".wtv", ".y4m"),
 )
-"""Endings of videos that FFmpeg opens, the usual ones first; files of others, such as `.ogg`, mostly hold sound."""
+"""The video extensions that FFmpeg opens, the common ones first. Those mostly used for audio are left out."""
 LIST_SUFFIX = ".txt"
 ANIMATION_FORMATS = ("PNG", "WEBP")  # whose extension does not say whether a file is a still image
 
-_LEFT_BESIDE = {
+_SYSTEM_FILES = {
     *("@eadir", "#recycle", "#snapshot", "@recycle", "@recently-snapshot", "@tmp"),  # Synology, QNAP
     *("$recycle.bin", "recycler", "system volume information", "desktop.ini", "thumbs.db", "ehthumbs.db"),
     *("__macosx", "icon\r", "network trash folder", "temporary items", "lost+found", "__pycache__"),
 }
 
-_SHOWN, _SHOWN_ENDINGS = 10, 6
+_MAX_LISTED_LINKS = 10  # in a warning
+_MAX_LISTED_EXTENSIONS = 6
 
 
 def kind_of(path: str | PurePath) -> Kind | None:
@@ -76,25 +77,25 @@ def is_animation(path: Path) -> bool:
 
 
 def count_endings(endings: Mapping[str, int]) -> str:
-    """Write how many files there are of each ending, the commonest first: `6 .srt, 3 .txt`."""
+    """Format the number of files of each extension, the most common first: `6 .srt, 3 .txt`."""
     kinds = sorted(endings.items(), key=lambda kind: (-kind[1], kind[0] or "~"))
-    shown = [f"{count} {ending or 'without extension'}" for ending, count in kinds[:_SHOWN_ENDINGS]]
+    shown = [f"{count} {ending or 'without extension'}" for ending, count in kinds[:_MAX_LISTED_EXTENSIONS]]
     return ", ".join([*shown, "..."] if len(kinds) > len(shown) else shown)
 
 
 def is_hidden(name: str) -> bool:
-    """Whether a file or folder of that name is hidden, or none of the user's own."""
-    return name.startswith(".") or name.casefold() in _LEFT_BESIDE
+    """Return whether a file or folder of that name is hidden, or belongs to the system."""
+    return name.startswith(".") or name.casefold() in _SYSTEM_FILES
 
 
 def entries(folder: Path) -> list[os.DirEntry[str]]:
-    """Return what is visible in a folder, sorted by name; nothing where there is no such folder.
+    """Return the visible entries of a folder, sorted by name; none if the folder does not exist.
 
-    Links that lead nowhere, and a folder that may not be read, are skipped with a warning.
+    Broken links and an unreadable folder are skipped with a warning.
     """
     try:
-        with os.scandir(folder) as held:
-            found = sorted((entry for entry in held if not is_hidden(entry.name)), key=lambda entry: entry.name)
+        with os.scandir(folder) as scan:
+            visible = sorted((entry for entry in scan if not is_hidden(entry.name)), key=lambda entry: entry.name)
         if not os.access(folder, os.X_OK):  # its names can be read, and nothing else
             raise PermissionError(EACCES, os.strerror(EACCES))
     except (FileNotFoundError, NotADirectoryError):
@@ -102,45 +103,50 @@ def entries(folder: Path) -> list[os.DirEntry[str]]:
     except OSError as error:
         logger.warning("skipped folder %s: %s", folder, error.strerror)
         return []
-    dead = dict.fromkeys(entry.name for entry in found if entry.is_symlink() and not os.access(entry, os.F_OK))
-    if dead:
-        logger.warning("%s: skipped %d broken links: %s", folder, len(dead), ", ".join([*dead][:_SHOWN]))
-    return [entry for entry in found if entry.name not in dead]
+    broken = dict.fromkeys(entry.name for entry in visible if entry.is_symlink() and not os.access(entry, os.F_OK))
+    if broken:
+        logger.warning("%s: skipped %d broken links: %s", folder, len(broken), ", ".join([*broken][:_MAX_LISTED_LINKS]))
+    return [entry for entry in visible if entry.name not in broken]
 
 
 def folders(folder: Path) -> list[str]:
-    """Return the names of the folders in a folder, sorted; none where there is no such folder."""
+    """Return the sorted names of the subfolders; none if the folder does not exist."""
     return [entry.name for entry in entries(folder) if entry.is_dir()]
 
 
 def files_in(folder: Path, suffixes: Sequence[str] = IMAGE_SUFFIXES) -> tuple[Path, ...]:
-    """Return the files in a folder, by default its pictures, in natural order; none where there is no such folder.
+    """Return the files in a folder, by default its images, in natural order; none if the folder does not exist.
 
     Args:
-        folder: It alone, not those below it.
-        suffixes: Endings in lower case; files have them in any.
+        folder: Its subfolders are not searched.
+        suffixes: Extensions in lower case; the case of the file names is ignored.
     """
     files = (folder / entry.name for entry in entries(folder) if not entry.is_dir())
-    found = [path for path in files if path.suffix.lower() in suffixes]
-    return tuple(sorted(found, key=lambda path: natural_key(path.name)))
+    matching = [path for path in files if path.suffix.lower() in suffixes]
+    return tuple(sorted(matching, key=lambda path: natural_key(path.name)))
 
 
 def files_below(folder: Path, *, links_last: bool = False) -> list[Path]:
     """Return all files in a folder and those below it; a folder that is reached twice counts once.
 
     Args:
-        links_last: Whether a folder that is reached by a link, too, keeps its own name, rather than the first of them.
+        links_last: Follow links last, so that a folder that also has a link to it is listed under its own name.
     """
-    found: list[Path] = []
-    seen: set[str] = set()
-    waiting, later = [folder], list[Path]()
-    while waiting or later:
-        here = (waiting or later).pop()
-        real = os.path.realpath(here)
-        if real in seen:
+    files: list[Path] = []
+    visited: set[str] = set()
+    pending = [folder]
+    linked: list[Path] = []
+    while pending or linked:
+        current = (pending or linked).pop()
+        real = os.path.realpath(current)
+        if real in visited:
             continue
-        seen.add(real)
-        for entry in reversed(entries(here)):
-            put_off = links_last and entry.is_symlink()
-            (found if not entry.is_dir() else later if put_off else waiting).append(here / entry.name)
-    return found
+        visited.add(real)
+        for entry in reversed(entries(current)):
+            if not entry.is_dir():
+                files.append(current / entry.name)
+            elif links_last and entry.is_symlink():
+                linked.append(current / entry.name)
+            else:
+                pending.append(current / entry.name)
+    return files

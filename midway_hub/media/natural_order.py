@@ -31,13 +31,13 @@ def _folder_key(folder: str) -> tuple[Any, ...]:
 
 
 def split_suffix(name: str) -> tuple[str, str]:
-    """Part a name into stem and suffix; a dot before a digit, as in `v1.10`, begins no suffix."""
+    """Split a name into stem and suffix. A dot before a digit, as in `v1.10`, does not start a suffix."""
     match = SUFFIX.search(name, 1)
     return (name[: match.start()], match[0]) if match else (name, "")
 
 
 def _comparable(text: str) -> list[str | int]:
-    """Text and numbers in turn, so that text is compared with text and numbers with numbers."""
+    """Split into alternating text and numbers, so that text is compared with text and numbers with numbers."""
     parts: list[Any] = NUMBER.split(text.casefold())
     parts[1::2] = map(int, parts[1::2])
     return parts

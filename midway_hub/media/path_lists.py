@@ -14,20 +14,21 @@ COMMENT = "#"
 _LINE_ENDS = re.compile(r"\r\n|\n|\r")
 _QUOTES = ('""', "''", "“”", "‘’")
 _WORD = re.compile(r"""(?:"[^"]+"|'[^']+'|“[^”]+”|‘[^’]+’)(?!\S)|["'“‘].+|\S+""")
-_REMARK, _ESCAPE = re.compile(r"\s+#"), re.compile(r"\\(?=[\s()&'])")
-Line = tuple[int, list[str]]  # number of a line of a list, from 1, and the paths in it, without what surrounds them
+_REMARK = re.compile(r"\s+#")
+_ESCAPE = re.compile(r"\\(?=[\s()&'])")
+Line = tuple[int, list[str]]  # the line number from 1, and the paths in the line without quotes
 
 
 def read_list(
     listing: Path, *, columns: int = 1, root: Path | None = None, until_missing: bool = False
 ) -> tuple[list[Line], int]:
-    """Read a list of files as people and systems write them: a path per line, or several.
+    """Read a list of files, with one or several paths per line.
 
-    What exists is taken to the letter. Else quotes and blanks around a path, and a comment behind it, are left out, and
-    backslashes part folders or stand before blanks. Empty lines, and those that begin with `#`, are skipped.
+    A path that exists is taken literally. Otherwise surrounding quotes and spaces and a trailing comment are removed,
+    and a backslash separates folders or escapes a space. Empty lines and `#` comments are skipped.
 
     Args:
-        columns: Paths that a line usually has; several are parted by tabs, or by blanks outside of quotes.
+        columns: Expected paths per line. Several are separated by tabs, or by spaces outside of quotes.
         root: What the paths are relative to; default: the list's own folder. `~` is the home folder.
         until_missing: Stop after the first line with a path that does not exist, for callers that refuse such a list.
 
@@ -51,35 +52,36 @@ def read_list(
 
 
 def read_lines(file: Path) -> list[str]:
-    """Return the lines of a text in UTF-8 or UTF-16, with or without a byte order mark, of any line ends.
+    """Return the lines of a text in UTF-8 or UTF-16, with or without a byte order mark, and any line endings.
 
     Raises:
-        ValueError: The text is of another form.
+        ValueError: The text has another encoding.
     """
     refuse_irregular(file)
     data = file.read_bytes()
-    marked = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
+    has_bom = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
     try:
-        return _LINE_ENDS.split(data.decode("utf-16" if marked else "utf-16-le" if b"\0" in data else "utf-8-sig"))
+        return _LINE_ENDS.split(data.decode("utf-16" if has_bom else "utf-16-le" if b"\0" in data else "utf-8-sig"))
     except UnicodeDecodeError as error:
         raise ValueError(f"the list {file} is neither UTF-8 nor UTF-16 text ({error}); save it as UTF-8") from None
 
 
 def _paths_of(folder: Path, text: str, columns: int) -> Iterator[str]:
-    """Part a line into paths, each as it is there; none for a comment."""
+    """Split a line into paths, each in the spelling that exists; a comment yields none."""
     parts = [text]
     if columns > 1 and existing_path(folder, text) is None:
         parts = text.split("\t") if "\t" in text.strip() else _words(folder, text, columns)
     for part in filter(str.strip, parts):
-        found = existing_path(folder, part)
-        if found is None and part.lstrip().startswith(COMMENT):
+        existing = existing_path(folder, part)
+        if existing is None and part.lstrip().startswith(COMMENT):
             return
-        yield _bare(part) if found is None else found
+        yield _bare(part) if existing is None else existing
 
 
 def _words(folder: Path, text: str, columns: int) -> list[str]:
-    """Part a line at blanks outside of quotes; where that gives too many parts, names with blanks are looked for."""
-    spans, words = [match.span() for match in _WORD.finditer(text)], list[str]()
+    """Split a line at spaces outside of quotes. If that gives too many parts, look for names with spaces."""
+    spans = [match.span() for match in _WORD.finditer(text)]
+    words: list[str] = []
     while spans:
         start, end = spans[0]
         if len(words) + len(spans) > columns:
@@ -94,19 +96,19 @@ def _words(folder: Path, text: str, columns: int) -> list[str]:
 def existing_path(folder: Path, text: str) -> str | None:
     """Return the first spelling of a list's path that exists in a folder, starting with the literal one."""
     bare = _bare(text)
-    own = _bare(_ESCAPE.sub("", bare).replace("\\", "/"))
-    path = _bare(_REMARK.split(own)[0])
-    readings = (text, bare, own, path, *(unicodedata.normalize(form, path) for form in ("NFC", "NFD")))
-    return next((each for each in dict.fromkeys(readings) if each and os.access(folder / each, os.F_OK)), None)
+    unescaped = _bare(_ESCAPE.sub("", bare).replace("\\", "/"))
+    path = _bare(_REMARK.split(unescaped)[0])
+    spellings = (text, bare, unescaped, path, *(unicodedata.normalize(form, path) for form in ("NFC", "NFD")))
+    return next((each for each in dict.fromkeys(spellings) if each and os.access(folder / each, os.F_OK)), None)
 
 
 def listed_path(folder: Path, text: str) -> str:
-    """Do as `existing_path`, but return a path that does not exist without what surrounds it."""
+    """Do as `existing_path`, but return a path that does not exist without its quotes and spaces."""
     return existing_path(folder, text) or _bare(text)
 
 
 def _bare(text: str) -> str:
-    """Return a path without the blanks and quotes around it, and with the home folder for `~`."""
+    """Return a path without the spaces and quotes around it, and with the home folder for `~`."""
     text = text.strip()
     text = text[1:-1] if len(text) > 2 and text[0] + text[-1] in _QUOTES else text
     with suppress(RuntimeError):  # there is no such user

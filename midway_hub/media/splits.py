@@ -12,21 +12,21 @@ SPLITS = {
     **{"train": "train", "training": "train", "val": "val", "valid": "val", "test": "test", "testing": "test"},
     **{"validation": "val", "dev": "val"},
 }
-"""What splits are called, in lower case, and which each is; of several names for one, the first counts."""
+"""The split that each folder name means, in lower case. Of several names for one split, the first is preferred."""
 
 
 def find_splits(names: Iterable[str]) -> dict[str, str]:
-    """Return the names that are splits' by which they are, `train`, `val` or `test`, in the order of `SPLITS`."""
-    there = {name.lower(): name for name in names}
-    found: dict[str, str] = {}
+    """Map `train`, `val` and `test` to the given names that mean them, in the order of `SPLITS`."""
+    by_lower_case = {name.lower(): name for name in names}
+    splits: dict[str, str] = {}
     for name, split in SPLITS.items():
-        if name in there:
-            found.setdefault(split, there[name])
-    return found
+        if name in by_lower_case:
+            splits.setdefault(split, by_lower_case[name])
+    return splits
 
 
 def split_folder(folder: Path) -> Path:
-    """Return the folder of a split by the name that it has here: `images/Valid` for `images/val`; others stay."""
+    """Return the existing folder of a split, such as `images/Valid` for `images/val`. Other paths are unchanged."""
     split = SPLITS.get(folder.name.lower())
     if split is None or folder.exists():
         return folder
@@ -34,7 +34,7 @@ def split_folder(folder: Path) -> Path:
 
 
 def warn_of_splits(folder: Path, choice: str) -> None:
-    """Warn where a folder holds splits, and all of them are about to be taken; `choice` says what takes one."""
+    """Warn if a folder contains several splits that will all be used; `choice` names the option that selects one."""
     if len(splits := find_splits(folders(folder))) > 1:
         logger.warning(
             "%s contains the splits %s, and all will be used; to select one, set the %s",

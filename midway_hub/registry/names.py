@@ -12,7 +12,7 @@ class RegisteredName(str):
 
 TOY_MODEL: str = RegisteredName("midway_pico")  # tiny, offline, and trained on synthetic scenes
 DEFAULT_CHECKPOINT: str = RegisteredName("midway_dinov2_v2")  # does every task on real footage
-FLOW_MODEL: str = RegisteredName("midway_pico_flow_v2")  # the default where people wait for flow
+FLOW_MODEL: str = RegisteredName("midway_pico_flow_v2")  # the default for flow, which is faster
 MOTION_MODEL = "midway_dinov2_small"  # the encoder and the dynamics of midway_dinov2
 FLOW_HEAD = "affine_flow_head"  # of midway_dinov2; it reads pixels only
 ALL_PAIRS_HEAD = "all_pairs_flow_head"  # of FLOW_MODEL; it reads pixels only

@@ -26,8 +26,10 @@ from midway_hub.processing import MidwayImageProcessor
 from midway_hub.retrieval.descriptors import WindowJob, WindowSettings, usual_processor
 from midway_hub.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project_appearance, project_motion
 
-MOTION_AXES, LOOKS_AXES = 32, 128
-"""Maximum dimensions of a half window's motion, and of a window's appearance: millions of them fit into memory."""
+# Maximum dimensions in the table, so that millions of windows fit into memory
+MOTION_AXES = 32  # of the motion of half a window
+LOOKS_AXES = 128  # of the appearance of a window
+
 WHITENING = 0.1  # share of the strongest axis's variance that is added before whitening the motion
 CLIP_WHITENING = 0.5  # the same for `Described.clip`, whose parts are balanced already
 
@@ -63,16 +65,17 @@ def build_index(
         rank: Number of this process, from 0; default: from torchrun or srun.
         world_size: Number of processes; default: from torchrun or srun.
     """
-    windows, folder = windows or WindowSettings(), Path(output)
+    windows = windows or WindowSettings()
+    folder = Path(output)
     processor = processor or usual_processor(net)
     settings = Settings(net, Reading(reader=reader, stretch=stretch), batch, processor, "safetensors", windows.apart)
     recorded = {} if overwrite else recorded_request(folder, RECORD)  # an existing index keeps its descriptor
     job = WindowJob(settings, windows, uses_clip=net.config.dynamics and (not recorded or "descriptor" in recorded))
     sources = _by_full_path(inputs)
     with no_empty_folder(folder):
-        made_of = {source.name: str(source.paths[0]) for source in sources.items}
+        paths_by_name = {source.name: str(source.paths[0]) for source in sources.items}
         request = {**settings.request, **job.request}
-        claim_folder(output_folder(folder), RECORD, made_of, request, overwrite=overwrite)
+        claim_folder(output_folder(folder), RECORD, paths_by_name, request, overwrite=overwrite)
         parts = folder / PARTS
         result = run(
             job, settings, sources, parts, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress
@@ -80,12 +83,19 @@ def build_index(
 
     # The table also has the videos of earlier calls, if they still exist.
     record = read_json(folder / RECORD, REMEDY, keys=("request", "sources"))
-    videos = {name: path for name, path in record["sources"].items() if name in made_of or Path(path).exists()}
+    videos = {name: path for name, path in record["sources"].items() if name in paths_by_name or Path(path).exists()}
     loaded = net.load_report
     about = {"model": model or (str(loaded.directory) if loaded else ""), "request": record["request"]}
     write = partial(_write_table, videos=videos, about=about)
     result.table = merge_outputs(
-        folder / TABLE, parts, result, names=videos, awaited=made_of, request=request, write=write, label=about["model"]
+        folder / TABLE,
+        parts,
+        result,
+        names=videos,
+        awaited=paths_by_name,
+        request=request,
+        write=write,
+        label=about["model"],
     )
     return result
 
@@ -93,16 +103,16 @@ def build_index(
 def _by_full_path(inputs: StrPath | Sequence[StrPath]) -> Sources:
     """Find videos and name them by their full path, since names can repeat in several folders."""
     given = [inputs] if isinstance(inputs, str | os.PathLike) else [*inputs]
-    found = [find_motion_sources(each) for each in given] or [find_sources(given)]
+    listings = [find_motion_sources(each) for each in given] or [find_sources(given)]
     resolve_folder = cache(Path.resolve)
 
     def resolve(path: Path) -> Path:
         return path.resolve() if path.name == ".." or path.is_symlink() else resolve_folder(path.parent) / path.name
 
-    places = dict.fromkeys(resolve(source.paths[0]) for some in found for source in some.items)
-    items = tuple(Source((place,), "/".join(place.parts[1:]), "video") for place in places)
-    left_out = sum((Counter(some.left_out.files) for some in found), Counter[str]())
-    return Sources(items, LeftOut(left_out, sum(some.left_out.comments for some in found)))
+    full_paths = dict.fromkeys(resolve(source.paths[0]) for listing in listings for source in listing.items)
+    items = tuple(Source((full_path,), "/".join(full_path.parts[1:]), "video") for full_path in full_paths)
+    left_out = sum((Counter(listing.left_out.files) for listing in listings), Counter[str]())
+    return Sources(items, LeftOut(left_out, sum(listing.left_out.comments for listing in listings)))
 
 
 def _write_table(
@@ -140,8 +150,8 @@ def _write_table(
         "looks_axes": looks_axes.contiguous(),
         "looks_centre": centre,
     }
-    facts = {"videos": [videos[name] for name in outputs], **about}
-    save_file(table, path, {STATE: state} | {name: json.dumps(value) for name, value in facts.items()})
+    metadata = {"videos": [videos[name] for name in outputs], **about}
+    save_file(table, path, {STATE: state} | {name: json.dumps(value) for name, value in metadata.items()})
 
 
 def _columns(parts: Iterable[Path], name: str) -> Iterator[Tensor]:
@@ -155,7 +165,9 @@ def _columns(parts: Iterable[Path], name: str) -> Iterator[Tensor]:
 
 def _moments(parts: Iterable[Path], name: str) -> tuple[Tensor, Tensor]:
     """Return the mean (D,) and the mean outer product (D, D) of an array's vectors, in float64."""
-    count, total, products = 0, torch.zeros(()), torch.zeros(())
+    count = 0
+    total = torch.zeros(())
+    products = torch.zeros(())
     for rows in _columns(parts, name):
         vectors = rows.float().flatten(0, -2)
         count += len(vectors)

@@ -66,7 +66,8 @@ class WindowSettings:
 
     def spans(self, frames: int) -> list[tuple[int, int]]:
         """Return the first and last of so many sampled frames for every window; a short video is one window."""
-        last, stride = frames - 1, max(1, round(self.step / self.apart))
+        last = frames - 1
+        stride = max(1, round(self.step / self.apart))
         starts = list(range(0, max(1, last - self.pairs + 1), stride))
         if starts[-1] + self.pairs < last:
             starts.append(last - self.pairs)
@@ -177,9 +178,9 @@ def describe_moment(
         frames = torch.from_numpy(opened.get_frames(numbers, full_depth=True)).movedim(-1, 1)
         start, end = opened.timestamps[[numbers[0], numbers[-1]]].tolist()
     parts = (processor(part)["pixel_values"].to(net.device) for part in frames.split(8))
-    found = _describe_window(net, _encode_clip(net, parts))
-    need_finite(found.looks, "the embedding of the query")
-    return found, start, end
+    descriptor = _describe_window(net, _encode_clip(net, parts))
+    need_finite(descriptor.looks, "the embedding of the query")
+    return descriptor, start, end
 
 
 def usual_processor(net: MidwayNetwork) -> MidwayImageProcessor:

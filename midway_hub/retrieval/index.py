@@ -22,7 +22,9 @@ percent of moving pixels more."""
 
 By = Literal["motion", "looks", "both"]
 WAYS: tuple[By, ...] = get_args(By)
-RECORD, TABLE, PARTS = "index.json", "windows.safetensors", "videos"
+RECORD = "index.json"
+TABLE = "windows.safetensors"
+PARTS = "videos"  # the folder with one file per video
 COLUMNS = ("video", "seconds", "strength", "motion", "looks", "motion_axes", "looks_axes", "looks_centre")
 REMEDY = "delete it and run `midway-hub index` again; finished videos are not processed twice"
 
@@ -114,18 +116,20 @@ class MomentIndex:
         """
         if count < 1:
             raise ValueError(f"count must be at least 1, got {count}")
-        scores, taken = self.scores(wanted, by), 8 * count
+        scores = self.scores(wanted, by)
+        num_candidates = 8 * count
         while True:
-            best = scores.topk(min(taken, len(self)))
-            found = [] if without is None else [Moment(*without, 1.0)]
+            best = scores.topk(min(num_candidates, len(self)))
+            moments = [] if without is None else [Moment(*without, 1.0)]
             for row, score in zip(best.indices.tolist(), best.values.tolist(), strict=True):
-                video, (start, end) = self.videos[int(self.video[row])], self.seconds[row].tolist()
-                if not any(each.video == video and start < each.end and each.start < end for each in found):
-                    found.append(Moment(video, start, end, score))
-            found = found[without is not None :]
-            if len(found) >= count or taken >= len(self):
-                return found[:count]
-            taken *= 8
+                video = self.videos[int(self.video[row])]
+                start, end = self.seconds[row].tolist()
+                if not any(each.video == video and start < each.end and each.start < end for each in moments):
+                    moments.append(Moment(video, start, end, score))
+            moments = moments[without is not None :]
+            if len(moments) >= count or num_candidates >= len(self):
+                return moments[:count]
+            num_candidates *= 8
 
 
 def project_motion(halves: Tensor, axes: Tensor) -> Tensor:

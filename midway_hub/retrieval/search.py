@@ -47,25 +47,26 @@ def search(
         at: Middle of the query in seconds; default: the middle of the clip.
         by: `"motion"`, `"looks"` or `"both"`.
     """
-    asked, net = index.about["request"], load(index.about["model"])
-    if network_digest(net) != asked["network_sha256"]:
+    request = index.about["request"]
+    net = load(index.about["model"])
+    if network_digest(net) != request["network_sha256"]:
         raise ValueError(
             f"the index was built with different weights ({index.about['model']} at the time); pass the original "
             "checkpoint with --model, or rebuild the index"
         )
     # A query may have another precision, and is normalised by the index's processor
     network = {key: value for key, value in network_identity(net).items() if key in ("config", "adapters")}
-    if difference := describe_mismatch({IDENTITY: asked.get(IDENTITY, {})}, {IDENTITY: {"network": network}}):
+    if difference := describe_mismatch({IDENTITY: request.get(IDENTITY, {})}, {IDENTITY: {"network": network}}):
         raise ValueError(f"the index was built with another network: {difference}; pass that one, or rebuild the index")
 
-    windows = WindowSettings(asked["length"], asked["step"], asked["apart"])
-    processor = MidwayImageProcessor.from_dict(asked["processor"])
+    windows = WindowSettings(request["length"], request["step"], request["apart"])
+    processor = MidwayImageProcessor.from_dict(request["processor"])
     path = Path(clip).resolve()
-    wanted, start, end = describe_moment(
+    query, start, end = describe_moment(
         net, path, at, windows=windows, processor=processor, reader=reader, stretch=index.stretched
     )
-    found = index.nearest(wanted, by=by, count=count, without=(str(path), start, end))
-    return Found(Moment(str(path), start, end, 1.0), found)
+    moments = index.nearest(query, by=by, count=count, without=(str(path), start, end))
+    return Found(Moment(str(path), start, end, 1.0), moments)
 
 
 def clip_and_time(text: str) -> tuple[str, float | None]:

@@ -12,8 +12,12 @@ from midway_hub._utils.progress import duration
 from midway_hub.media.drawing import PAPER, captioned_sheet, stacked, strip
 from midway_hub.media.video import VideoError, open_video
 
-FRAMES, WIDTH, HEIGHT, BLANK = 4, 190, 150, (225, 226, 230)
-PER_ROW, MOST = 5, 15
+FRAMES = 4  # per moment
+WIDTH = 190  # pixels of a panel
+HEIGHT = 150
+BLANK = (225, 226, 230)  # colour of a frame that cannot be read
+PER_ROW = 5  # panels
+MOST = 15  # panels of a curated sheet
 
 Span = tuple[str, float, float]  # A video, and start and end in seconds
 
@@ -28,7 +32,7 @@ def moment_rows(moments: Iterable[tuple[str, Span]], sentences: Sequence[str]) -
 
 
 def curated_sheet(kept: Sequence[Span], left_out: Sequence[tuple[str, Span]]) -> Image.Image:
-    """Draw the middle frames of what was kept of many, and below of what was left out, each with the reason."""
+    """Draw the middle frames of the kept moments, and below them those of the dropped ones with the reason."""
     parts = []
     for what, items in (("kept", [(moment_name(span), span) for span in kept]), ("left out", left_out)):
         if items:
@@ -40,19 +44,19 @@ def curated_sheet(kept: Sequence[Span], left_out: Sequence[tuple[str, Span]]) ->
     return stacked(parts)
 
 
-def _frames_of(span: Span, shares: Sequence[float] | np.ndarray) -> list[Image.Image]:
-    """Read frames at shares of a moment; grey where the video cannot be read."""
+def _frames_of(span: Span, fractions: Sequence[float] | np.ndarray) -> list[Image.Image]:
+    """Read frames at fractions of a moment; they are grey if the video cannot be read."""
     path, start, end = span
     try:
         with open_video(path) as video:
             video.stretch = video.has_narrow_range()
-            times = np.clip(start + np.asarray(shares) * (end - start), 0, video.duration)
-            found = video.get_frames([video.index_at(float(time)) for time in times])
+            times = np.clip(start + np.asarray(fractions) * (end - start), 0, video.duration)
+            frames = video.get_frames([video.index_at(float(time)) for time in times])
     except (VideoError, OSError):  # moved or deleted since it was indexed
-        return [Image.new("RGB", (WIDTH, HEIGHT), BLANK)] * len(shares)
-    return [ImageOps.pad(Image.fromarray(frame), (WIDTH, HEIGHT), color=PAPER) for frame in found]
+        return [Image.new("RGB", (WIDTH, HEIGHT), BLANK)] * len(fractions)
+    return [ImageOps.pad(Image.fromarray(frame), (WIDTH, HEIGHT), color=PAPER) for frame in frames]
 
 
 def moment_name(span: Span) -> str:
-    """Say which moment it is in few words: `clip.mp4 0:12-0:14`."""
+    """Name a moment briefly: `clip.mp4 0:12-0:14`."""
     return f"{Path(span[0]).name} {duration(span[1])}-{duration(span[2])}"

@@ -33,10 +33,10 @@ def explained_flow(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, 
     """
     known = check_masks(flow, masks, known)
     terms = quadratic_terms(flow.shape[-2], flow.shape[-1], device=flow.device)
-    seen = torch.where(known[:, None], flow, 0.0).flatten(2).to(terms)
+    known_flow = torch.where(known[:, None], flow, 0.0).flatten(2).to(terms)
     weights = (masks * known[:, None]).flatten(2).to(terms) ** 2 / terms.shape[1]
     left = (weights @ (terms[:, None] * terms).flatten(0, 1).mT).unflatten(-1, (TERMS, TERMS))
-    right = weights @ (seen[:, :, None] * terms).flatten(1, 2).mT  # (B, K, C·6)
+    right = weights @ (known_flow[:, :, None] * terms).flatten(1, 2).mT  # (B, K, C·6)
     right = right.unflatten(-1, (flow.shape[1], TERMS)).mT
     identity = torch.eye(TERMS, dtype=terms.dtype, device=terms.device)
     fitted = torch.linalg.solve_ex(left + ridge * identity, right).result  # `solve` would wait for the device

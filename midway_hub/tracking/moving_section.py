@@ -196,11 +196,14 @@ class MovingSection:
         return float((self._thumbnails[first] - self._thumbnails[second]).abs().max())
 
 
-def seen_size(frame: tuple[int, int], short_side: int, patch_size: int) -> tuple[int, int]:
+def patch_aligned_size(frame: tuple[int, int], short_side: int, patch_size: int) -> tuple[int, int]:
     """Return the input height and width, in whole patches, nearest to a frame's aspect ratio."""
     scale = short_side / min(frame)
     height, width = (max(2, round(side * scale / patch_size)) * patch_size for side in frame)
     return height, width
+
+
+seen_size = patch_aligned_size  # the name in earlier releases
 
 
 class NothingMovesError(ValueError):

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from doc_pages import python_blocks
 from locations import ROOT
 from PIL import Image
 
@@ -85,6 +86,21 @@ print(midway_hub.__file__)
 def test_importing_the_installed_package_stays_light(installed, tmp_path):
     heavy = ("transformers", "timm", "torchvision", "torch")
     assert run(installed, tmp_path, f"import sys, midway_hub; print([m for m in {heavy} if m in sys.modules])") == "[]"
+
+
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_installed_package_runs_the_readme(source, wheel, tmp_path):
+    site = tmp_path / "site"
+    requirement = wheel if source == "wheel" else f"git+{ROOT.as_uri()}"
+    install = [sys.executable, "-m", "pip", "install", "--no-deps", "--no-build-isolation", "--target", site]
+    subprocess.run([*install, requirement], check=True, capture_output=True)
+
+    # torch.hub takes its entry points from a repository, and the package from where it is installed
+    (tmp_path / "repository").mkdir()
+    shutil.copy(ROOT / "hubconf.py", tmp_path / "repository")
+    code = "\n".join(python_blocks(ROOT / "README.md"))
+    code = code.replace('"org/midway", "midway_dinov2_v2"', '"repository", "midway_dinov2_v2", source="local"')
+    assert run(site, tmp_path, f"{code}\nprint(mh.__file__)", offline=False).splitlines()[-1].startswith(str(site))
 
 
 REGENERATE = """

@@ -10,7 +10,7 @@ from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.experimental import motion_masks
 from midway_hub.experimental.motion_segmenter import MotionSegmenter
 from midway_hub.tracking.explained_flow import FlowBetween
-from midway_hub.tracking.moving_section import seen_size
+from midway_hub.tracking.moving_section import patch_aligned_size
 from midway_hub.training.evaluation.motion import MovingVideo
 
 
@@ -56,7 +56,7 @@ class SegmenterMasks:
         indices = list(video.numbers)
         first = video.frame(indices[0])
         frame_size = (first.shape[0], first.shape[1])
-        input_size = seen_size(frame_size, self._short_side, self.net.patch_size)
+        input_size = patch_aligned_size(frame_size, self._short_side, self.net.patch_size)
 
         # Test-time adaptation and merging by motion both need the flow of the video.
         net = self.net

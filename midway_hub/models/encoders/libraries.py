@@ -32,7 +32,7 @@ from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.weight_files import CONFIG, own_cache, read_note, write_note
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
-from midway_hub.models.encoders.paths import lies_here
+from midway_hub.models.encoders.paths import is_local
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.processing import IMAGENET, Normalisation
 
@@ -338,7 +338,7 @@ def _no_tokens(config: FrozenEncoderConfig, kind: str) -> ValueError:
 
 def _is_published(config: FrozenEncoderConfig) -> bool:
     """Whether another library would ask the Hub for its weights; our own loading asks for itself."""
-    return config.library != "midway" and config.trained and not lies_here(config)
+    return config.library != "midway" and config.trained and not is_local(config)
 
 
 @contextmanager

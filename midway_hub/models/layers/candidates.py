@@ -41,11 +41,11 @@ def soft_peak(volume: Tensor, radius: int) -> Tensor:
     """Return the soft argmax (B, 2, h, w), x then y, of correlations (B, (2r + 1)^2, h, w) averaged over 3x3 cells."""
     count = volume.shape[1]
     logits = F.conv2d(volume, volume.new_full((count, 1, 3, 3), SHARPNESS / 9), padding=1, groups=count)
-    places = [(x, y, 1) for y in range(-radius, radius + 1) for x in range(-radius, radius + 1)]
+    offsets = [(x, y, 1) for y in range(-radius, radius + 1) for x in range(-radius, radius + 1)]
     # Cosines are bounded, so the softmax needs no maximum, and one product gives its numerators and its denominator.
     with full_precision(volume.device):
         shares = logits.float().exp().permute(0, 2, 3, 1)
-        sums = (shares @ constant(places, shares)).permute(0, 3, 1, 2).contiguous()
+        sums = (shares @ constant(offsets, shares)).permute(0, 3, 1, 2).contiguous()
     return sums[:, :2] / sums[:, 2:]
 
 

@@ -32,7 +32,7 @@ from midway_hub.hub.weight_files import (
     weight_names,
 )
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.encoders.paths import lies_here
+from midway_hub.models.encoders.paths import is_local
 from midway_hub.models.storage.cards import HEAD_TITLE, NETWORK_TITLE, credit_lines, generated_card, is_handwritten
 
 if TYPE_CHECKING:
@@ -177,7 +177,7 @@ def checkpoint_files(directory: Path, variant: str | None = None) -> dict[str, P
         raise NotADirectoryError(f"{directory} is not a folder. Save the network first: net.save_pretrained(folder).")
     open_local(directory, own_cache(None), variant)
     encoder = read_object(directory / CONFIG).get("encoder")
-    if encoder and lies_here(named := FrozenEncoderConfig.of(encoder)):
+    if encoder and is_local(named := FrozenEncoderConfig.of(encoder)):
         raise ValueError(
             f"this network uses the encoder {named}, which exists only on this machine. Upload the encoder first, "
             "then set encoder.source in config.json to its name on the Hub"
