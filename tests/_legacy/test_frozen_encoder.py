@@ -19,7 +19,7 @@ from torch.testing import assert_close
 from midway_hub import MidwayNetwork, migrate_optimizer_state
 from midway_hub.models.encoders.frozen import FrozenEncoder
 
-pytestmark = pytest.mark.filterwarnings("ignore:(All weights|The queries|The state dict has no)")
+pytestmark = pytest.mark.filterwarnings("ignore:(All weights|The queries|The state dict has no|midway_hub.* has moved)")
 
 CLOSE = {"atol": 2e-3, "rtol": 1e-3}
 RELEASES = [

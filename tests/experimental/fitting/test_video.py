@@ -142,7 +142,7 @@ def test_fit_tracks_a_shift(tmp_path):
 
 KILLED = """
 import sys
-from tests.fitting.test_video import SMALL, moving
+from tests.experimental.fitting.test_video import SMALL, moving
 from dataclasses import replace
 from midway_hub.experimental.fitting import fit_frames
 from midway_hub.models.flow_peers import DIS

@@ -20,7 +20,7 @@ data:
     size: [80, 96]
     motion: {displacement: [0.05, 0.2]}
 views: {size: 64}
-validation: {every_steps: 100, held_out: 0.2}
+validation: {every_steps: 100}
 engine:
   accelerator: cpu
   devices: 1
