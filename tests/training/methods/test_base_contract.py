@@ -145,6 +145,8 @@ def test_every_setting_is_read(name, monkeypatch):
     trace_run(config)
     if "milestones" in METHODS[name].settings.model_fields:
         steps(tiny(name, "method.milestones=[]"), 1)
+    if name == "midway":  # only projected dynamics are augmented
+        steps(tiny(name, "model.projection_dim=10", "model.position_dim=6"), 1)
     monkeypatch.undo()
     method = METHODS[name]
     for section in (method.settings, method.views, method.oddities):

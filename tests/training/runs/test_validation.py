@@ -103,7 +103,9 @@ def test_too_little_footage_is_named(caplog):
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize(("overrides", "fails"), [([], False), (["method.base_lr=19.2"], True)])
+@pytest.mark.parametrize(
+    ("overrides", "fails"), [pytest.param([], False, marks=pytest.mark.slow), (["method.base_lr=19.2"], True)]
+)
 def test_too_high_a_learning_rate_is_reported(overrides, fails, caplog, monkeypatch):
     monkeypatch.setattr("midway_hub.training.runs.validation.ENCODED_PAIRS", 4)
     data = [f"data.path={sample_clip()}", "data.visits_per_step=1", "views={dense_size: 96, global_size: 32}"]
