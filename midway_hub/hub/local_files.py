@@ -9,10 +9,7 @@ import os
 import re
 from pathlib import Path
 
-from midway_hub.hub.connection import (
-    CorruptWeightsError,
-    WeightsNotFoundError,
-)
+from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
 from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import (
     CONFIG,
@@ -29,18 +26,8 @@ from midway_hub.hub.weight_files import (
     stored_type,
     temporary_cache,
 )
-from midway_hub.media.files import (
-    DamagedFileError,
-    parse_json,
-    refuse_irregular,
-    write_text,
-)
-from midway_hub.registry import (
-    MOTION_SEGMENTER,
-    is_name,
-    list_models,
-    weights_folder,
-)
+from midway_hub.media.files import DamagedFileError, parse_json, refuse_irregular, write_text
+from midway_hub.registry import MOTION_SEGMENTER, is_name, list_models, weights_folder
 
 logger = logging.getLogger("midway_hub")
 

@@ -6,18 +6,9 @@ import os
 import re
 from pathlib import Path
 
-from midway_hub.hub.connection import (
-    WeightsNotFoundError,
-)
-from midway_hub.hub.weight_files import (
-    is_pickle,
-)
-from midway_hub.registry import (
-    is_completed_name,
-    is_name,
-    list_models,
-    of_file,
-)
+from midway_hub.hub.connection import WeightsNotFoundError
+from midway_hub.hub.weight_files import is_pickle
+from midway_hub.registry import is_completed_name, is_name, list_models, of_file
 
 _PATH_PREFIX = re.compile(r"[./~\\]|[A-Za-z]:[\\/]|file:")
 

@@ -35,14 +35,8 @@ from midway_hub.hub.weight_files import (
     shapes_of,
     write_note,
 )
-from midway_hub.media.files import (
-    remove_partials,
-)
-from midway_hub.registry import (
-    RegistryEntry,
-    bundled_folder,
-    of_repository,
-)
+from midway_hub.media.files import remove_partials
+from midway_hub.registry import RegistryEntry, bundled_folder, of_repository
 
 logger = logging.getLogger("midway_hub")
 

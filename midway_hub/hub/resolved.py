@@ -6,11 +6,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from midway_hub.hub.weight_files import (
-    Shape,
-    digest,
-    weight_files,
-)
+from midway_hub.hub.weight_files import Shape, digest, weight_files
 
 
 @dataclass(frozen=True)

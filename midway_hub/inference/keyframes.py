@@ -21,13 +21,7 @@ from midway_hub._utils.batching import Batcher, Marked, mark_first, to_device, u
 from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.memory import release_free_memory
 from midway_hub.inference.inputs import open_clip
-from midway_hub.inference.labels import (
-    Labelling,
-    SegmentOptions,
-    restore_labellings,
-    segment_batch,
-    segmentation_sizes,
-)
+from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labellings, segment_batch, segmentation_sizes
 from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.sizes import of_one_clip
 from midway_hub.media.clip import Clip, Frame, VideoClip, check_integer, size_of

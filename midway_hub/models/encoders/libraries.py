@@ -19,13 +19,7 @@ from huggingface_hub import constants, try_to_load_from_cache
 from torch import Tensor, nn
 
 import midway_hub
-from midway_hub.hub.connection import (
-    WeightsError,
-    WeightsUnavailableError,
-    cache_alone,
-    downloads,
-    hub_answers,
-)
+from midway_hub.hub.connection import WeightsError, WeightsUnavailableError, cache_alone, downloads, hub_answers
 from midway_hub.hub.credits import origin_of_repository
 from midway_hub.hub.paths import looks_like_path, missing_path
 from midway_hub.hub.repository import Repository, commit_of

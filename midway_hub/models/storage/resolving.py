@@ -7,30 +7,15 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from midway_hub.hub.connection import (
-    WeightsAccessError,
-    WeightsNotFoundError,
-    WeightsUnavailableError,
-)
+from midway_hub.hub.connection import WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError
 from midway_hub.hub.local_files import checked_heads, open_local
 from midway_hub.hub.registered import Bundled, Composed, Published, Registered
 from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.resolution import locate
 from midway_hub.hub.resolved import Resolved
-from midway_hub.hub.weight_files import (
-    CARD,
-    HEAD_TYPE,
-    HEADS,
-    own_cache,
-    shapes_of,
-    stored_type,
-)
+from midway_hub.hub.weight_files import CARD, HEAD_TYPE, HEADS, own_cache, shapes_of, stored_type
 from midway_hub.models.storage.composition import Composition, record_head
-from midway_hub.registry import (
-    UnknownModelError,
-    is_completed_name,
-    suggest,
-)
+from midway_hub.registry import UnknownModelError, is_completed_name, suggest
 
 logger = logging.getLogger("midway_hub")
 

@@ -11,14 +11,7 @@ from midway_hub._utils import console
 from midway_hub.cli.options import Overlap, TileText, tile_of
 from midway_hub.training.commands._common import command
 from midway_hub.training.commands.evaluating.group import app
-from midway_hub.training.commands.evaluating.options import (
-    WORLDS_HELP,
-    Data,
-    Models,
-    Place,
-    Results,
-    words_of,
-)
+from midway_hub.training.commands.evaluating.options import WORLDS_HELP, Data, Models, Place, Results, words_of
 
 if TYPE_CHECKING:
     from midway_hub.models.flow_peers import FlowPeer

@@ -12,14 +12,7 @@ from midway_hub.cli.options import Device, SlideText, size_of, slide_of
 from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.training.commands._common import Json, command
 from midway_hub.training.commands.evaluating.group import app
-from midway_hub.training.commands.evaluating.options import (
-    WORLDS_HELP,
-    Data,
-    Place,
-    Results,
-    show,
-    words_of,
-)
+from midway_hub.training.commands.evaluating.options import WORLDS_HELP, Data, Place, Results, show, words_of
 
 
 @command(app)
