@@ -27,6 +27,7 @@ MAX_MISSING_IMAGES = 10  # of about 500; `complete` trains without a few that ar
 START_HERE = (
     ("Check the installation (CPU, minutes)", "pretrain smoke"),
     ("Continue pretraining on your videos (CPU)", "pretrain continue_dino data.path=VIDEOS"),
+    ("The same, with the encoder trained too (CPU)", "pretrain continue_small data.path=VIDEOS"),
     ("Continue from the paper's ViT-S (GPU)", "pretrain continue data.path=VIDEOS"),
     ("Pretrain a small network from scratch (CPU)", "pretrain small/midway data.source=videos data.path=VIDEOS"),
     ("Add flow and segmentation to a checkpoint (CPU)", "complete midway_vits"),

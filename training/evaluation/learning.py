@@ -17,7 +17,7 @@ ERROR = "error_over_copying"
 SPREAD = "feature_spread"
 
 COPYING_ERROR = 0.95  # a predictor whose relative error is above this counts as copying
-COLLAPSED_SPREAD = 0.5  # features count as collapsed below this fraction of their initial spread
+COLLAPSED_SPREAD = 0.6  # features count as collapsed below this fraction of their initial spread
 
 Tokens = Mapping[int, Tensor]
 

@@ -198,24 +198,17 @@ class Method(Trainable):
         """
         return dict(model)
 
-    def go_on(
-        self, new: Collection[str], *, alone: int = 0, layer_decay: float = 1.0, encoder_lr_scale: float = 1.0
-    ) -> None:
+    def go_on(self, new: Collection[str], *, alone: int = 0, layer_decay: float = 1.0) -> None:
         """Prepare to continue training from loaded weights; call it before `make_optimizer`.
 
         Args:
             new: Names of the trainable parameters that start from scratch.
             alone: Number of initial steps that train only the new parameters. The EMA of the others is paused too.
             layer_decay: Learning rate of each encoder block relative to the next one.
-            encoder_lr_scale: Learning rate of the encoder relative to the other parameters.
         """
         prefixes = self._module_prefixes()
         encoder_prefix = prefixes[self.readable]
         scales = {} if layer_decay == 1 else optimization.layer_scales(self.readable, layer_decay)
-        if encoder_lr_scale != 1:
-            for name, _ in self.readable.named_parameters():
-                if not isinstance(self.readable, MidwayNetwork) or name.startswith("student."):
-                    scales[name] = encoder_lr_scale * scales.get(name, 1.0)
         self.continued = optimization.Continued(
             new=frozenset(new),
             alone=alone if new else 0,

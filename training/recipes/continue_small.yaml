@@ -7,13 +7,12 @@ start:
   weights: midway_dino_s16
   trained_blocks: 8
   layer_decay: 0.9
-  encoder_lr_scale: 0.3
-  head_warmup_steps: 10
+  head_warmup_steps: 30
 method:
-  base_lr: 1.92e-2            # x 4/256 = 3e-4
+  base_lr: 1.92e-2            # x 4/256 = 3e-4; divide it by the same factor if you enlarge the batch
   warmup_epochs: 1
-  dino_weight: 0.03
-  teacher_momentum: 0.95
+  dino_weight: 0.03           # at 1, the gradient of the new head is several times that of the prediction loss
+  teacher_momentum: 0.98      # the new head learns only as fast as its teacher follows
   drop_path: 0.0
   head: {hidden: 512, bottleneck: 64, prototypes: 1024}
   augmentation: {window: [0.8, 1.0], pasted: 2}

@@ -184,10 +184,9 @@ def warm_start(
     else:
         method = make(begun.architecture)
 
-    start = config.start
-    if start.trained_blocks is not None:
-        _freeze_first_blocks(method, start.trained_blocks)
-    method.go_on(begun.new, alone=begun.alone, layer_decay=start.layer_decay, encoder_lr_scale=start.encoder_lr_scale)
+    if config.start.trained_blocks is not None:
+        _freeze_first_blocks(method, config.start.trained_blocks)
+    method.go_on(begun.new, alone=begun.alone, layer_decay=config.start.layer_decay)
     return method, begun
 
 
@@ -375,9 +374,6 @@ def _explain_warm_start(
         yield Derived(
             "learning rate of a block", f"{start.layer_decay:g} x that of the next block", "start.layer_decay"
         )
-    if start.encoder_lr_scale != 1:
-        rate = f"{start.encoder_lr_scale:g} x that of the other parts"
-        yield Derived("learning rate of the encoder", rate, "start.encoder_lr_scale")
     if start.trained_blocks is not None:
         yield Derived("trained blocks of the encoder", start.trained_blocks, "start.trained_blocks")
 

@@ -131,9 +131,6 @@ class ContinuedSettings(WeightsSettings):
     """Layer-wise learning rate decay: each encoder block's rate is this factor times the next block's; 1 disables it.
     """
 
-    encoder_lr_scale: float = Field(1.0, gt=0)
-    """Learning rate multiplier of the encoder relative to the dynamics and the heads, on top of `layer_decay`."""
-
     trained_blocks: int | None = Field(None, ge=0)
     """Train only this many of a ViT's last blocks, and its final norm; 0 freezes the encoder, and null trains all."""
 

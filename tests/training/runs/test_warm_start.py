@@ -348,14 +348,3 @@ def test_only_the_last_blocks_are_trained(blocks, tmp_path):
 def test_inapplicable_trained_blocks_are_refused(recipe, override):
     with pytest.raises(ConfigError, match=override.partition("=")[0]):
         method_of(load_config(recipe, [PICO, override]))
-
-
-def test_encoder_has_its_own_learning_rate():
-    method = method_of(smoke(PICO, "start.encoder_lr_scale=0.1", "start.layer_decay=0.5", "start.head_warmup_steps=0"))
-    optimizer = method.make_optimizer()
-    rate = method.schedule(optimizer, 2)["learning_rate"]
-    scales = {parameter: group["lr"] / rate for group in optimizer.param_groups for parameter in group["params"]}
-    model = method.network.model
-    assert scales[model.dynamics.motion_tokens] == scales[method.network.student_head.mlp[0].weight] == 1
-    assert scales[model.student.norm.weight] == pytest.approx(0.1)
-    assert scales[model.student.blocks[-1].norm1.weight] == pytest.approx(0.05)
