@@ -144,7 +144,7 @@ def build(name: str) -> Callable[[], object]:
 
 def compare(earlier: Path, names: Sequence[str], rounds: int) -> Iterator[tuple[str, ...]]:
     """Yield a row of the table per case: median seconds of this build and the earlier one, and their ratio."""
-    from midway_hub.media.samples import sample_clip
+    from midway_hub.samples import sample_clip  # the path that earlier builds have too
 
     serving = [sys.executable, __file__, "--serve"]
     builds = {
