@@ -33,7 +33,6 @@ from midway_hub.training.evaluation.propagation import evaluate_propagation, net
 from midway_hub.training.evaluation.segmentation import SegmentationMeter
 from midway_hub.training.evaluation.tapvid_data import open_tracks
 from midway_hub.training.report.record import read_run
-from midway_hub.training.runs.pretraining_config import load_config
 
 START = "midway_dino_s16"
 RECIPE = "continue_small"
@@ -100,9 +99,7 @@ def variant_overrides(variant: str) -> list[str]:
     if variant == FROZEN:  # DINO's loss then trains only its own head
         return ["start.trained_blocks=0"]
     if variant == DINO_ALONE:
-        method = load_config(RECIPE, ["data.path=."]).method.model_dump(mode="json", exclude_unset=True)
-        shared = [f"method.{key}={value}" for key, value in method.items() if key not in ("name", "augmentation")]
-        return ["method.name=dino", *shared]
+        return ["method.name=dino", "~method.augmentation"]
     return []
 
 
