@@ -164,7 +164,7 @@ def predict_projected(
             the motion latents.
     """
     student = dynamics.project(student_tokens, grid)
-    teacher = dynamics.project(teacher_tokens, grid)
+    teacher = student if teacher_tokens is student_tokens else dynamics.project(teacher_tokens, grid)
     blocks = list(student)
 
     # Both encoders and all blocks get the same augmentation

@@ -159,26 +159,23 @@ def register_head(task: str, kind: str) -> Callable[[type[H]], type[H]]:
 
 def head_classes(task: str) -> dict[str, type[Head]]:
     """Return the registered heads of a task by kind, the default one first."""
-    if task not in TASKS:
-        raise ValueError(f"task must be one of {', '.join(TASKS)}, got {shown(task)}")
-    _import_builtin_heads()
+    classes = _imported_heads(task)
     for module in LEGACY_HEADS.values():
         import_module(module)
-    kinds = sorted(_registry[task], key=lambda kind: (kind != DEFAULT_KINDS[task], kind))
-    return {kind: _registry[task][kind] for kind in kinds}
+    kinds = sorted(classes, key=lambda kind: (kind != DEFAULT_KINDS[task], kind))
+    return {kind: classes[kind] for kind in kinds}
 
 
 def head_class(task: str, config: HeadConfig | Mapping[str, Any]) -> type[Head]:
     """Return the class that a configuration selects, or raise a ValueError that lists the known kinds."""
-    if task not in TASKS:
-        raise ValueError(f"task must be one of {', '.join(TASKS)}, got {shown(task)}")
+    classes = _imported_heads(task)
     key = KIND_KEYS[task]
     if isinstance(config, Mapping):
         kind = config.get(key, DEFAULT_KINDS[task])
     else:
         kind = getattr(config, key, DEFAULT_KINDS[task])
-    _import_builtin_heads()
-    classes = _registry[task] if isinstance(kind, str) and kind in _registry[task] else head_classes(task)
+    if not isinstance(kind, str) or kind not in classes:
+        classes = head_classes(task)  # with the legacy heads
     if not isinstance(kind, str) or kind not in classes:
         raise ValueError(
             f"{key} must be one of {', '.join(classes)}, got {shown(kind)}; a plugin's head must be imported first"
@@ -209,6 +206,14 @@ def build_head(task: str, config: HeadConfig | Mapping[str, Any], network: Featu
     head = head_class(task, config)(head_config(task, config), network)
     head.initialise()
     return head
+
+
+def _imported_heads(task: str) -> dict[str, type[Head]]:
+    """Return the live table of a task's heads, which has all built-in ones but may lack the legacy heads."""
+    if task not in TASKS:
+        raise ValueError(f"task must be one of {', '.join(TASKS)}, got {shown(task)}")
+    _import_builtin_heads()
+    return _registry[task]
 
 
 @cache

@@ -19,7 +19,7 @@ from midway_hub.training.data.examples import MovingPairs
 from midway_hub.training.data.features import FeatureSource
 from midway_hub.training.engine.run_directory import Lock, RunDirectoryInUseError
 from midway_hub.training.runs.cached_videos import cache_videos, read_footage
-from midway_hub.training.runs.pretraining import build_parts, pretrain
+from midway_hub.training.runs.pretraining import Pretraining, build_parts, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
 from midway_hub.training.runs.validation import Validation
 
@@ -59,9 +59,12 @@ def test_max_frames(tmp_path, caplog):
     assert "1 of 2" in caplog.text
 
 
-def test_too_little_held_out(tmp_path):
-    _, parts = cached(tmp_path, "feature_cache.held_out=0.001", "data.pattern=a.mp4")
-    assert parts.held_out is None
+def test_too_little_held_out(tmp_path, caplog):
+    overrides = ["feature_cache.held_out=0.001", "data.pattern=a.mp4", "steps=1"]
+    run = Pretraining(load_config("small/projected_dynamics", [*SMALL, *overrides]), tmp_path / "run")
+    run.run()
+    assert run.monitor is None
+    assert "feature_cache.held_out=0.001" in caplog.text
 
 
 def test_still_frames_are_not_measured(tmp_path):
