@@ -12,7 +12,6 @@ the same command resumes them all.
 
 import argparse
 import multiprocessing
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -96,8 +95,8 @@ class Benchmark:
 
 
 def variant_overrides(variant: str) -> list[str]:
-    if variant == FROZEN:  # DINO's loss then trains only its own head
-        return ["start.trained_blocks=0"]
+    if variant == FROZEN:  # DINO's loss then trains only its own head, so crops of one patch save its time
+        return ["start.trained_blocks=0", "views.global_size=16", "views.local_size=16"]
     if variant == DINO_ALONE:
         return ["method.name=dino", "~method.augmentation"]
     return []
@@ -146,19 +145,17 @@ def main() -> None:
     options = parser.parse_args()
     benchmark = Benchmark(options.clips, options.davis, options.camvid, options.out, options.steps)
 
-    context = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(options.jobs, context, initializer=torch.set_num_threads, initargs=(1,)) as pool:
+    with multiprocessing.get_context("spawn").Pool(options.jobs, torch.set_num_threads, (1,)) as pool:
+        start = pool.apply_async(benchmark.score_start)
         runs = {
-            (variant, seed): pool.submit(benchmark.score_run, variant, seed)
+            (variant, seed): pool.apply_async(benchmark.score_run, (variant, seed))
             for seed in options.seeds
             for variant in (BOTH, DINO_ALONE, FROZEN)
         }
-        start = pool.submit(benchmark.score_start).result()
 
-        # The frozen encoder has the features of the start
-        rows = [["start", "", "", "", *format_scores(start)]]
+        rows = [["start", "", "", "", *format_scores(start.get())]]
         for (variant, seed), run in runs.items():
-            scores = start | run.result()
+            scores = start.get() | run.get()  # the frozen encoder has the features of the start
             rows.append([variant, str(seed), str(scores["steps"]), f"{scores['hours']:.2f}", *format_scores(scores)])
 
     title = "Prediction and peaks: errors over those of no motion. J and F: DINO's protocol"
