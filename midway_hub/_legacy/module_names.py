@@ -5,6 +5,7 @@ A package that moved as a whole is one name: its modules are in the new one.
 
 WAS: dict[str, str] = {
     "_utils.console": "_console training.report.text",
+    "_utils.transfer": "training.data.transfer",
     "experimental.adaptation": "adaptation adaptation.{adapt,pairs} explore.adaptation",
     "analysis.coarse_flow": "analysis.{flow_scores,matching}",
     "analysis.pca": "analysis.{attention,trajectories}",

@@ -17,9 +17,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.batching import Batcher, Marked, mark_first, to_device, upload
+from midway_hub._utils.batching import Batcher, Marked, mark_first, upload
 from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.memory import release_free_memory
+from midway_hub._utils.transfer import to_device
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labellings, segment_batch, segmentation_sizes
 from midway_hub.inference.reliability import unreliable_pairs

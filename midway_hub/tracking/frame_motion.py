@@ -7,7 +7,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import to_device
+from midway_hub._utils.transfer import to_device
 from midway_hub.models.layers.flow import sample as sample_grid
 from midway_hub.tracking.patch_matching import (
     NOISE,

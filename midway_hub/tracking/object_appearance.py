@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.batching import to_device
+from midway_hub._utils.transfer import to_device
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET

@@ -15,7 +15,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import Batcher, Row, gather, to_device
+from midway_hub._utils.batching import Batcher, Row, gather
+from midway_hub._utils.transfer import to_device
 from midway_hub.media.clip import Frame, size_of
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
 from midway_hub.models.network import MidwayNetwork

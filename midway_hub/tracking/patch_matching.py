@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.batching import to_device
+from midway_hub._utils.transfer import to_device
 from midway_hub.models.layers.flow import sample as sample_grid
 
 RADIUS = 5  # pixels from the centre to the edge of a template

@@ -19,13 +19,13 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.training.data.clip import Clip, ClipSource, SampleError
 from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.needs import Needs
 from midway_hub.training.data.sampler import Visit, candidate_items, generator
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.synthetic import WorldSettings, WorldSource, render_moments
-from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views import ViewDraw, apply_views, apply_views_batched, draw_views
 
 T = TypeVar("T")

@@ -6,9 +6,9 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.needs import Range, within
-from midway_hub.training.data.transfer import to_device
 
 PASTED_SIDES = (0.2, 0.6)  # range of a pasted rectangle's sides, as fractions of the window's
 

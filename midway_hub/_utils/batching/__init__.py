@@ -9,6 +9,6 @@ consecutive pairs. `Batcher.map_clips` feeds the frames of many clips to such a 
 from midway_hub._utils.batching.batcher import Batcher, check_batch
 from midway_hub._utils.batching.clips import Marked, mark_first
 from midway_hub._utils.batching.rows import Row, gather
-from midway_hub._utils.batching.transfer import download, to_device, upload
+from midway_hub._utils.batching.transfer import download, upload
 
-__all__ = ["Batcher", "Marked", "Row", "check_batch", "download", "gather", "mark_first", "to_device", "upload"]
+__all__ = ["Batcher", "Marked", "Row", "check_batch", "download", "gather", "mark_first", "upload"]

@@ -6,6 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.media.clip import Pixels
 from midway_hub.processing.arrays import pixels_from_array
 
@@ -22,13 +23,6 @@ def upload(frames: Sequence[Pixels], device: torch.device) -> Tensor:
     if len({tensor.device for tensor in tensors}) > 1:
         tensors = [to_device(tensor, device) for tensor in tensors]
     return to_device(torch.stack(tensors), device)
-
-
-def to_device(tensor: Tensor, device: torch.device) -> Tensor:
-    """Copy a tensor to a device; to a CUDA device from pinned memory, so that the host does not wait."""
-    if tensor.is_cpu and device.type == "cuda":
-        return tensor.pin_memory().to(device, non_blocking=True)
-    return tensor.to(device)
 
 
 def download(batch: Tensor) -> list[np.ndarray]:

@@ -11,13 +11,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.media.flow import FlowFileError
 from midway_hub.training.data.clip import Clip, KnownFlow, SampleError
 from midway_hub.training.data.flow_provider.choice import FlowProviderSettings, open_flow_provider
 from midway_hub.training.data.flow_provider.providers import FILES, WORLD, FlowProvider
 from midway_hub.training.data.flow_provider.validity import MIN_KNOWN_WEIGHT, in_frame, valid_pixels
 from midway_hub.training.data.needs import Needs
-from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views.draw import Box, ViewDraw
 
 Pair = tuple[int, int]  # indices of the source and target frame in a clip

@@ -16,9 +16,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.training.data.synthetic.settings import PLANES, SHAPES, TextureSettings, WorldSettings
 from midway_hub.training.data.synthetic.surfaces import STRUCTURES, VARIANTS
-from midway_hub.training.data.transfer import to_device
 
 FIRST_HELD_OUT = 1 << 62  # training only uses seeds below this one
 LAST_SEED = (1 << 63) - 1

@@ -11,6 +11,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.training.data.synthetic.drawing import (
     DENSITY,
     GAIN,
@@ -24,7 +25,6 @@ from midway_hub.training.data.synthetic.drawing import (
 )
 from midway_hub.training.data.synthetic.settings import EffectSettings, MotionSettings
 from midway_hub.training.data.synthetic.surfaces import Atlas, silhouettes, structure_distance
-from midway_hub.training.data.transfer import to_device
 
 LAYER_MASK = 31  # the five bits of a depth key that contain the layer index
 EPS = 1e-6

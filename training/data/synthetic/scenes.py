@@ -17,6 +17,7 @@ from PIL import Image
 from torch import Tensor
 from torchvision.utils import flow_to_image
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.training.data.synthetic.drawing import Draws, draw_appearance, draw_placement
 from midway_hub.training.data.synthetic.rendering import (
     Moment,
@@ -32,7 +33,6 @@ from midway_hub.training.data.synthetic.rendering import (
 )
 from midway_hub.training.data.synthetic.settings import PALETTE, WorldSettings
 from midway_hub.training.data.synthetic.surfaces import atlas
-from midway_hub.training.data.transfer import to_device
 
 MAIN_STREAM_LENGTH = 1536  # random numbers per scene, more than the largest scene needs
 EXTRA_STREAM_LENGTH = 256  # likewise, for each stream of features that were added later

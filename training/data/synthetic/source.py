@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from pydantic import Field
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import merged
 from midway_hub.training.data.clip import Clip, KnownFlow
@@ -21,7 +22,6 @@ from midway_hub.training.data.synthetic.drawing import FIRST_HELD_OUT, Draws
 from midway_hub.training.data.synthetic.scenes import WorldPairs, concatenate_batches, render_moments, render_pairs
 from midway_hub.training.data.synthetic.settings import WorldSettings
 from midway_hub.training.data.synthetic.surfaces import find_photographs
-from midway_hub.training.data.transfer import to_device
 
 VERSION = 1  # increase it whenever a change makes a seed render different images
 

@@ -19,10 +19,10 @@ from torch import Tensor
 from torchvision.transforms import InterpolationMode
 from torchvision.transforms.v2 import functional
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.data.clip import Clip
-from midway_hub.training.data.transfer import to_device
 from midway_hub.training.data.views.draw import JITTER_OPERATIONS, ColourDraw, CropDraw, ViewDraw
 from midway_hub.training.engine.numerics import preserved_matmul_precision
 

@@ -18,11 +18,11 @@ from pydantic import Field
 from scipy import ndimage
 from torch import Tensor, nn
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.processing.validation import lengths
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import Crops, Frames, Needs, Positive, ShareRange, Views, ViewSize
-from midway_hub.training.data.transfer import to_device
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.baselines.backbone import Backbone, BackboneMethod, make_backbone

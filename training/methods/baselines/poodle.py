@@ -17,9 +17,9 @@ import torch.nn.functional as F
 from pydantic import Field
 from torch import Tensor, nn
 
+from midway_hub._utils.transfer import to_device
 from midway_hub.training.data.flow_provider import ddflow_occluded
 from midway_hub.training.data.needs import Positive, Share
-from midway_hub.training.data.transfer import to_device
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.baselines.backbone import Backbone, BackboneMethod, make_backbone

@@ -29,6 +29,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub._utils.transfer import to_device
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.layers.rope import grid_places
 from midway_hub.training.configuration.settings import Oddities
@@ -44,7 +45,6 @@ from midway_hub.training.data.needs import (
     Views,
     ViewSize,
 )
-from midway_hub.training.data.transfer import to_device
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, hub_network, register
 from midway_hub.training.methods.dino import LastLayerMethod, LastLayerSettings

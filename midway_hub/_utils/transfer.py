@@ -19,7 +19,8 @@ def to_device(values: Tensor | np.ndarray, device: torch.device | str, dtype: to
     Returns:
         The values on the device. On the CPU they may share memory with `values`.
     """
-    tensor = torch.as_tensor(values, dtype=dtype)
+    source_device = values.device if isinstance(values, Tensor) else "cpu"  # whatever torch's default device is
+    tensor = torch.as_tensor(values, dtype=dtype, device=source_device)
     if torch.device(device).type == "cuda" and tensor.is_cpu:
         return tensor.pin_memory().to(device, non_blocking=True)
     return tensor.to(device)
