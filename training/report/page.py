@@ -255,6 +255,8 @@ def make_plots(record: RunRecord) -> dict[str, list[Plot]]:
         finite = np.isfinite(values)
         if finite.any():
             group, title, label = _classify_metric(name)
+            if _dino_scale(record, name) != 1:  # it cannot share an axis with the teacher's entropy
+                title += ", weighted"
             steps = np.array(record.steps)[finite]
             values = values[finite]
             window = 0 if group in UNSMOOTHED_GROUPS else round(SMOOTHING_FRACTION * len(values))
@@ -292,19 +294,27 @@ def _classify_metric(name: str) -> tuple[str, str, str]:
 def _make_plot(record: RunRecord, group: str, title: str, curves: list[Curve]) -> Plot:
     values = np.concatenate([curve.values for curve in curves])
     wide_range = values.min() > 0 and values.max() / values.min() > MAX_LINEAR_RATIO
+    first_metric = curves[0].name
     return Plot(
         title=title,
         curves=curves,
         logarithmic=wide_range and group in LOG_SCALE_GROUPS,
-        reference=_collapse_reference(record) if group == "dino" else REFERENCES.get(curves[0].name),
+        reference=_collapse_reference(record, first_metric) if group == "dino" else REFERENCES.get(first_metric),
     )
 
 
-def _collapse_reference(record: RunRecord) -> tuple[str, float] | None:
+def _dino_scale(record: RunRecord, metric: str) -> float:
+    """Return the weight that DINO's loss is logged with, and 1 for any other metric."""
+    return (record.setting("method", "dino_weight") or 1) if metric == "dino" else 1
+
+
+def _collapse_reference(record: RunRecord, metric: str) -> tuple[str, float] | None:
     """Return a reference line at ln(prototypes), the DINO loss of a network that has collapsed to a uniform output."""
+    scale = _dino_scale(record, metric)
+    factor = "" if scale == 1 else f"{scale:g} × "
     for name, value in flatten(record.config).items():
         if name.endswith("prototypes") and isinstance(value, int) and value > 1:
-            return f"collapse: ln({value})", math.log(value)
+            return f"collapse: {factor}ln({value})", scale * math.log(value)
     return None
 
 

@@ -172,6 +172,13 @@ def test_dino_plot_marks_collapse(tmp_path):
     assert plots["Total"].reference is None
 
 
+def test_weighted_dino_loss_has_its_own_scale(tmp_path):
+    config = CONFIG | {"method": {"dino_weight": 0.5, "head": {"prototypes": 256}}}
+    run = write_run(tmp_path / "run", config=config, lines=[{"step": 1, "dino": 2.0, "teacher_entropy": 3.0}])
+    references = {plot.curves[0].name: plot.reference[1] for plot in make_plots(read_run(run))["Losses"]}
+    assert references == {"dino": 0.5 * math.log(256), "teacher_entropy": math.log(256)}
+
+
 def test_probe_variants_share_a_plot(tmp_path):
     (plot,) = make_plots(read_run(write_run(tmp_path / "run")))["Probes"]
     assert plot.title == "coarse flow: epe"
