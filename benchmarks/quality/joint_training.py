@@ -38,7 +38,17 @@ RECIPE = "continue_small"
 BOTH = "both losses"
 DINO_ALONE = "DINO alone"
 FROZEN = "frozen encoder"
-COLUMNS = ("prediction", "peaks", "J", "F", "probe mIoU")
+HELD_OUT_ERROR = "held_out/error_over_copying"
+COLUMNS = {  # and their formats
+    "steps": "d",
+    "core-hours": ".2f",
+    "held-out": ".3f",
+    "prediction": ".3f",
+    "peaks": ".3f",
+    "J": ".1f",
+    "F": ".1f",
+    "probe mIoU": ".1f",
+}
 
 
 @dataclass(frozen=True)
@@ -66,14 +76,16 @@ class Benchmark:
         return self.score_motion(net, self.out / "start") | self.score_features(net, self.out / "start")
 
     def score_run(self, variant: str, seed: int) -> dict[str, float]:
-        """Train a run, and return its scores and its training time."""
+        """Train a run, and return its scores, its training time and its error on the held-out clips."""
         run_dir = self.train(variant, seed)
         net = MidwayNetwork.from_pretrained(run_dir / "export")
         if variant == DINO_ALONE:
             net = with_initial_dynamics(net)
 
         record = read_run(run_dir)
-        scores = {"steps": record.step, "hours": float(record.facts(record.step).get("training hours", 0))}
+        scores = {"steps": record.step, "core-hours": float(record.facts(record.step).get("training hours", 0))}
+        if errors := record.series.get(HELD_OUT_ERROR):
+            scores |= {"initial held-out": errors[0], "held-out": errors[-1]}
         scores |= self.score_motion(net, run_dir)
         return scores if variant == FROZEN else scores | self.score_features(net, run_dir)
 
@@ -130,7 +142,7 @@ def probe_miou(net: MidwayNetwork, camvid: Path) -> float:
 
 
 def format_scores(scores: dict[str, float]) -> list[str]:
-    return [f"{scores[name]:.3f}" if name in ("prediction", "peaks") else f"{scores[name]:.1f}" for name in COLUMNS]
+    return [format(scores[name], spec) if name in scores else "" for name, spec in COLUMNS.items()]
 
 
 def main() -> None:
@@ -146,20 +158,22 @@ def main() -> None:
     benchmark = Benchmark(options.clips, options.davis, options.camvid, options.out, options.steps)
 
     with multiprocessing.get_context("spawn").Pool(options.jobs, torch.set_num_threads, (1,)) as pool:
-        start = pool.apply_async(benchmark.score_start)
-        runs = {
+        pending_start = pool.apply_async(benchmark.score_start)
+        pending_runs = {
             (variant, seed): pool.apply_async(benchmark.score_run, (variant, seed))
             for seed in options.seeds
             for variant in (BOTH, DINO_ALONE, FROZEN)
         }
+        start = pending_start.get()
+        runs = {run: pending.get() for run, pending in pending_runs.items()}
 
-        rows = [["start", "", "", "", *format_scores(start.get())]]
-        for (variant, seed), run in runs.items():
-            scores = start.get() | run.get()  # the frozen encoder has the features of the start
-            rows.append([variant, str(seed), str(scores["steps"]), f"{scores['hours']:.2f}", *format_scores(scores)])
+    # All runs are validated on the same pairs. The frozen encoder has the features of the start.
+    initial_error = runs[BOTH, options.seeds[0]]["initial held-out"]
+    rows = [["start", "", *format_scores(start | {"held-out": initial_error})]]
+    rows += [[variant, str(seed), *format_scores(start | scores)] for (variant, seed), scores in runs.items()]
 
-    title = "Prediction and peaks: errors over those of no motion. J and F: DINO's protocol"
-    console.table(title, ["run", "seed", "steps", "core-hours", *COLUMNS], rows)
+    title = "Held-out, prediction and peaks: errors over those of no motion. J and F: DINO's protocol"
+    console.table(title, ["run", "seed", *COLUMNS], rows)
 
 
 if __name__ == "__main__":
