@@ -28,17 +28,19 @@ from midway_hub.tracking.propagation_protocols import find_protocol
 from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.evaluation import perturbation
 from midway_hub.training.evaluation.labelled_videos import PROPAGATED
+from midway_hub.training.evaluation.learning import ERROR
 from midway_hub.training.evaluation.propagation import evaluate_propagation, network_encoder
 from midway_hub.training.evaluation.segmentation import SegmentationMeter
 from midway_hub.training.evaluation.tapvid_data import open_tracks
 from midway_hub.training.report.record import read_run
+from midway_hub.training.runs.validation import Validation
 
 START = "midway_dino_s16"
 RECIPE = "continue_small"
 BOTH = "both losses"
 DINO_ALONE = "DINO alone"
 FROZEN = "frozen encoder"
-HELD_OUT_ERROR = "held_out/error_over_copying"
+HELD_OUT_ERROR = f"{Validation.name}/{ERROR}"
 COLUMNS = {  # and their formats
     "steps": "d",
     "core-hours": ".2f",
