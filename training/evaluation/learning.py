@@ -111,6 +111,7 @@ def find_failures(metrics: Mapping[str, float], initial: Mapping[str, float], *,
         warnings["copying"] = (
             f"the predictor is no better than copying the source frame: its relative error is {metrics[ERROR]:.3f} "
             "well after the warm-up. If the loss has risen or jumps, start again with a lower method.base_lr. If "
-            "little moves between the frames of a pair, raise data.gap"
+            "little moves between the frames of a pair, raise data.gap. New dynamics need thousands of steps; "
+            "start.weights=midway_dino_s16 starts from trained ones"
         )
     return warnings
