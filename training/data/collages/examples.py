@@ -29,7 +29,7 @@ class CollageExamples:
             )
         self.settings = settings
         self.length = length
-        self.materials = Materials(settings.photographs, settings.things)
+        self.materials = Materials(settings.photographs, settings.things, settings.thing_classes)
 
     def __len__(self) -> int:
         return self.length
@@ -47,17 +47,23 @@ class CollageExamples:
         }
 
     def fingerprint(self) -> dict[str, Any]:
-        settings = self.settings.model_dump(mode="json", exclude={"photographs", "things"})
+        # Stored runs have the first four settings, and no record of the others at their defaults
+        settings = self.settings.model_dump(mode="json", include={"size", "displacement", "objects", "radius"})
+        folders = {"photographs", "things", "held_out"}
+        settings |= self.settings.model_dump(mode="json", exclude=folders, exclude_defaults=True)
         return {"collages": settings, "length": self.length, **self.materials.fingerprint()}
 
 
 class CollageFlow:
-    """A `FlowDataset` of collages that training never draws. They are made of the same photographs."""
+    """A `FlowDataset` of collages that training never draws, made of the images in `held_out` if that is set."""
 
     name = "collages"
     sparse = False
 
     def __init__(self, settings: CollageSettings, length: int) -> None:
+        if settings.held_out is not None:
+            folders = {"photographs": settings.held_out / "images", "things": settings.held_out}
+            settings = settings.model_copy(update=folders)
         self._examples = CollageExamples(settings, length)
 
     def __len__(self) -> int:

@@ -29,8 +29,9 @@ LARGEST_ADVANCE = 0.4  # of the camera between the frames, relative to the neare
 DEFORMING = 0.8  # probability that a subject is not rigid
 LIMBS = 0.5  # probability that a subject has limbs
 LEAST_LIMBED_RADIUS = 14.0  # pixels
+STRAND_THICKNESS = (2.0, 9.0)  # pixels
+HAZE_DEPTH = (0.4, 2.2)  # optical depth up to the background, which keeps exp(-depth) of its contrast
 MOTION_BLUR = 0.3  # probability
-LONGEST_BLUR = 16.0  # pixels, at the scene's typical displacement
 APPEARANCE_CHANGE = 0.75  # probability that shading and texture differ between the frames
 
 
@@ -95,6 +96,7 @@ class Part:
         displacement: (2,) of the centre.
         linear: (2, 2) its turn, scale and shear from the source to the target.
         direction: Of a limb, in radians; None for the body.
+        thickness: Of a limb that is a strand, in pixels; None if it has the outline of a cut-out object.
     """
 
     centre: np.ndarray
@@ -102,6 +104,7 @@ class Part:
     displacement: np.ndarray
     linear: np.ndarray
     direction: float | None = None
+    thickness: float | None = None
 
 
 @dataclass(frozen=True)
@@ -130,6 +133,7 @@ class Layout:
         things: Back to front.
         shutter: Share of the time between the frames during which each is exposed.
         change: How much shading and texture differ between the frames; 1 is much.
+        haze: Optical depth of the fog between the camera and the background; 0 without fog.
     """
 
     family: Family
@@ -138,6 +142,7 @@ class Layout:
     things: tuple[Thing, ...]
     shutter: float
     change: float
+    haze: float = 0.0
 
 
 def draw_layout(settings: CollageSettings, generator: np.random.Generator) -> Layout:
@@ -161,7 +166,8 @@ class _LayoutSampler:
         self.elapsed = math.sqrt(self.speed / high)  # large motion takes time, in which appearance changes too
 
     def chance(self, probability: float) -> bool:
-        return self.generator.random() < probability
+        """Decide at random. What is switched off draws no number, and so leaves the rest of the scene as it is."""
+        return probability > 0 and self.generator.random() < probability
 
     def layout(self) -> Layout:
         generator = self.generator
@@ -187,7 +193,7 @@ class _LayoutSampler:
         if not is_still and self.chance(RIPPLES):
             background += self.noise(2) * generator.uniform(0, min(0.1 * self.speed, 3))
 
-        shutter = min(log_uniform(0.05, 0.5, generator), LONGEST_BLUR / self.speed)
+        shutter = min(log_uniform(0.05, 0.5, generator), self.settings.longest_blur / self.speed)
         return Layout(
             family=self.family,
             background=background,
@@ -195,6 +201,7 @@ class _LayoutSampler:
             things=tuple(things),
             shutter=shutter if self.chance(MOTION_BLUR) else 0.0,
             change=self.elapsed * generator.uniform(0, 1.5) if self.chance(APPEARANCE_CHANGE) else 0.0,
+            haze=generator.uniform(*HAZE_DEPTH) if self.chance(self.settings.haze) else 0.0,
         )
 
     def noise(self, channels: int) -> np.ndarray:
@@ -265,6 +272,9 @@ class _LayoutSampler:
         if radius > LEAST_LIMBED_RADIUS and self.chance(LIMBS):
             for _ in range(generator.integers(1, 4)):
                 parts.insert(0 if self.chance(0.5) else len(parts), self.limb(body))
+        if radius > LEAST_LIMBED_RADIUS and self.chance(self.settings.strands):
+            for _ in range(generator.integers(1, 5)):
+                parts.insert(0, replace(self.limb(body), thickness=log_uniform(*STRAND_THICKNESS, generator)))
         deformation = generator.uniform(0, min(0.2, 0.3 * self.speed / radius)) if self.chance(DEFORMING) else 0.0
         return Thing(parts=tuple(parts), is_subject=True, deformation=deformation)
 

@@ -17,7 +17,7 @@ BACKGROUND = 255  # the label of pixels that belong to no object
 LARGEST_SIDE = 512  # pixels; larger photographs are reduced
 LEAST_AREA = 1500  # pixels of an object
 LARGEST_FILL = 0.93  # share of its bounding box; fuller regions are parts of the frame, not outlines
-CACHED = 1200  # decoded photographs, and images' objects, that a process keeps
+CACHED = 1500  # decoded photographs, and images' objects, that a process keeps
 
 
 class Materials:
@@ -26,12 +26,14 @@ class Materials:
     Args:
         photographs: Folder of photographs.
         things: Folder with `images/` and `labels/`. Its images also serve as photographs.
+        thing_classes: Labels below this number are objects.
 
     Raises:
         FileNotFoundError: A folder has no images, or an image has no labels.
     """
 
-    def __init__(self, photographs: Path, things: Path) -> None:
+    def __init__(self, photographs: Path, things: Path, thing_classes: int = BACKGROUND) -> None:
+        self._thing_classes = thing_classes
         images = _images_in(things / "images")
         self._photographs = (*_images_in(photographs), *images)
         self._labelled = [(image, things / "labels" / f"{image.stem}.png") for image in images]
@@ -51,11 +53,12 @@ class Materials:
         """
         first = generator.integers(len(self._labelled))
         for offset in range(len(self._labelled)):
-            if cutouts := _read_cutouts(*self._labelled[(first + offset) % len(self._labelled)]):
+            image, labels = self._labelled[(first + offset) % len(self._labelled)]
+            if cutouts := _read_cutouts(image, labels, self._thing_classes):
                 return cutouts[generator.integers(len(cutouts))]
         raise ValueError(
             f"the labels in {self._labelled[0][1].parent} outline no object of at least {LEAST_AREA} pixels; objects "
-            f"must have a label other than {BACKGROUND}"
+            f"must have a label below {self._thing_classes}"
         )
 
     @property
@@ -86,7 +89,7 @@ def _read_photograph(file: Path) -> np.ndarray:
 
 
 @lru_cache(CACHED)
-def _read_cutouts(image_file: Path, label_file: Path) -> list[np.ndarray]:
+def _read_cutouts(image_file: Path, label_file: Path, thing_classes: int) -> list[np.ndarray]:
     photograph = _read_photograph(image_file)
     with opened_picture(label_file, "label map") as (image, _):
         labels = np.array(image.resize((photograph.shape[1], photograph.shape[0]), Image.Resampling.NEAREST))
@@ -94,7 +97,7 @@ def _read_cutouts(image_file: Path, label_file: Path) -> list[np.ndarray]:
         raise ValueError(f"{label_file} has {labels.shape[2]} channels; expected one label per pixel")
 
     cutouts = []
-    for label in np.setdiff1d(labels, [BACKGROUND]):
+    for label in np.unique(labels[labels < thing_classes]):
         regions, _ = ndimage.label(labels == label)
         for number, box in enumerate(ndimage.find_objects(regions), 1):
             mask = regions[box] == number
@@ -122,4 +125,13 @@ def draw_structure(height: int, width: int, generator: np.random.Generator) -> n
         case "polygon":
             angles = np.sort(generator.uniform(0, 2 * math.pi, generator.integers(3, 8)))
             draw.polygon([(width * (1 + math.cos(a)) / 2, height * (1 + math.sin(a)) / 2) for a in angles], 255)
+    return np.array(image)
+
+
+def draw_strand(height: int, width: int, thickness: int, generator: np.random.Generator) -> np.ndarray:
+    """Draw the mask (H, W) uint8 of a bent line, which runs from the middle of the left side to the right side."""
+    image = Image.new("L", (width, height))
+    rows = [height / 2, *generator.uniform(0.15 * height, 0.85 * height, generator.integers(1, 4)).tolist()]
+    columns = np.linspace(0, width, len(rows)).tolist()
+    ImageDraw.Draw(image).line(list(zip(columns, rows, strict=True)), 255, thickness, joint="curve")
     return np.array(image)

@@ -23,7 +23,7 @@ from midway_hub.training.data.collages.fields import (
     transform,
 )
 from midway_hub.training.data.collages.layout import DRIVING, Layout, Part, Thing
-from midway_hub.training.data.collages.materials import Materials, draw_structure
+from midway_hub.training.data.collages.materials import Materials, draw_strand, draw_structure
 
 SOURCE = 0
 TARGET = 1
@@ -36,6 +36,9 @@ STRUCTURE = 0.6  # probability that a textured object also has another outline
 SWAPPED_CHANNELS = 0.3  # probability; there are few photographs, and so few colours
 COMPRESSION = 0.3  # probability
 JPEG_QUALITY = (40, 95)
+FOG_BEHIND = 0.6  # share of the fog that is behind the objects
+FOG_BRIGHTNESS = (90.0, 240.0)  # grey levels
+FOG_UNEVENNESS = 0.35  # largest standard deviation of the logarithm of its optical depth
 TEXELS_PER_PIXEL = 1.2  # of an object's texture
 LEAST_HALF_SIDE = 3.0  # pixels
 AREA_OFFSET = 200  # pixels added to a layer's area before it is weighted
@@ -73,11 +76,23 @@ def render(layout: Layout, materials: Materials, generator: np.random.Generator)
     """Paint both frames of a layout, back to front."""
     canvas = _Canvas(layout, materials, generator)
     canvas.paint_background()
+    if layout.haze:
+        canvas.paint_fog(FOG_BEHIND * layout.haze)
     for thing in layout.things:
         cutout = materials.cutout(generator)
         for part in thing.parts:
             canvas.paint_part(thing, part, cutout)
+    if layout.haze:
+        canvas.paint_fog((1 - FOG_BEHIND) * layout.haze)
     return canvas.finish()
+
+
+def _inside(cutout: np.ndarray, height: int, width: int, generator: np.random.Generator) -> np.ndarray:
+    """Return the colours (h, w, 3) around a random pixel of an object, in a window of about half the given size."""
+    row, column = divmod(int(generator.choice(np.flatnonzero(cutout[..., 3]))), cutout.shape[1])
+    rows = slice(max(0, row - height // 4), row + height // 4 + 1)
+    columns = slice(max(0, column - width // 4), column + width // 4 + 1)
+    return cutout[rows, columns, :3]
 
 
 class _Canvas:
@@ -149,7 +164,7 @@ class _Canvas:
     def paint_part(self, thing: Thing, part: Part, cutout: np.ndarray) -> None:
         generator = self.generator
         half_sides = self.half_sides(part, cutout)
-        texture = self.texture(cutout, half_sides, is_limb=part.direction is not None)
+        texture = self.texture(cutout, half_sides, part)
         angle = generator.normal(0, 0.3) if part.direction is None else part.direction
         source_axes = rotation(angle) @ np.diag(half_sides * (generator.choice([-1, 1]), 1))
         target_axes = part.linear @ source_axes
@@ -189,13 +204,16 @@ class _Canvas:
             proportions = np.array([1, log_uniform(0.1, 0.45, self.generator)])
         return np.maximum(part.radius * proportions, LEAST_HALF_SIDE)
 
-    def texture(self, cutout: np.ndarray, half_sides: np.ndarray, *, is_limb: bool) -> np.ndarray:
+    def texture(self, cutout: np.ndarray, half_sides: np.ndarray, part: Part) -> np.ndarray:
         """Return a part's colours, multiplied by its opacity, and that opacity: (4, h, w)."""
         generator = self.generator
         width, height = (2 * TEXELS_PER_PIXEL * half_sides).astype(int).tolist()
         colours = cutout[..., :3]
         mask = cutout[..., 3]
-        if not is_limb and self.chance(self.layout.family.textured):
+        if part.thickness is not None:
+            colours = _inside(cutout, height, width, generator)
+            mask = draw_strand(height, width, round(TEXELS_PER_PIXEL * part.thickness), generator)
+        elif part.direction is None and self.chance(self.layout.family.textured):
             photograph = self.photograph if self.chance(CAMOUFLAGE) else self.materials.photograph(generator)
             top, left = generator.integers(np.maximum(1, np.subtract(photograph.shape[:2], (height, width))))
             colours = photograph[top : top + height, left : left + width]
@@ -226,6 +244,18 @@ class _Canvas:
         return mask
 
     # Appearance
+
+    def paint_fog(self, depth: float) -> None:
+        """Cover what has been painted with uneven fog of an optical depth. The flow ignores how the fog drifts."""
+        generator = self.generator
+        colour = per_channel(generator.uniform(*FOG_BRIGHTNESS) + generator.normal(0, 8, 3))
+        margin = self.height // 4
+        size = (self.height + margin, self.width + margin)
+        noise = generator.uniform(0, FOG_UNEVENNESS) * smooth_noise(1, int(generator.integers(2, 9)), size, generator)
+        opacity = 1 - np.exp(-depth * np.exp(noise))
+        for frame in self.frames:
+            top, left = generator.integers(margin, size=2)
+            frame += opacity[:, top : top + self.height, left : left + self.width] * (colour - frame)
 
     def recolour(self, images: np.ndarray, faint: float) -> None:
         """Change the contrast, brightness and tint of images (N, 3, h, w) alike, in place."""
