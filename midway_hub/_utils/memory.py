@@ -3,7 +3,13 @@
 import ctypes
 import sys
 
-_SIGNS = ("out of memory", "DefaultCPUAllocator", "Invalid buffer size")  # CUDA and MPS; CPU; MPS
+_SIGNS = (
+    "out of memory",  # CUDA and MPS
+    "_ALLOC_FAILED",  # cuBLAS, cuDNN, cuFFT, cuSOLVER and cuSPARSE
+    "_ALLOCATION_FAILED",  # cuDNN 9
+    "DefaultCPUAllocator",
+    "Invalid buffer size",  # MPS
+)
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -148,11 +148,18 @@ def ahead(items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[
     end: Any = object()
     is_finalizing = sys.is_finalizing  # by then the thread has ended, and this module's names may be gone
     thread = ThreadPoolExecutor(1, thread_name_prefix="ahead")
+
+    def request() -> Callable[[], T]:
+        try:
+            return thread.submit(next, coming, end).result
+        except RuntimeError:  # executors take no work once the main thread has ended, though other threads go on
+            return partial(next, coming, end)
+
     try:
-        waiting = deque([thread.submit(next, coming, end)])
-        while (item := waiting.popleft().result()) is not end:
+        waiting = deque([request()])
+        while (item := waiting.popleft()()) is not end:
             missing = (count(item) if callable(count) else count) - len(waiting)
-            waiting.extend(thread.submit(next, coming, end) for _ in range(missing))
+            waiting.extend(request() for _ in range(missing))
             yield item
     finally:
         if not is_finalizing():

@@ -397,10 +397,11 @@ def _open_bytes(data: bytes, reading: Reading) -> Clip:
 
 def _open_video_bytes(data: bytes, suffix: str, reading: Reading) -> FrameReader:
     """Open a video through a temporary file, which lasts as long as the reader."""
-    with tempfile.NamedTemporaryFile(suffix=suffix, delete=False) as file:
-        file.write(data)
-    path = Path(file.name)
+    descriptor, name = tempfile.mkstemp(suffix)
+    path = Path(name)
     try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(data)
         video = open_video(path, reader=reading.reader, stretch=reading.stretch)
     except VideoError as error:
         path.unlink()

@@ -167,21 +167,28 @@ def predict_propagated(
     if any(prompt.mask is None for prompt in options.all_prompts):
         load_sam(net.device, options.offline)
     name = model_name(net)
+    batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
+    track = partial(_track_objects, net, clip, schedule, options, progress, batcher)
     return (
         SegmentationResult(labels=labels, model=name, _head=objects, _source=frame, _has_time_axis=False)
-        for frame, labels in _track_objects(net, clip, schedule, options, progress)
+        for frame, labels in batcher.run_on_clip(track, clip)
     )
 
 
 def _track_objects(
-    net: MidwayNetwork, clip: Clip, schedule: Schedule, options: PropagateOptions, progress: Progress
+    net: MidwayNetwork,
+    clip: Clip,
+    schedule: Schedule,
+    options: PropagateOptions,
+    progress: Progress,
+    batcher: Batcher,
+    frames: Iterator[Frame],
 ) -> Iterator[tuple[Frame, np.ndarray]]:
     """Track backward if requested, then forward, and merge the label maps of both passes."""
     new_tracker = partial(_ClipTracker, net, size=options.size, offline=options.offline)
     starts = {object_id: number for number in sorted(schedule, reverse=True) for object_id in schedule[number]}
     last_start = clip.numbers.index(max(starts.values()))
-    batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
-    frames = of_one_clip(batcher.decode_ahead(clip))
+    frames = of_one_clip(frames)
 
     # Going backward, an object starts at its first prompt. Label maps compress to a few kB.
     backward_maps: list[bytes] = []
@@ -242,12 +249,13 @@ def propagate_mask(
     mask = checked_mask(options.mask, binary=options.binary_masks)
     objects = Objects.of(mask.ids, mask.names, mask.colours)
     batcher = Batcher.for_frames(clip, torch.device(device), options.batch)
-    propagated = with_frames(
-        batcher.decode_ahead(clip),
-        lambda pixels: propagate_by_keyframes(
+
+    def propagate(pixels: Iterable[Any]) -> Iterator[np.ndarray]:
+        return propagate_by_keyframes(
             encode, pixels, mask.labels, protocol, interval=options.keyframes or 1, device=device, batcher=batcher
-        ),
-    )
+        )
+
+    propagated = batcher.run_on_clip(partial(with_frames, compute=propagate), clip)
     return (
         SegmentationResult(labels=labels, model=model, _head=objects, _source=frame, _has_time_axis=False)
         for frame, labels in propagated

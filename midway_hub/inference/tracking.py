@@ -77,7 +77,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
             frames = FrameSequence(clip, forward=frames)
         return track_points(net, frames, points, size=side, encoder=options.encoder, **queries, **asdict(tracker))
 
-    steps: Iterator[tuple[Frame, TrackedFrame]] = with_frames(batcher.decode_ahead(clip), track)
+    steps: Iterator[tuple[Frame, TrackedFrame]] = batcher.run_on_clip(lambda frames: with_frames(frames, track), clip)
     if tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
         steps = with_workers(steps, clip, net.device, [net, options.encoder])
 

@@ -1,11 +1,13 @@
 """Running the stages of a task on batches, whose size follows the device."""
 
+import gc
 import logging
 import math
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
+from itertools import islice
 from typing import Self, TypeVar
 
 import torch
@@ -24,11 +26,14 @@ CPU_FRAMES = 8  # in a default batch, at most
 CPU_PIXELS = 2**19  # in a default batch, which bounds its memory
 ACCELERATOR_FRAMES = 32
 ACCELERATOR_PIXELS = 2**22  # on a device that does not tell its memory
+RESTART_BATCHES = 2  # of a clip, within which its task can start again; the use of memory peaks in the second
 BYTES_PER_PIXEL = 2**10  # of a CUDA device's memory that a default batch may count on
 
 T = TypeVar("T")
 B = TypeVar("B")
 R = TypeVar("R")
+
+Sizes = tuple[Size, ...]
 
 logger = logging.getLogger("midway_hub")
 
@@ -64,7 +69,8 @@ class Batcher:
         self.device = device
         self._read_ahead = read_ahead
         self._requested = 1 if batch is None and has_hooks(networks) else batch
-        self._fitting = math.inf  # the largest batch that may fit into memory
+        self._fitting: dict[Sizes, int] = {}  # the largest batch that may fit into memory, once one has not
+        self._largest: dict[Sizes, int] = {}  # the largest that has run since the task was started
         self._max_frames, self._max_pixels = _default_limits(device)
 
     @classmethod
@@ -81,7 +87,7 @@ class Batcher:
 
     def size(self, *sizes: Size) -> int:
         """Return the number of frames in a batch; `sizes` are the heights and widths at which a stage handles them."""
-        return int(min(self._requested or self._default_size(sizes), self._fitting))
+        return int(min(self._requested or self._default_size(sizes), self._fitting.get(sizes, math.inf)))
 
     def map(
         self, function: Callable[[list[T]], Iterable[R]], items: Iterable[T], sizes: Callable[[T], Sequence[Size]]
@@ -97,7 +103,7 @@ class Batcher:
             items: Read as far as the current batch reaches.
             sizes: Returns the heights and widths at which the function handles an item. Those of a batch are equal.
         """
-        return self._map(function, _grouped(items, sizes, self.size))
+        return self._map(function, items, sizes, self.size)
 
     def load(self, function: Callable[[Tensor], Tensor], frames: Iterable[Marked[Frame]]) -> Iterator[Marked[Tensor]]:
         """Send frames to the device, and yield what a function such as resizing makes of each, (C, h, w).
@@ -114,7 +120,7 @@ class Batcher:
             return function(upload([frame.pixels for frame in batch], self.device)).unbind()
 
         def load_all(unmarked: Iterable[Frame]) -> Iterator[Tensor]:
-            return self._map(load_batch, _grouped(unmarked, lambda frame: [size_of(frame.pixels)], limit))
+            return self._map(load_batch, unmarked, lambda frame: [size_of(frame.pixels)], limit)
 
         return with_keys(frames, load_all)
 
@@ -160,6 +166,7 @@ class Batcher:
 
         Args:
             compute: Maps frames to one result each. After an error it is called anew, from the start of the next clip.
+                If memory runs out early in a clip, it is called anew from the start of that one, with smaller batches.
             clips: Each is iterated once. A generator can thus open its video when it is started, and close it.
 
         Yields:
@@ -167,7 +174,7 @@ class Batcher:
             for is skipped.
         """
         frames_ahead = (lambda frame: self.size(size_of(frame.pixels))) if self._read_ahead else None
-        return results_by_clip(compute, clips, frames_ahead)
+        return results_by_clip(compute, clips, frames_ahead, self._frames_kept, self._shrink_after)
 
     def map_clip(
         self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]], frames: Iterable[Frame]
@@ -176,37 +183,95 @@ class Batcher:
         with closing(self.map_clips(compute, [frames])) as clips:
             yield from next(clips)
 
-    def decode_ahead(self, frames: Iterable[Frame]) -> Iterator[Frame]:
-        """Pass on the frames of one clip, read as `map_clips` reads them."""
-        return (frame for frame, _ in self.map_clip(iter, frames))
+    def run_on_clip(self, compute: Callable[[Iterator[Frame]], Iterable[R]], clip: Clip) -> Iterator[R]:
+        """Do as `map_clip` for a tracker, which is called at once, and may also read the clip by itself.
+
+        If memory runs out, it is called anew with smaller batches, unless the clip can be read only once.
+        """
+        frames = self.map_clip(iter, clip)
+        results = iter(compute(frame for frame, _ in frames))
+
+        def restarting() -> Iterator[R]:
+            nonlocal frames, results
+            returned = 0
+            while True:
+                try:
+                    with closing(frames):
+                        for result in results:
+                            returned += 1
+                            yield result
+                    return
+                except Exception as error:
+                    if not (self._shrink_after(error) and clip.count):
+                        raise
+                frames = self.map_clip(iter, clip)
+                results = islice(compute(frame for frame, _ in frames), returned, None)
+
+        return restarting()
 
     def _default_size(self, sizes: Sequence[Size]) -> int:
         return max(1, min(self._max_frames, self._max_pixels // max(map(math.prod, sizes))))
 
-    def _map(self, function: Callable[[list[T]], Iterable[R]], batches: Iterable[list[T]]) -> Iterator[R]:
-        for results, error in parallel_map(partial(self._run, function), batches, ahead=1):
+    def _frames_kept(self, frame: Frame) -> int:
+        """Return for how many frames a clip can start again. On a CPU, they would take the memory that is short."""
+        return 1 if self.device.type == "cpu" else RESTART_BATCHES * self.size(size_of(frame.pixels))
+
+    def _shrink_after(self, error: Exception) -> bool:
+        """Halve the batches of all stages, if one frame did not fit beside the results of the earlier stages.
+
+        Returns:
+            Whether any batch is smaller now. If not, the frame is too large in itself, and all limits are lifted.
+        """
+        if not is_out_of_memory(error):
+            return False
+        error.__traceback__ = None  # its frames keep the tensors of every stage
+        largest = max(self._largest.values(), default=1)
+        if largest > 1:
+            logger.warning("Out of memory with batches of %d frames; starting again with %d.", largest, largest // 2)
+            self._fitting |= dict.fromkeys(self._largest, largest // 2)
+        else:
+            self._fitting.clear()
+        self._largest.clear()
+        gc.collect()  # the stages' generators and their errors refer to each other
+        return largest > 1
+
+    def _map(
+        self,
+        function: Callable[[list[T]], Iterable[R]],
+        items: Iterable[T],
+        sizes: Callable[[T], Sequence[Size]],
+        limit: Callable[..., int],
+    ) -> Iterator[R]:
+        def run(batch: list[T]) -> tuple[deque[R], Exception | None]:
+            key = tuple(sizes(batch[0]))
+            self._largest[key] = max(len(batch), self._largest.get(key, 1))
+            return self._run(function, batch, key)
+
+        for results, error in parallel_map(run, _grouped(items, sizes, limit), ahead=1):
             while results:  # a result that has been passed on is not kept
                 yield results.popleft()
             if error is not None:
                 raise error
 
-    def _run(self, function: Callable[[list[T]], Iterable[R]], batch: list[T]) -> tuple[deque[R], Exception | None]:
+    def _run(
+        self, function: Callable[[list[T]], Iterable[R]], batch: list[T], sizes: Sizes
+    ) -> tuple[deque[R], Exception | None]:
         """Return the results up to the first item that fails, and its error."""
         half = (len(batch) + 1) // 2
-        if len(batch) <= self._fitting:
+        if len(batch) <= self._fitting.get(sizes, math.inf):
             try:
                 return deque(function(batch)), None
             except Exception as error:
                 if len(batch) > 1 and is_out_of_memory(error):
                     logger.warning("Out of memory with a batch of %d frames; continuing with %d.", len(batch), half)
-                    self._fitting = min(self._fitting, half)
+                    self._fitting[sizes] = min(self._fitting.get(sizes, half), half)
                 elif len(batch) == 1 or not isinstance(error, ValueError):
                     return deque(), error
 
         # This is outside the handler, whose traceback keeps the tensors of the failed attempt.
-        results, failure = self._run(function, batch[:half])
+        results, failure = self._run(function, batch[:half], sizes)
         if failure is None:
-            rest, failure = self._run(function, batch[half:])
+            rest, failure = self._run(function, batch[half:], sizes)
             results += rest
         return results, failure
 

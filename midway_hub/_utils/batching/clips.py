@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from typing import TypeVar
 
 from midway_hub._utils.parallel import ahead
@@ -26,9 +26,11 @@ def results_by_clip(
     compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]],
     clips: Iterable[Iterable[Frame]],
     frames_ahead: Callable[[Frame], int] | None,
+    frames_kept: Callable[[Frame], int],
+    shrink: Callable[[Exception], bool],
 ) -> Generator[Iterator[tuple[Frame, R]]]:
-    """Do the work of `Batcher.map_clips`; `frames_ahead` is as for `_ClipStream`."""
-    stream = _ClipStream(clips, frames_ahead)
+    """Do the work of `Batcher.map_clips`; the last three arguments are as for `_ClipStream`."""
+    stream = _ClipStream(clips, frames_ahead, frames_kept, shrink)
     with closing(stream.outcomes(compute)) as outcomes:
         for number, first in enumerate(outcomes):
             own = _through_end(chain([first], outcomes))
@@ -50,13 +52,24 @@ class _ClipStream:
     Args:
         clips: As for `Batcher.map_clips`.
         frames_ahead: Given a frame, how many a thread decodes in advance; None: there is no such thread.
+        frames_kept: Given a frame, how many results its clip may have returned and still start again.
+        shrink: Given an error, returns whether memory has run out and a new start would need less.
 
     Attributes:
         abandoned: The clips up to this number are not read any further.
     """
 
-    def __init__(self, clips: Iterable[Iterable[Frame]], frames_ahead: Callable[[Frame], int] | None) -> None:
+    def __init__(
+        self,
+        clips: Iterable[Iterable[Frame]],
+        frames_ahead: Callable[[Frame], int] | None,
+        frames_kept: Callable[[Frame], int],
+        shrink: Callable[[Exception], bool],
+    ) -> None:
         self.abandoned = -1
+        self._frames_kept = frames_kept
+        self._shrink = shrink
+        self._returned: list[Marked[Frame]] | None = []  # of the oldest clip; None once they are too many to keep
         self._pending: deque[Marked[Frame] | _End] = deque()  # read, and not yet handed back
         self._ended = 0  # clips that have been handed back
         self._events = self._read(clips)
@@ -73,22 +86,33 @@ class _ClipStream:
                     yield from self._ends()
 
                 try:
-                    with _closed_after(compute(self._feed(self._pending.copy()))) as results:
-                        for result in results:
-                            yield from self._ends()
-                            marked = self._pending.popleft()
-                            assert not isinstance(marked, _End)
-                            yield marked[1], result
-                            yield from self._ends()
+                    yield from self._attempt(compute)
                 except Exception as error:
                     yield from self._ends()
                     if not self._pending:  # no clip is to blame
                         raise
+                    if self._shrink(error) and self._returned is not None:
+                        continue
                     self._drop_clip()
                     yield _End(error)
                 else:
                     yield from self._ends()
                     return
+
+    def _attempt(self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]]) -> Iterator[tuple[Frame, R] | _End]:
+        """Compute from the first frame of the oldest clip, and yield the results that have not been returned yet."""
+        assert self._returned is not None
+        with _closed_after(compute(self._feed(deque([*self._returned, *self._pending])))) as results:
+            for result in islice(results, len(self._returned), None):
+                yield from self._ends()
+                marked = self._pending.popleft()
+                assert not isinstance(marked, _End)
+                if self._returned is not None and len(self._returned) < self._frames_kept(marked[1]):
+                    self._returned.append(marked)
+                else:
+                    self._returned = None
+                yield marked[1], result
+                yield from self._ends()
 
     def _read(self, clips: Iterable[Iterable[Frame]]) -> Generator[Marked[Frame] | _End]:
         for number, frames in enumerate(clips):
@@ -116,12 +140,14 @@ class _ClipStream:
         while self._pending and isinstance(end := self._pending[0], _End):
             self._pending.popleft()
             self._ended += 1
+            self._returned = []
             yield end
 
     def _drop_clip(self) -> None:
         """Skip the rest of the oldest clip."""
         self.abandoned = self._ended
         self._ended += 1
+        self._returned = []
         while self._pending:
             if isinstance(self._pending.popleft(), _End):
                 return
