@@ -48,7 +48,8 @@ class Settings(BaseModel):
 
     If a new field's default changes results, declare the value that reproduces the earlier behavior, so that
     interrupted runs resume unchanged: `key: T = Field(new, json_schema_extra={"before": old})`. A missing key then
-    gets `old` when validated with the context `STORED`, and `new` otherwise.
+    gets `old` when validated with the context `STORED`, and `new` otherwise. If a bundled recipe changes the value
+    that it gives a field, declare `{"revised": [old, new]}` likewise. `as_begun` reads both.
     """
 
     model_config = ConfigDict(

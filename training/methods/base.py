@@ -3,7 +3,7 @@
 import copy
 import difflib
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from importlib import import_module
 from typing import Any, ClassVar, TypeVar
 
@@ -429,37 +429,25 @@ def copy_for_export(trained: MidwayNetwork) -> MidwayNetwork:
 BASELINES = "midway_hub.training.methods.baselines"
 
 
-class _MethodTable(MutableMapping[str, type[Method]]):
-    """Methods by name. The baselines are imported when a name is missing, and when the table is listed."""
-
-    def __init__(self) -> None:
-        self.imported: dict[str, type[Method]] = {}
-
-    def _complete(self) -> dict[str, type[Method]]:
-        import_module(BASELINES)
-        return self.imported
-
-    def __getitem__(self, name: str) -> type[Method]:
-        return self.imported[name] if name in self.imported else self._complete()[name]
-
-    def __setitem__(self, name: str, method: type[Method]) -> None:
-        self.imported[name] = method
-
-    def __delitem__(self, name: str) -> None:
-        del self._complete()[name]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._complete())
-
-    def __len__(self) -> int:
-        return len(self._complete())
-
-    def __repr__(self) -> str:
-        return repr(self._complete())
+_methods: dict[str, type[Method]] = {}  # those that have been imported
 
 
-METHODS = _MethodTable()
-"""The registered methods by name, including those of plugins."""
+def all_methods() -> dict[str, type[Method]]:
+    """Return `METHODS`: the registered methods by name, including those of plugins. This imports the baselines."""
+    import_module(BASELINES)
+    return _methods
+
+
+def find_method(name: object) -> type[Method] | None:
+    """Return the method of a name, or None. The baselines are imported only if it is not among the others."""
+    return (_methods.get(name) or all_methods().get(name)) if isinstance(name, str) else None
+
+
+def __getattr__(name: str) -> Any:
+    if name == "METHODS":
+        return all_methods()
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 M = TypeVar("M", bound=type[Method])
 
@@ -479,7 +467,7 @@ def register(method: M) -> M:
     # The same class may be registered again, as happens when its module is reloaded.
     # A plugin must not take the name of a baseline that has not been imported yet.
     is_builtin = method.__module__.startswith(__name__.rpartition(".")[0])
-    existing = (METHODS.imported if is_builtin else METHODS).get(method.name, method)
+    existing = (_methods if is_builtin else all_methods()).get(method.name, method)
     if (existing.__module__, existing.__qualname__) != (method.__module__, method.__qualname__):
         raise ValueError(
             f"a method named {method.name!r} is already registered ({existing.__module__}.{existing.__qualname__}); "
@@ -498,7 +486,7 @@ def register(method: M) -> M:
         descriptions = [fields[name].description for fields in bases if name in fields]
         field.description = field.description or next(filter(None, descriptions), None)
 
-    METHODS[method.name] = method
+    _methods[method.name] = method
     return method
 
 
@@ -514,11 +502,11 @@ def method_class(name: object) -> type[Method]:
     Raises:
         ValueError: The method is unknown; the message lists the registered ones.
     """
-    if isinstance(name, str) and name in METHODS:
-        return METHODS[name]
-    close_matches = difflib.get_close_matches(str(name), METHODS, n=2)
+    if method := find_method(name):
+        return method
+    close_matches = difflib.get_close_matches(str(name), all_methods(), n=2)
     hint = f"did you mean {' or '.join(close_matches)}? Available methods" if close_matches else "methods"
-    raise ValueError(f"unknown method {name!r}; {hint}: {', '.join(sorted(METHODS))}")
+    raise ValueError(f"unknown method {name!r}; {hint}: {', '.join(sorted(all_methods()))}")
 
 
 def make_method(

@@ -72,7 +72,7 @@ class MethodSettings(Settings):
     name: str
     """Name of the method."""
 
-    base_lr: float = Field(5e-4, gt=0)
+    base_lr: float = Field(5e-4, gt=0, json_schema_extra={"revised": [1e-4, 5e-4]})
     """Peak learning rate at the reference batch size (256, unless the method's paper has another rule)."""
 
     min_lr: float = Field(1e-6, ge=0)
@@ -185,7 +185,7 @@ class SgdSettings(MethodSettings):
 class TeacherSettings(MethodSettings):
     """Hyperparameters of an EMA teacher whose momentum rises to 1."""
 
-    teacher_momentum: float = Field(0.996, ge=0, le=1)
+    teacher_momentum: float = Field(0.996, ge=0, le=1, json_schema_extra={"revised": [0.996, 0.99]})
     """Initial EMA momentum of the teacher; it rises to 1 on a cosine schedule."""
 
     def momentum_at(self, step: float, steps: float) -> float:

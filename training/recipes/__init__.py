@@ -70,6 +70,14 @@ def read_recipe(recipe: str | Path, *, kind: str = "pretrain") -> dict[str, Any]
     return merged(giving_way(read_recipe(base, kind=kind), values), values) if base else values
 
 
+def own_values(recipe: str | Path) -> dict[str, Any]:
+    """Return what a user's recipe file sets, and the files that are its bases; nothing of the package's recipes."""
+    if not Path(recipe).is_file():
+        return {}
+    values = _read(recipe)
+    return merged(own_values(values["base"]), values) if values.get("base") else values
+
+
 def giving_way(under: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
     """Return the base values `under`, without `model` if `over` names weights, which bring their own architecture."""
     start = over.get("start")

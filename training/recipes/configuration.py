@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
+import logging
 import textwrap
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import Field, PrivateAttr, ValidationError, model_validator
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
@@ -26,11 +29,21 @@ from midway_hub.training.configuration.settings import (
 )
 from midway_hub.training.configuration.text import ConfigError, dump_inline_yaml, overridden
 from midway_hub.training.engine.settings import EngineSettings
-from midway_hub.training.recipes import giving_way, read_recipe
+from midway_hub.training.recipes import giving_way, own_values, read_recipe
 
 S = TypeVar("S", bound=Settings)
 LENGTH = ("epochs", "steps")  # the keys that set the length of a run
 WIDTH = 100  # columns at which comments in a formatted recipe are wrapped
+
+
+_log = logging.getLogger("midway_hub")
+
+
+@dataclasses.dataclass(frozen=True)
+class _TypedKeys:
+    """The dotted keys that the user gave values. Configurations are equal wherever their values came from."""
+
+    keys: frozenset[str] = dataclasses.field(default=frozenset(), compare=False)
 
 
 class Configuration(Settings):
@@ -54,6 +67,8 @@ class Configuration(Settings):
     engine: EngineSettings = EngineSettings()
     """Devices, precision, checkpoints, logging."""
 
+    _typed: _TypedKeys = PrivateAttr(_TypedKeys())
+
     @model_validator(mode="after")
     def _one_length(self) -> Configuration:
         if (self.epochs is None) == (self.steps is None):
@@ -67,6 +82,22 @@ class Configuration(Settings):
         """Return the resolved configuration as plain data, as it is saved in `config.yaml`."""
         return self.model_dump(mode="json")
 
+    @property
+    def typed_keys(self) -> frozenset[str]:
+        """The dotted keys that the user set, in overrides or in a recipe file of their own."""
+        return self._typed.keys if self.__pydantic_private__ else frozenset()  # an earlier release's pickle has none
+
+    def with_typed(self, values: Mapping[str, Any], overrides: Sequence[str]) -> Self:
+        """Return a copy whose `typed_keys` are those of a user's values and overrides."""
+        keys = set(_leaf_keys(values))
+        for override in overrides:
+            if not override.startswith("~"):
+                with suppress(ConfigError):  # it sets an item of a list, of which nothing is ever replaced
+                    keys.update(_leaf_keys(overridden({}, [override], None)))
+        typed = self.model_copy()
+        typed._typed = _TypedKeys(frozenset(keys))
+        return typed
+
     def total_steps(self, per_epoch: int) -> int:
         """Return the total number of optimizer steps, given the number of steps per epoch."""
         return self.steps if self.steps is not None else (self.epochs or 1) * per_epoch
@@ -74,6 +105,20 @@ class Configuration(Settings):
     def told_steps(self, per_epoch: int) -> str:
         """Return a short explanation of `total_steps` for the user."""
         return "steps" if self.steps is not None else f"{self.epochs} epochs x {per_epoch}"
+
+
+def _leaf_keys(values: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
+    for name, value in values.items():
+        yield from _leaf_keys(value, f"{prefix}{name}.") if isinstance(value, Mapping) else [f"{prefix}{name}"]
+
+
+C = TypeVar("C", bound=Configuration)
+
+
+def load_configuration(root: type[C], recipe: str | Path, overrides: Sequence[str], *, kind: str) -> C:
+    """Read a recipe with overrides, and validate it; see `read_values` and `validate`."""
+    config = validate(root, read_values(recipe, overrides, kind=kind, root=root))
+    return config.with_typed(own_values(recipe), overrides)
 
 
 def read_values(
@@ -139,21 +184,30 @@ def completed(values: Mapping[str, Any], root: type[Configuration]) -> dict[str,
         return dict(values)
 
 
-def as_begun(now: S, then: S) -> S:
-    """Return the configuration to resume a run with: defaults that have changed since it began keep their old values.
+def as_begun(now: S, then: S, typed: Container[str] = (), prefix: str = "") -> S:
+    """Return the configuration to resume a run with: changed defaults and recipes keep their old values.
 
     Args:
         now: The requested configuration.
         then: The run's stored configuration, validated with `stored=True`.
+        typed: The dotted keys that the user set, which are never replaced.
+        prefix: Key of this section, ending in a dot.
     """
     updates = {}
     for name, field in type(now).model_fields.items():
+        key = prefix + name
         requested = getattr(now, name)
         stored = getattr(then, name)
         if isinstance(requested, Settings) and type(requested) is type(stored):
-            updates[name] = as_begun(requested, stored)
-        elif requested == field.default and stored == extra(field).get("before", requested):
-            updates[name] = stored
+            updates[name] = as_begun(requested, stored, typed, f"{key}.")
+        elif requested != stored and key not in typed:
+            is_new_default = requested == field.default and to_jsonable_python(stored) == extra(field).get(
+                "before", ...
+            )
+            is_revised = name in now.model_fields_set and [stored, requested] == extra(field).get("revised")
+            if is_new_default or is_revised:
+                _log.info("%s stays %s, as when the run began; new runs use %s", key, stored, requested)
+                updates[name] = stored
     return now.model_copy(update=updates)
 
 

@@ -16,8 +16,9 @@ from midway_hub.training.data.needs import Needs, Views
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_of_step
 from midway_hub.training.evaluation.pretraining import ProbeSettings
-from midway_hub.training.methods import METHODS, Method, MethodSettings, method_class
-from midway_hub.training.recipes.configuration import Configuration, read_values, validate
+from midway_hub.training.methods import Method, MethodSettings, method_class
+from midway_hub.training.methods.base import all_methods, find_method
+from midway_hub.training.recipes.configuration import Configuration, load_configuration, validate
 from midway_hub.training.tasks.base import MANAGED_MODEL_KEYS, ContinuedSettings, StartSettings
 
 RELEASED_REPEATS = 5  # pairs per video that the released recipe always assumes when it scales the learning rate
@@ -52,7 +53,7 @@ class ValidationSettings(Settings):
     held-out footage is measured, at the start and at the end.
     """
 
-    held_out: float = Field(0.0, ge=0, le=0.5)
+    held_out: float = Field(0.0, ge=0, le=0.5, json_schema_extra={"revised": [0.0, 0.2]})
     """For `data.source=videos`: the fraction at the end of about 32 videos to validate on instead of training on it. Of
     the videos that are too short to split, this fraction is held out whole. With 0, and with other sources, the run
     validates on synthetic scenes. A run with `feature_cache` uses `feature_cache.held_out` instead.
@@ -100,9 +101,9 @@ class RunConfig(Configuration):
         if not isinstance(value, Mapping):
             return value
         name = value.get("name")
-        if not isinstance(name, str) or name not in METHODS:
-            raise ValueError(f"unknown method.name {name!r}; choose from: {', '.join(sorted(METHODS))}")
-        return METHODS[name].settings.model_validate(value, context=info.context)
+        if find_method(name) is None:
+            raise ValueError(f"unknown method.name {name!r}; choose from: {', '.join(sorted(all_methods()))}")
+        return method_class(name).settings.model_validate(value, context=info.context)
 
     @field_validator("model")
     @classmethod
@@ -112,7 +113,7 @@ class RunConfig(Configuration):
 
         # With `start.weights`, the check waits until the checkpoint's architecture is known
         if method is not None and (start is None or start.weights is None):
-            METHODS[method.name].check_architecture(value)
+            method_class(method.name).check_architecture(value)
         return value
 
     @field_validator("views", "compat", mode="before")
@@ -121,7 +122,7 @@ class RunConfig(Configuration):
         method = info.data.get("method")
         if method is None or not isinstance(value, Mapping):  # an invalid method is reported on its own
             return value
-        method_type = METHODS[method.name]
+        method_type = method_class(method.name)
         section = method_type.views if info.field_name == "views" else method_type.oddities
         return section.model_validate(value, context=info.context)
 
@@ -146,7 +147,7 @@ class RunConfig(Configuration):
     def variant(cls, section: str, values: Mapping[str, Any]) -> type[Settings] | None:
         """Return a section's settings class for the method named in `values`; None if the method does not decide it."""
         method_values = values.get("method")
-        method = METHODS.get(method_values.get("name", "")) if isinstance(method_values, Mapping) else None
+        method = find_method(method_values.get("name", "")) if isinstance(method_values, Mapping) else None
         if method is None:
             return None
         return {"method": method.settings, "views": method.views, "compat": method.oddities}.get(section)
@@ -158,7 +159,7 @@ def load_config(recipe: str | Path, overrides: Sequence[str] = ()) -> RunConfig:
     Raises:
         ConfigError: An unknown or mistyped key, a wrong type or an invalid value; the message lists all of them.
     """
-    return validate(RunConfig, read_values(recipe, overrides, kind="pretrain", root=RunConfig))
+    return load_configuration(RunConfig, recipe, overrides, kind="pretrain")
 
 
 def parse_config(values: Mapping[str, Any]) -> RunConfig:

@@ -24,12 +24,11 @@ from midway_hub.training.recipes.configuration import (
     Configuration,
     as_begun,
     completed,
+    load_configuration,
     overridden,
     places,
-    read_values,
     validate,
 )
-from midway_hub.training.recipes.revisions import with_recipe_as_begun
 from midway_hub.training.report import write_report
 from midway_hub.training.report.export import checkpoint_steps, export_run, set_export_aside
 from midway_hub.training.report.record import ORIGIN, read_run
@@ -103,8 +102,7 @@ class TrainingRun(Run, Generic[C]):
         # An unreadable stored configuration is reported later, when the directory is opened
         with contextlib.suppress(OSError, ValueError):
             stored = validate(type(config), stored_config(directory), stored=True)
-            config = as_begun(config, stored)
-            config = with_recipe_as_begun(config, stored, kind=self.kind)
+            config = as_begun(config, stored, config.typed_keys)
 
         self.config = config
         self.directory = directory
@@ -161,13 +159,13 @@ class TrainingRun(Run, Generic[C]):
         Raises:
             ConfigError: An unknown or mistyped key, a wrong type or an invalid value; the message lists all of them.
         """
-        return validate(cls.settings, read_values(recipe, overrides, kind=cls.kind, root=cls.settings))  # type: ignore[return-value]
+        return load_configuration(cls.settings, recipe, overrides, kind=cls.kind)  # type: ignore[return-value]
 
     @classmethod
     def load_stored(cls, directory: Path, overrides: Sequence[str] = ()) -> C:
         """Read the configuration of a run, and apply dotted overrides."""
         values = completed(stored_config(directory), cls.settings)
-        return validate(cls.settings, overridden(values, overrides, cls.settings))  # type: ignore[return-value]
+        return validate(cls.settings, overridden(values, overrides, cls.settings)).with_typed({}, overrides)  # type: ignore[return-value]
 
     def batch_options(self) -> dict[str, Any]:
         """Return the keyword arguments that give a data loader this process's share of every step."""

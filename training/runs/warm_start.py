@@ -30,7 +30,8 @@ from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.registry import is_encoder
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.protocol import Derived
-from midway_hub.training.methods import METHODS, Method
+from midway_hub.training.methods import Method
+from midway_hub.training.methods.base import all_methods
 from midway_hub.training.methods.latent_dynamics import FrozenEncoderMethod
 from midway_hub.training.methods.midway import Midway
 from midway_hub.training.runs.pretraining_config import RunConfig
@@ -290,7 +291,7 @@ def architecture_from(checkpoint: Checkpoint, config: RunConfig) -> dict[str, An
     overridable = OVERRIDABLE_KEYS
     if isinstance(network_config, ConvConfig):
         if not method.trains_conv_encoder:
-            others = ", ".join(sorted(name for name, other in METHODS.items() if other.trains_conv_encoder))
+            others = ", ".join(sorted(name for name, other in all_methods().items() if other.trains_conv_encoder))
             raise ConfigError(
                 f"start.weights={checkpoint.name} is a convolutional encoder ({network_config.timm}), but method "
                 f"{method.name} trains a ViT; use one of these methods: {others}"

@@ -252,7 +252,9 @@ def set_trainable(network: MidwayNetwork, start: StartSettings, which: HeadName)
     """Enable gradients only for the head `which` and the parts that `start` does not freeze; returns `network`."""
     if network.config.dynamics:
         network.dynamics.target_gradient = start.target_path == "shared"
-    is_encoder_frozen = start.freeze_encoder or network.config.encoder is not None
+    is_encoder_frozen = start.freeze_encoder or (
+        network.config.encoder is not None and not network.config.encoder_unfrozen
+    )
     for part in network.children():
         part.requires_grad_(not (start.freeze or (part is network.student and is_encoder_frozen)))
     if start.unfreeze_encoder:

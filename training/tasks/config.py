@@ -14,7 +14,7 @@ from midway_hub.segmentation.crops import CROP
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.protocol import Derived, Keep, Plan, RunLength, share_of_step
-from midway_hub.training.recipes.configuration import Configuration, read_values, validate
+from midway_hub.training.recipes.configuration import Configuration, load_configuration
 from midway_hub.training.tasks.base import StartSettings
 from midway_hub.training.tasks.data import FlowData, SegmentationData
 from midway_hub.training.tasks.flow import FlowSettings
@@ -154,7 +154,7 @@ AnyConfig: TypeAlias = FlowConfig | SegmentationConfig
 def load_task_config(kind: str, recipe: str | Path, overrides: Sequence[str] = ()) -> AnyConfig:
     """Read a recipe of kind `flow` or `segmentation` and apply dotted overrides; see `validate`."""
     root: type[AnyConfig] = FlowConfig if kind == "flow" else SegmentationConfig
-    return validate(root, read_values(recipe, overrides, kind=kind, root=root))
+    return load_configuration(root, recipe, overrides, kind=kind)
 
 
 def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
@@ -248,6 +248,7 @@ def _trained_parts(start: StartSettings) -> Derived:
             files = resolve(start.weights, revision=start.revision, local_files_only=True)
         except (OSError, ValueError):  # it is not downloaded yet; or the run will report what is wrong with it
             return Derived("trains", "everything but an external encoder", reason)
-        if read_object(files.directory / CONFIG).get("encoder"):
+        stored = read_object(files.directory / CONFIG)
+        if stored.get("encoder") and not stored.get("encoder_unfrozen"):
             return Derived("trains", "everything but the encoder", reason)
     return Derived("trains", "everything", "start.freeze=False")

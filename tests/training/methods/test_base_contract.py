@@ -272,3 +272,8 @@ def test_duplicate_method_name_raises(middle):
 
     with pytest.raises(ValueError, match="'middle' is already registered"):
         register(Other)
+
+
+def test_methods_is_a_dict():
+    assert type(METHODS) is dict
+    assert {"midway", "croco"} < METHODS.copy().keys()
