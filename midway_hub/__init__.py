@@ -18,6 +18,7 @@ from midway_hub._utils import moved as _moved
 from midway_hub._utils.version import __version__
 
 if TYPE_CHECKING:
+    from midway_hub._legacy.adapters import migrate_adapter_config
     from midway_hub._legacy.optimizer_states import migrate_optimizer_state
     from midway_hub.actions.functions import classify, embed_clip
     from midway_hub.actions.result import ClassificationResult
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from midway_hub.tracking.object_prompts import Prompt
 
 _NAMES = {
+    "_legacy.adapters": "migrate_adapter_config",
     "_legacy.optimizer_states": "migrate_optimizer_state",
     "actions.functions": "classify embed_clip",
     "actions.result": "ClassificationResult",
@@ -89,6 +91,7 @@ __all__ = [
     "load_encoder",
     "load_features",
     "load_motion",
+    "migrate_adapter_config",
     "migrate_optimizer_state",
     "motion",
     "open_video",

@@ -146,6 +146,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
 
     model_type = "midway"
     attribute_map = {"hidden_size": "embed_dim", "num_hidden_layers": "depth", "num_attention_heads": "num_heads"}  # noqa: RUF012
+    encoder_unfrozen = False  # set by `unfreeze_encoder` for a published encoder, and saved only then
 
     def __init__(
         self,

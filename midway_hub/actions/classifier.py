@@ -1,6 +1,7 @@
 """A fitted classifier of clips, and its safetensors file."""
 
 import json
+import logging
 import os
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -25,11 +26,14 @@ from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import Reading
 from midway_hub.media.files import need_folder, whole_file
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.parts import Trunk
+from midway_hub.models.parts import Trunk, mismatches
 
 SHOWN_CONFUSIONS = 3
 MIN_VALIDATED = 3  # examples of a class; with two, the accuracy says only whether they resemble each other
 BYTES_PER_PAIR = 64  # of examples, in the matrices of `fit_ridge`
+DOUBTFUL = f"The accuracy is unreliable: cross-validation needs {MIN_VALIDATED} different examples per class."
+
+logger = logging.getLogger("midway_hub")
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -124,7 +128,7 @@ class ClipClassifier:
         """Return the encoder of its inputs; a ValueError refuses weights or a size that it was not fitted on."""
         if size is not None and size != self.size:
             raise ValueError(f"the classifier was fitted at size {self.size}, got {size}; leave the size out")
-        if any(set(hashes).isdisjoint(self.reads.get(part, ())) for part, hashes in _hashes(net).items()):
+        if mismatches(_hashes(net), self.reads):
             name = model_name(net)
             if name == self.model:
                 raise ValueError(
@@ -143,19 +147,28 @@ class ClipClassifier:
 
     @property
     def accuracy(self) -> float | None:
-        """Leave-one-out accuracy from 0 to 1, averaged over the classes with three examples; None unless two have."""
+        """Leave-one-out accuracy from 0 to 1, averaged over the classes with three examples.
+
+        Unless two classes have three, it is that of the classes with two, with a warning; None if there are none.
+        """
+        if self._is_doubtful and self._is_validated.any():
+            logger.warning(DOUBTFUL)
         return _accuracy(self.fit.confusion, self._is_validated)
 
     @property
+    def _is_doubtful(self) -> bool:
+        return bool((self.fit.confusion.sum(1) >= MIN_VALIDATED).sum() < 2)
+
+    @property
     def _is_validated(self) -> np.ndarray:
-        """(K,) bool, the classes with enough examples for an accuracy."""
-        return self.fit.confusion.sum(1) >= MIN_VALIDATED
+        """(K,) bool, the classes that count for the accuracy."""
+        return self.fit.confusion.sum(1) >= (1 if self._is_doubtful else MIN_VALIDATED)
 
     def summary(self) -> str:
         """Describe the cross-validated accuracy, and the classes that were confused most often."""
         confusion = self.fit.confusion * self._is_validated[:, None]
-        if self.accuracy is None:
-            return f"The accuracy is unknown: cross-validation needs {MIN_VALIDATED} different examples per class."
+        if self._is_doubtful:
+            return DOUBTFUL
         lines = [
             f"Cross-validated accuracy on {confusion.sum()} examples: {self.accuracy:.0%}; "
             f"{_accuracy(self.fit.scene_confusion, self._is_validated):.0%} if similar-looking clips are held out "
@@ -190,8 +203,8 @@ def _hashes(net: MidwayNetwork) -> dict[str, list[str]]:
 
 
 def _accuracy(confusion: np.ndarray, classes: np.ndarray) -> float | None:
-    """Return the mean accuracy of some classes (K,) bool; None for fewer than two."""
-    if classes.sum() < 2:
+    """Return the mean accuracy of some classes (K,) bool; None without any."""
+    if not classes.any():
         return None
     return float((confusion.diagonal()[classes] / confusion.sum(1)[classes]).mean())
 

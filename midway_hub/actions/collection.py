@@ -152,6 +152,7 @@ def _clips_matching(pattern: Path) -> list[Path]:
     above = {parent for path in paths for parent in path.parents}
     clips: list[Path] = []
     skipped = []
+    searched = []
     for path, kind in kinds.items():
         if kind == "video":
             clips.append(path)
@@ -162,6 +163,10 @@ def _clips_matching(pattern: Path) -> list[Path]:
                 clips += _clips_below(path)
             except ValueError:
                 skipped.append(path)
+            else:
+                searched.append(str(path))
+    if searched and "video" in kinds.values():
+        logger.warning("%s: included the clips of the subfolders %s", pattern, some_of(searched, MAX_NAMED))
     _warn_of_skipped(pattern, skipped)
     return clips
 

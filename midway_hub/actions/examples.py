@@ -5,6 +5,8 @@ import json
 import logging
 import os
 import re
+import unicodedata
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -40,6 +42,17 @@ def read_examples(source: Any) -> ClipCollection:
         FileNotFoundError: There is no such folder or list.
         ValueError: There are fewer than two classes; and as `find_examples` and `read_collection`.
     """
+    examples = _read_labelled(source)
+    spellings = defaultdict(list)
+    for label in examples.classes:
+        spellings[re.sub(r"[\s_]", "", unicodedata.normalize("NFKC", label).casefold())].append(repr(label))
+    for labels in spellings.values():
+        if len(labels) > 1:
+            logger.warning("%s are separate classes; if they mean the same, spell them alike", " and ".join(labels))
+    return examples
+
+
+def _read_labelled(source: Any) -> ClipCollection:
     path = Path(source).expanduser() if isinstance(source, str | os.PathLike) else None
     if path is not None and path.is_dir():
         return ClipCollection([ClipEntry(clip, name) for name, clips in find_examples(path).items() for clip in clips])
@@ -87,7 +100,7 @@ def find_examples(folder: Path) -> dict[str, list[Path]]:
             examples[path.name] = read_collection(path).paths
         except ValueError as error:
             errors[path.name] = error
-    _refuse_splits(folder, examples)
+    hint = _check_splits(folder, examples)
 
     if len(classes) < 2:
         advice = (
@@ -97,33 +110,42 @@ def find_examples(folder: Path) -> dict[str, list[Path]]:
             f"expected at least two classes, but {folder} has {[path.name for path in classes]}; {advice} {LAYOUT}"
         )
     for name, reason in errors.items():
-        raise ValueError(f"the class {name!r} has no clips; add some, or remove its folder. {reason}")
+        raise ValueError(f"the class {name!r} has no clips; add some, or remove its folder. {reason}\n{hint}".strip())
     for name, clips in examples.items():
         if clips == [folder / name]:
             raise ValueError(f"{folder / name} contains still images; add videos, or one subfolder of frames per clip")
+    if hint:
+        logger.warning("%s", hint)
     if loose := [path.name for path in paths if path.is_file() and kind_of(path) == "video"]:
         logger.warning("skipped, because they are in no subfolder of %s: %s", folder, some_of(loose, MAX_NAMED))
     return examples
 
 
-def _refuse_splits(folder: Path, examples: Mapping[str, Sequence[Path]]) -> None:
-    """Raise a ValueError for the root of a dataset. A class may be called `train`, if it has no classes inside."""
+def _check_splits(folder: Path, examples: Mapping[str, Sequence[Path]]) -> str:
+    """Raise a ValueError for the root of a dataset. Return a hint if a class, such as `train`, may be a split."""
     splits = sorted(filter(_split_of, examples), key=lambda name: _split_of(name) != "train")
-    with_classes = [name for name in splits if len({clip.parent for clip in examples[name]} - {folder / name}) > 1]
-    if with_classes:
+    nested = [name for name in splits if len({clip.parent for clip in examples[name]} - {folder / name}) > 1]
+    if nested and (_are_splits(nested) or _are_splits(examples)):
         raise ValueError(
-            f"{folder} contains splits ({', '.join(splits)}), not classes; pass one, such as {folder / with_classes[0]}"
+            f"{folder} contains splits ({', '.join(splits)}), not classes; pass one, such as {folder / nested[0]}"
         )
     if _are_splits(examples):
         raise ValueError(
             f"{folder} contains splits ({', '.join(splits)}), not classes; pass a list with the labels of the clips in "
             f"{folder / splits[0]}, or sort them into {LAYOUT}"
         )
+    return (
+        f"{folder / nested[0]} is read as one class. If its subfolders are the classes, pass it instead."
+        if nested
+        else ""
+    )
 
 
 def _are_splits(names: Collection[str]) -> bool:
+    """Return whether names differ only in their split, as `train_set` and `test_set` do, or in a number."""
     splits = set(map(_split_of, names))
-    return len(splits) > 1 and None not in splits
+    endings = {tuple(re.findall(r"[^\W\d_]+", name.lower())[1:]) for name in names}
+    return len(splits) > 1 and None not in splits and len(endings) == 1
 
 
 def _split_of(name: str) -> str | None:

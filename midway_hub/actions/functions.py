@@ -146,11 +146,8 @@ def classify(
     labelled = None if examples is None else read_examples(examples)
     if classifier is not None:
         classifier = classifier if isinstance(classifier, ClipClassifier) else ClipClassifier.load(classifier)
-        if model is None and classifier.model.endswith(FINETUNED):
-            raise ValueError(
-                f"the classifier was fitted on {classifier.model}; pass that network or its folder as model"
-            )
-        model = classifier.model if model is None else model
+        if model is None:  # its hashes tell whether the parts that it reads were finetuned
+            model = classifier.model.removesuffix(FINETUNED)
     net, name = get_model(model, device, dtype=dtype, offline=offline)
 
     if labelled is not None:

@@ -198,6 +198,9 @@ def flow(
         default = name, get_estimator(None, runtime.device)[0]  # the head alone; a folder records the whole checkpoint
     name, net = default or (name, runtime.estimator(name))
     nets = {name: net, **{other: runtime.estimator(other) for other in others}}
+    for each, estimator in nets.items():
+        if runtime.compiled and hasattr(estimator, "flow_head") and not estimator.flow_head.layers:
+            console.warning(f"--compile has no effect on the flow of {each}, which runs neither encoder nor dynamics")
 
     source = Source(sources[0].paths, "", "video" if clip else "pair")
     with console.step_bars() as bars:

@@ -27,7 +27,7 @@ from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.heads.segmentation import SegmentationHead
 from midway_hub.models.pair_decoder import PairDecoder
 from midway_hub.models.pretrained import MidwayPreTrainedModel
-from midway_hub.models.states import complete_encoders
+from midway_hub.models.states import complete_encoders, omitted_encoder
 from midway_hub.models.weight_checks import is_being_loaded
 from midway_hub.processing.validation import check_size
 
@@ -71,6 +71,7 @@ class MidwayBase(MidwayPreTrainedModel):
         if self.device.type != "meta":  # where weights are about to be loaded
             self.copy_source_to_target()
         self.freeze_ema()
+        self._unfreeze_as_configured()
 
     # Heads
 
@@ -169,7 +170,8 @@ class MidwayBase(MidwayPreTrainedModel):
 
         It sets `requires_grad`, and no parameter changes its name. Only a network with a student and a teacher loses a
         part: the teacher becomes the one encoder of both frames. A warning names the heads that were trained on the
-        present features.
+        present features. The configuration records the call, so a network that is loaded or built from it has a
+        trainable encoder too.
 
         Args:
             blocks: Train only this many of the last blocks, and the final norm; default: the whole encoder.
@@ -181,6 +183,9 @@ class MidwayBase(MidwayPreTrainedModel):
             ValueError: `blocks` is not between 1 and the encoder's depth.
         """
         self._unfreeze_encoder(blocks)
+        if self.config.encoder is not None:
+            self.config = copy.deepcopy(self.config)  # other networks may share it
+            self.config.encoder_unfrozen = True
         if tasks := [task for task, head in self.heads.items() if head.config.requires]:
             warn_user(
                 f"Training the encoder changes the features that these heads were trained on: {', '.join(tasks)}. "
@@ -211,6 +216,10 @@ class MidwayBase(MidwayPreTrainedModel):
             module.requires_grad_(True)
         encoder.is_unfrozen = True
         encoder.train(self.training)
+
+    def _unfreeze_as_configured(self) -> None:
+        if self.config.encoder_unfrozen and isinstance(self.student, AnyEncoder) and not self.student.is_unfrozen:
+            self._unfreeze_encoder()
 
     def requires_grad_(self, requires_grad: bool = True) -> Self:
         """Switch gradients on or off as torch does; a published encoder warns, and needs `unfreeze_encoder`."""
@@ -269,6 +278,20 @@ class MidwayBase(MidwayPreTrainedModel):
         for copied in self.target_side():
             copied.requires_grad_(self.config.target_network == "shared")
 
+    def _has_trainable_ema(self) -> bool:
+        """Return whether modules that gradients must not train have been made to require them."""
+        if self.config.has_one_encoder and (
+            not self.config.dynamics or getattr(self.dynamics, "target_gradient", True)
+        ):
+            return False
+        return any(parameter.requires_grad for copied in self.target_side() for parameter in copied.parameters())
+
+    def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
+        """Load a state as torch does. A whole state without an encoder means the publisher's weights."""
+        if strict and (encoder := omitted_encoder(self, state_dict, "")):
+            state_dict = {**state_dict, **encoder}
+        return super().load_state_dict(state_dict, strict, assign)
+
     def compile(self, **options: Any) -> None:
         """Compile the encoder and dynamics blocks in place with `torch.compile`, on the first forward pass.
 
@@ -300,6 +323,13 @@ class MidwayBase(MidwayPreTrainedModel):
         self.freeze_ema()
         if encoder is not None:
             self.student = published_encoder(self.config, encoder).to(self.device, self.dtype)
+            self._unfreeze_as_configured()
+
+    @property
+    def _checkpoint_conversion_mapping(self) -> dict[str, str]:
+        """How PEFT renames the keys of adapters that an earlier release saved."""
+        is_builtin = isinstance(getattr(self, "student", None), MidwayEncoder)
+        return {r"^student\.external\.module\.": "student." if is_builtin else "student.module."}
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
         complete_encoders(self, state_dict, prefix)

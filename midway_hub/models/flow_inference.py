@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import Tensor
 
+from midway_hub._utils.warnings import warn_user
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, MotionCache, Network
 from midway_hub.models.heads.base import HeadInput
 from midway_hub.models.heads.flow import UPDATES, FlowHead, FlowSequence, Tile, bounded_scale, confidence
 from midway_hub.models.layers.flow import best_explained, carried_on, occluded, resize_flow, resized
 from midway_hub.models.layers.lucas_kanade import polish
+from midway_hub.models.layers.modes import exact_gradients, need_gradients
 from midway_hub.models.windows import Size, overlapping_windows, pad_to, predict_in_windows
 from midway_hub.processing.validation import check_pair, need_finite
 
@@ -107,11 +109,13 @@ def estimate_pair(
     """
     head = net.flow_head
     keywords: dict[str, Any] = {}
+    frames = (source.inputs.pixels, target.inputs.pixels)
 
     # What the head reads of the pair
     if head.needs_motion:
         grid = source.inputs.grid
-        keywords["motion"] = target.motion.infer(net.dynamics, source.inputs.tokens, target.inputs.tokens, grid)
+        with exact_gradients(*frames):
+            keywords["motion"] = target.motion.infer(net.dynamics, source.inputs.tokens, target.inputs.tokens, grid)
         if not head.config.reads_displacements:
             keywords["proj"] = net.dynamics.motion_proj
     if "decoder" in head.config.requires:
@@ -129,9 +133,10 @@ def estimate_pair(
     if "octaves" in head.options:
         keywords["followed"] = len(source.details) > 0
 
-    sequence = head(source.state, target.state, **keywords)
-    for details in zip(source.details, target.details, strict=True):
-        sequence = head.sharpen(sequence, *details)
+    with exact_gradients(*frames):
+        sequence = head(source.state, target.state, **keywords)
+        for details in zip(source.details, target.details, strict=True):
+            sequence = head.sharpen(sequence, *details)
     return sequence, keywords.get("motion")
 
 
@@ -273,7 +278,7 @@ class FlowEstimator:
 class FlowStream:
     """Flow between consecutive frames that arrive one by one. `MidwayNetwork.flow_stream` returns it.
 
-    It keeps one frame, and no encoder sees a frame twice. Nothing here has gradients.
+    It keeps one frame, and no encoder sees a frame twice. Its results have no gradients.
     """
 
     def __init__(self, estimator: FlowEstimator, *, warm_start: bool, encode: Encode | None = None) -> None:
@@ -286,7 +291,6 @@ class FlowStream:
         self._flow: Tensor | None = None
         self._windows: deque[PreparedFrame] = deque()  # of the previous frame, in the order of their use
 
-    @torch.no_grad()
     def push(self, frame: Frames, *, polished: bool = True) -> FlowOutput | None:
         """Take the next frame.
 
@@ -301,6 +305,14 @@ class FlowStream:
         Raises:
             ValueError: The frame is invalid, or its shape differs from the previous one's.
         """
+        pixels = frame.pixels if isinstance(frame, EncodedFrame) else frame
+        if isinstance(pixels, Tensor) and need_gradients(pixels):
+            warn_user("A flow stream records no gradients. For flow as a loss, call net.flow or net.flow_of_clip.")
+        with torch.no_grad():
+            return self._push(frame, polished)
+
+    def _push(self, frame: Frames, polished: bool = True) -> FlowOutput | None:
+        """Do as `push`, and record gradients if the flow depends on a frame that needs them."""
         estimator = self._estimator
         source = self._previous
         target = estimator.net._frame(frame, "source" if source is None else "target", any_size=True)
@@ -311,11 +323,13 @@ class FlowStream:
             return None
 
         check_pair(source.pixels, target.pixels)
-        if estimator.window is not None and shares_frames(estimator.net):
-            estimate = self._in_shared_windows(source, target)
-        else:
-            estimate = estimator.estimate(source, target, self._initial(source, target))
-        output = estimator.output(source, target, estimate, polished)
+        inputs = [each for each in (source.pixels, target.pixels, self._flow) if each is not None]
+        with torch.set_grad_enabled(need_gradients(*inputs)), exact_gradients(*inputs):
+            if estimator.window is not None and shares_frames(estimator.net):
+                estimate = self._in_shared_windows(source, target)
+            else:
+                estimate = estimator.estimate(source, target, self._initial(source, target))
+            output = estimator.output(source, target, estimate, polished)
 
         self._previous = target
         self._flow = output.flow if self._warm_start else None

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from torch import Tensor
 
+from midway_hub._utils.warnings import warn_user
+from midway_hub.models.layers.modes import need_gradients
 from midway_hub.models.windows import Size, pad_to
 
 if TYPE_CHECKING:
@@ -89,8 +91,15 @@ class EncodedFrame:
         return {layer: self._tokens[network][layer] for layer in layers}
 
     def pair_tokens(self, network: Network, layers: Sequence[int]) -> dict[int, Tensor]:
-        """Return `tokens` for the dynamics and flow heads: no gradient flows through an EMA teacher."""
+        """Return `tokens` for the dynamics and flow heads, which never train an EMA teacher."""
         tokens = self.tokens(network, layers)
+        if network == "teacher" and need_gradients(self.pixels):
+            if not self.net._has_trainable_ema():
+                return tokens
+            warn_user(
+                "No gradient reaches the target frames through the teacher's side of the network, because that would "
+                "train its moving averages. Call net.freeze_ema() first."
+            )
         if network == "teacher" and not self.net.config.has_one_encoder:
             return {layer: values.detach() if values.requires_grad else values for layer, values in tokens.items()}
         return tokens

@@ -13,6 +13,7 @@ from midway_hub.models.flow_inference import FlowEstimator, FlowStream, check_op
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network
 from midway_hub.models.heads.base import TASKS, patch_map
 from midway_hub.models.heads.flow import Tile
+from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.segmentation_inference import segment_frame
 from midway_hub.models.timm_api import TimmInterface
 from midway_hub.models.training_api import TrainingInterface
@@ -122,7 +123,8 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         target = self._frame(target, "target")
         check_pair(source.pixels, target.pixels)
         tokens = source.pair_tokens("student", layers), target.pair_tokens("teacher", layers)
-        return target.motion.infer(self.dynamics, *tokens, source.grid)
+        with exact_gradients(source.pixels, target.pixels):
+            return target.motion.infer(self.dynamics, *tokens, source.grid)
 
     def dynamics_tokens(self, frames: Frames, network: Network) -> dict[int, Tensor]:
         """Encode frames as input for `net.dynamics(source, target, grid)`.
@@ -274,6 +276,8 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
     def flow_of_clip(self, frames: Iterable[Frames], **options: Any) -> Iterator[FlowOutput]:
         """Push frames through a `flow_stream`, reading them as they are needed.
 
+        Gradients are recorded only for frames that require them. Consecutive pairs then share a part of their graph.
+
         Args:
             frames: Consecutive frames (B, 3, H, W) of one shape.
             **options: Those of `flow_stream`, which raises the same errors.
@@ -283,7 +287,7 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         """
         stream = self.flow_stream(**options)
         for frame in frames:
-            if (output := stream.push(frame)) is not None:
+            if (output := stream._push(frame)) is not None:
                 yield output
 
     def check_flow_options(
@@ -348,7 +352,8 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         else:
             source = EncodedFrame(self, clips[:, :-1].flatten(0, 1)).pair_tokens("student", layers)
 
-        motion = self.dynamics(source, target, frames.grid)
+        with exact_gradients(clips):
+            motion = self.dynamics(source, target, frames.grid)
         motion = motion.map(lambda tensor: tensor.unflatten(0, (batch, length - 1)))
         return {**teacher, **(frames.tokens("teacher", blocks) if blocks else {})}, motion
 

@@ -40,6 +40,7 @@ HASHED_IN = (torch.float16, torch.bfloat16)
 
 # The configuration that decides what a module computes, beside its weights.
 _ENCODER_SETTINGS = ("num_heads", "positions")
+RESIZING = "position_resizing"
 _DYNAMICS_SETTINGS = ("levels", "predictor", "refinement", "midway_heads", "backward_heads", "predictor_heads")
 
 
@@ -92,7 +93,8 @@ class Trunk:
             requires: What its configuration says that it reads.
 
         Returns:
-            For each module, one sha256 per precision of `HASHED_IN`; empty for a pixel-only head.
+            For each module, one sha256 per precision of `HASHED_IN`; empty for a pixel-only head. A built-in encoder
+            also has its setting `position_resizing`, which the records of earlier releases lack.
         """
         requires = set(requires)
         if not requires:
@@ -110,6 +112,8 @@ class Trunk:
             hashes["source encoder"] = (
                 hashes["encoder"] if config.has_one_encoder else self._hash("student.", encoder_settings)
             )
+        if config.encoder is None and config.positions == "learned":
+            hashes[RESIZING] = [config.position_resizing]
         if "dynamics" in requires:
             hashes["dynamics"] = self._hash("dynamics.", [getattr(config, name) for name in _DYNAMICS_SETTINGS])
         if "decoder" in requires:
@@ -250,13 +254,22 @@ def _record_normalisation(config: MidwayConfig, stored: StoredHead, trunk: Trunk
         config.head_normalisation = {**(config.head_normalisation or {}), stored.task: stored.normalisation.to_dict()}
 
 
+def mismatches(hashes: Mapping[str, list[str]], recorded: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
+    """Return the entries of `Trunk.hashes` that differ from those that a head or a classifier has recorded."""
+    compared = (name for name in hashes if name != RESIZING or name in recorded)
+    return {name: hashes[name] for name in compared if set(hashes[name]).isdisjoint(recorded.get(name, ()))}
+
+
 def _check_features(stored: StoredHead, trunk: Trunk) -> None:
     """Refuse a head that reads features of other weights than the trunk's."""
     requires = head_config(stored.task, stored.config).requires
-    for module, hashes in trunk.hashes(stored.task, requires).items():
+    for module, hashes in mismatches(trunk.hashes(stored.task, requires), stored.reads).items():
         recorded = stored.reads.get(module) or ["not recorded"]
-        if not set(hashes).isdisjoint(recorded):
-            continue
+        if module == RESIZING:
+            raise IncompatibleHeadError(
+                f"Cannot attach {stored.name}: it was trained with {RESIZING}={recorded[0]!r}, but this network has "
+                f"{hashes[0]!r}. Load the network with the head's value."
+            )
         if module == "source encoder" and not trunk.config.has_one_encoder:
             advice = (
                 'If it was trained with one encoder for both frames, attach it to net.with_shared_encoder("teacher").'

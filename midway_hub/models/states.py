@@ -54,23 +54,38 @@ def complete_encoders(net: Any, state: dict[str, Tensor], prefix: str) -> None:
     teacher = below(state, f"{prefix}teacher.")
     config = net.config
 
-    # A state that lacks more than encoders is a part of the network, which is loaded with `strict=False`.
-    others = (key for key, _ in net.named_parameters() if not key.startswith(("student.", "teacher.")))
-    is_whole = all(prefix + key in state for key in others)
-
     if teacher and net.kept_teacher:
         for key in [key for key in state if key.startswith((f"{prefix}student.", f"{prefix}teacher."))]:
             del state[key]
-        student = teacher
+        state.update({f"{prefix}student.{key}": value for key, value in teacher.items()})
     elif not config.has_one_encoder:
-        if not teacher and (is_whole or any("lora_" in key for key in student)):
+        if not teacher and (_has_other_parts(net, state, prefix) or any("lora_" in key for key in student)):
             state.update({f"{prefix}teacher.{key}": value for key, value in student.items()})
-    elif not student and config.encoder is not None and not is_whole:
-        student = net.student.state_dict()  # else the encoder would restore the publisher's weights
-    elif is_whole and config.dynamics and (source := known_source(config.encoder_source)) and not student:
+    elif len({key.partition(".")[0] for key in below(state, prefix)}) > 1:
+        # The state of a network's only head looks whole too. There, only `strict=True` says that it is.
+        state.update(omitted_encoder(net, state, prefix))
+
+
+def omitted_encoder(net: Any, state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    """Return the publisher's weights, if a state has all of a network but its encoder; otherwise nothing."""
+    has_encoder = any(key.startswith((f"{prefix}student.", f"{prefix}teacher.")) for key in state)
+    if has_encoder or not net.config.has_one_encoder or not _has_other_parts(net, state, prefix):
+        return {}
+
+    weights = {}
+    if net.student.published is not None:
+        weights = net.student.published_state(warn=True)
+    elif net.config.dynamics and (source := known_source(net.config.encoder_source)):
         warn_user(f"The state dict has no encoder, so the weights of {source.source} are restored.")
-        student = load_published(source).state_dict()
-    state.update({f"{prefix}student.{key}": value for key, value in student.items()})
+        weights = load_published(source).state_dict()
+    return {f"{prefix}student.{key}": value for key, value in weights.items()}
+
+
+def _has_other_parts(net: nn.Module, state: Mapping[str, Tensor], prefix: str) -> bool:
+    """Return whether a state has every parameter of a network besides its encoders."""
+    return all(
+        prefix + key in state for key, _ in net.named_parameters() if not key.startswith(("student.", "teacher."))
+    )
 
 
 def below(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:

@@ -102,6 +102,8 @@ def _to_unit(pixels: Tensor, name: str) -> Tensor:
         advice = "Clamp or rescale them"
         if low >= 0 and 2 < high <= 255:
             advice = "They look like 0..255: divide by 255, or pass uint8"
+        elif -1.01 <= low < -0.5 and high <= 1.01:
+            advice = "They look like -1..1: pass (frames + 1) / 2"
         elif low < -0.5:
             advice = (
                 "They look normalised already: pass unnormalised pixels, or call the network on the tensor directly"

@@ -1,12 +1,14 @@
 """Validation of the tensors that go into a network, and of the results that come out."""
 
 import math
+import traceback
 from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._utils.warnings import warn_user
 from midway_hub.processing.normalisation import Normalisation
 
 FLOATS = (torch.float16, torch.bfloat16, torch.float32, torch.float64)  # types of number that networks compute with
@@ -156,9 +158,20 @@ def check_values(frames: Tensor, name: str, normalisation: Callable[[], Normalis
     if not (math.isfinite(low) and math.isfinite(high)):
         count = int((~torch.isfinite(frames)).sum())
         raise ValueError(f"{name} contains {count} values that are NaN or infinite, out of {frames.numel()}")
+    if 0 <= low < high <= 1 and any(normalisation().mean) and not _is_called_by_task():
+        warn_user(
+            f"All values of {name} lie in [0, 1], so it is probably not normalised. If so, pass "
+            "net.image_processor.normalisation(frames)."
+        )
     largest = max(-low, high)
     if largest > USUAL and largest > 2 * (usual := normalisation().largest):  # interpolation overshoots by less
         raise ValueError(
             f"{name} must be normalised, but has values from {low:.3g} to {high:.3g}; frames that are normalised for "
             f"this network lie within {usual:.3g} of 0. {PROCESSOR_HINT}"
         )
+
+
+def _is_called_by_task() -> bool:
+    """Return whether this package has prepared the frames itself. A grey frame lies in [0, 1] when normalised too."""
+    modules = (frame.f_globals.get("__name__", "").split(".") for frame, _ in traceback.walk_stack(None))
+    return any(parts[0] == "midway_hub" and parts[1:2] not in (["models"], ["processing"]) for parts in modules)

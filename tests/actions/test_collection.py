@@ -104,6 +104,24 @@ def test_splits_are_not_classes(names, split):
         read_examples("root")
 
 
+@pytest.mark.parametrize("classes", [["bus", "train"], ["invalid", "valid"], ["test_tube", "train_arrives"]])
+def test_classes_that_sound_like_splits(classes):
+    touch(*(f"root/{name}/{camera}/1.mp4" for name in classes for camera in ("front", "side")))
+    assert read_examples("root").classes == classes
+
+
+@pytest.mark.parametrize("other", ["Sit down", "sit_down"])
+def test_spellings_of_one_class_are_named(other, caplog):
+    assert len(read_examples([*zip(VIDEOS, ["sit down", other, "wave"], strict=True)]).classes) == 3
+    assert all(label in caplog.text for label in ("sit down", other))
+
+
+def test_pattern_names_the_subfolders_that_it_includes(caplog):
+    touch("videos/0.mp4", "videos/rejected/1.mp4")
+    assert paths(read_collection("videos/*")) == ["videos/0.mp4", "videos/rejected/1.mp4"]
+    assert "rejected" in caplog.text
+
+
 def test_class_called_train():
     touch("data/train/1.mp4", "data/train/2.mp4")
     assert read_examples("data").classes == ["jump", "train", "wave"]

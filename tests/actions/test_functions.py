@@ -157,11 +157,12 @@ def test_trimmed_videos_are_not_cut_again(seconds, numbers):
             cut_segment(clip, (30, 31))
 
 
-def test_copies_give_no_accuracy(caplog):
+def test_copies_leave_the_accuracy_doubtful(caplog):
     for name in ("down", "=up"):
         shutil.copy(f"train/{name}/0.mp4", f"train/{name}/copy.mp4")
     classifier = mh.classify("both.mp4", examples="train", **TOY).classifier
-    assert (classifier.accuracy, classifier.fit.confusion.sum()) == (None, 4)
+    assert (classifier.accuracy, classifier.fit.confusion.sum()) == (classifier.fit.confusion.trace() / 4, 4)
+    assert caplog.messages[-1] == classifier.summary()
     assert "%" not in classifier.summary()
     assert caplog.text.count("copy.mp4") == 2
 
@@ -172,6 +173,14 @@ def test_accuracy_is_a_mean_over_classes_with_three_examples():
     classifier = ClipClassifier(["many", "three", "two"], fit, "", 48, {})
     assert classifier.accuracy == 0.5
     assert "two" in classifier.summary().splitlines()[-1]
+
+
+def test_classifier_survives_training_a_head():
+    net = mh.MidwayNetwork.from_pretrained("midway_pico")
+    for weight in net.segmentation_head.parameters():
+        weight.data += 0.01
+    fitted = mh.classify("both.mp4", examples="train", **TOY | {"model": net})
+    assert mh.classify("both.mp4", classifier=fitted.classifier).probabilities == pytest.approx(fitted.probabilities)
 
 
 def test_too_many_examples(monkeypatch):

@@ -13,6 +13,7 @@ from torch import nn
 from torch.testing import assert_close
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub._utils.reuse import network_identity
 from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.parts import Trunk
@@ -69,7 +70,7 @@ def test_state_has_every_parameter(stages):
     for stage in ("partly unfrozen", "trained"):
         assert [name for name, _ in stages[stage].named_parameters()] == names
         assert type(stages[stage].student) is type(stages["frozen"].student)
-        assert stages[stage].config.to_dict() == stages["frozen"].config.to_dict()
+        assert stages[stage].config.to_dict() == stages["frozen"].config.to_dict() | {"encoder_unfrozen": True}
 
 
 def test_checksums_are_those_of_the_download(published):
@@ -114,6 +115,39 @@ def test_state_without_encoder_restores_it(stages):
     with pytest.warns(UserWarning, match="restored"):
         net.load_state_dict(without_published_weights(stages["frozen"]))
     assert_close(features(net), features(stages["frozen"]))
+
+
+@pytest.mark.parametrize("whole_network", [False, True])
+def test_loading_a_head_around_the_encoder_keeps_it(stages, whole_network):
+    net = copy.deepcopy(stages["trained"])
+    model = nn.Sequential(net if whole_network else net.encoder(), nn.Linear(2, 2))
+    report = model.load_state_dict(model[1].state_dict(prefix="1."), strict=False)
+    assert set(report.missing_keys) >= {name for name, _ in model[0].named_parameters(prefix="0")}
+    model[0].load_state_dict({}, strict=False)
+    assert_close(features(net), features(stages["trained"]))
+
+
+def test_loading_the_only_head_keeps_the_encoder():
+    net = train(MidwayNetwork.from_pretrained(SMALL[0]).unfreeze_encoder())
+    net.attach_head("all_pairs_flow_head")
+    expected = features(net)
+    net.load_state_dict(net.flow_head.state_dict(prefix="flow_head."), strict=False)
+    assert_close(features(net), expected)
+
+
+def test_unfrozen_network_stays_trainable(stages, tmp_path):
+    net = stages["partly unfrozen"]
+    net.save_pretrained(tmp_path)
+    for other in (MidwayNetwork.from_pretrained(tmp_path), MidwayNetwork(MidwayConfig.from_dict(net.config.to_dict()))):
+        assert all(parameter.requires_grad for parameter in other.encoder().parameters())
+    assert network_identity(net) == network_identity(stages["frozen"])
+
+
+def test_earlier_paths_and_keywords(published):
+    encoder = published.encoder()
+    assert published.get_submodule("student.external.module") is getattr(encoder, "module", encoder)
+    assert_close(encoder(images=images(published)), encoder(images(published)))
+    assert_close(encoder.forward_features(images=images(published))[:, 0], encoder(images(published)))
 
 
 def test_saving(stages, tmp_path):

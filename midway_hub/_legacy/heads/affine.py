@@ -33,6 +33,7 @@ from midway_hub.models.layers.candidates import Readout, normed
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, splat, upsample_convex, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
+from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.rules import LARGEST, Rule, between, one_of
 
 DISPLACEMENT_SHARE = 0.4  # of the frames' short side, up to which motion is found
@@ -211,7 +212,7 @@ class FineNetwork(nn.Module):
 
     def first_hidden(self, scale: Tensor) -> Tensor:
         """Make a hidden state of the coarse flow's raw scale (B, 1, h, w)."""
-        centred = scale.detach() / 2 + 2  # raw scales are mostly negative
+        centred = stop_gradient(scale) / 2 + 2  # raw scales are mostly negative
         return channels_last(self.read_scale(centred.to(self.read_scale.weight.dtype)))
 
     def forward(
@@ -246,7 +247,7 @@ class Collisions(nn.Module):
 
     def forward(self, state: FlowState) -> FlowState:
         """Add to the hidden state how many cells land there, and how their mean flow and certainty differ."""
-        flow = state.flow.detach()
+        flow = stop_gradient(state.flow)
         own = torch.cat([torch.ones_like(flow[:, :1]), flow, self.certainty(state.hidden)], 1)
         landed = warp(splat(own, flow), flow)
         count = landed[:, :1]
@@ -269,7 +270,7 @@ class DetailStep(nn.Module):
 
     def forward(self, source: Tensor, target: Tensor, state: FlowState) -> FlowState:
         """Update a state with cells of `CELL` pixels, given both frames' intensities (B, 1, H, W)."""
-        fixed = CELL * state.flow.detach()
+        fixed = CELL * stop_gradient(state.flow)
 
         # Proposals in pixels: a Lucas-Kanade step, and the mean of the neighbours after theirs
         warped = warp(target, F.interpolate(fixed, scale_factor=CELL, mode="bilinear"), outside="border")

@@ -21,7 +21,7 @@ from midway_hub.models.layers.candidates import Readout, leaving, normed, soft_p
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import doubled, places, warp
-from midway_hub.models.layers.modes import full_precision, without_gradients
+from midway_hub.models.layers.modes import full_precision, stop_gradient, without_gradients
 
 __getattr__ = moved_names(__name__)
 
@@ -63,8 +63,8 @@ def match_all_pairs(queries: Tensor, keys: Tensor) -> Matches:
 
     Their products must be at most `SHARPNESS`, as the softmaxes subtract no maximum.
     """
-    queries = queries.detach()
-    keys = keys.detach()
+    queries = stop_gradient(queries)
+    keys = stop_gradient(keys)
     here = places(queries)
     values = torch.cat([torch.ones_like(here[:, :1]), here, here.square().sum(1, keepdim=True)], 1).flatten(2)
 
@@ -73,7 +73,8 @@ def match_all_pairs(queries: Tensor, keys: Tensor) -> Matches:
         scores = (keys.flatten(2).mT @ queries.flatten(2)).exp_()
         by_key = scores.sum(2)[:, None]
         by_query = scores.sum(1, keepdim=True)
-        moments = (values / by_key) @ scores.mul_(scores) / by_query
+        scores = scores.square() if scores.requires_grad else scores.mul_(scores)
+        moments = (values / by_key) @ scores / by_query
 
     mutual, there, square = moments.unflatten(2, queries.shape[2:]).split([1, 2, 1], 1)
     weight = mutual.clamp_min(1e-20)
@@ -121,18 +122,18 @@ class GlobalUpdate(nn.Module):
 
     def forward(self, source: Tensor, target: Tensor, matches: Matches, state: FlowState) -> FlowState:
         """Update the state, given both frames' descriptors and their all-pairs matches."""
-        flow = state.flow.detach()
+        flow = stop_gradient(state.flow)
 
         # The best match in a window, or in the whole frame
         volume = local_correlation(source, warp(target, flow), self.radius, scaled=False)
         nearby = flow + soft_peak(volume, self.radius)
         features = self.read_hidden(normed(state.hidden)) + self.read_volume(2 * volume.to(state.hidden.dtype))
         features = features + self.read_source(4 * source.to(state.hidden.dtype))
-        candidates = torch.stack([flow, nearby.detach(), matches.flow], 1)
+        candidates = torch.stack([flow, stop_gradient(nearby), matches.flow], 1)
         matched, features = self.choose_match(source, target, candidates, matches.cues, features)
 
         # Affine fits to those matches
-        fitted, messages = self.fit(normed(features), matched.detach())
+        fitted, messages = self.fit(normed(features), stop_gradient(matched))
         candidates = torch.cat([matched[:, None], fitted], 1)
         chosen, features = self.choose_fit(source, target, candidates, messages, features)
         return FlowState(

@@ -25,7 +25,7 @@ from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import doubled, halved, upsample_convex, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
-from midway_hub.models.layers.modes import without_gradients
+from midway_hub.models.layers.modes import stop_gradient, without_gradients
 from midway_hub.models.rules import LARGEST, Rule, between
 from midway_hub.models.windows import pad_to, round_up
 
@@ -115,7 +115,9 @@ class PyramidHead(RecurrentHead):
 
     def step(self, source: FrameFeatures, target: FrameFeatures, state: FlowState) -> FlowState:
         """Update the flow at one level: propagate it between neighbours, then search around it."""
-        chosen, hidden = self.propagate(source, target, state.flow.detach(), normed(state.hidden) + source.context)
+        chosen, hidden = self.propagate(
+            source, target, stop_gradient(state.flow), normed(state.hidden) + source.context
+        )
         matched, flow, hidden = self.search(source, target, chosen, hidden)
         return FlowState(flow=flow, hidden=hidden, estimates=(*state.estimates, chosen, matched, flow))
 
@@ -208,7 +210,7 @@ class Search(nn.Module):
 
         The match needs a loss of its own: else its gate closes before the features have learned to match.
         """
-        fixed = flow.detach()
+        fixed = stop_gradient(flow)
         height, width = flow.shape[-2:]
 
         # First proposal: the best match in a window

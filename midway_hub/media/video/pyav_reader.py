@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
@@ -164,6 +165,7 @@ class RGBConverter:
         self._index = index
         self._pixel_format = pixel_format
         self._graphs: dict[tuple, FilterGraph] = {}
+        self._has_warned = False
 
     def __call__(self, frame: VideoFrame) -> np.ndarray:
         """The picture as (height, width, 3) uint8, or (height, width) uint16 for 16-bit grey, as displayed."""
@@ -176,6 +178,16 @@ class RGBConverter:
         if key not in self._graphs:
             width, height = self._index.width, self._index.height
             stored = f"{width}:{height}" if self._index.matrix[0] else f"{height}:{width}"
+            if stored != f"{frame.width}:{frame.height}" and not self._has_warned:
+                self._has_warned = True
+                logging.getLogger("midway_hub").warning(
+                    "%s changes its size from %s to %dx%d. Those frames are resized to the first size, and results are "
+                    "in its pixels. To avoid that, cut the video where its size changes.",
+                    self._index.path,
+                    stored.replace(":", "x"),
+                    frame.width,
+                    frame.height,
+                )
             graph = FilterGraph.chain(frame, self._index.time_base, scale=stored, format=self._pixel_format)
             self._graphs = {key: graph}
         return self._graphs[key]

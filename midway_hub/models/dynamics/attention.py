@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from midway_hub.config import MidwayConfig
 from midway_hub.models.layers.blocks import CrossBlock, GatingUnit, SelfAttentionBlock
+from midway_hub.models.layers.modes import without_gradients
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.outputs import Motion
 
@@ -104,7 +105,10 @@ class Dynamics(nn.Module):
         return copies
 
     def _target_context(self) -> AbstractContextManager:
-        return nullcontext() if self.target_gradient else torch.no_grad()
+        """Keep gradients from training the moving averages. While these are frozen, they may pass to the frames."""
+        if self.target_gradient:
+            return nullcontext()
+        return torch.no_grad() if self.target_embed.weight.requires_grad else without_gradients()
 
     def _positions(self, grid: tuple[int, int]) -> tuple[Tensor, Tensor]:
         both = self.position_embedding.unflatten(1, (2, -1))[0]

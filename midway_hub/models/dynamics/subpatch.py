@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from midway_hub.models.layers.correlation import Correlations, unit
 from midway_hub.models.layers.flow import constant, places
+from midway_hub.models.layers.modes import stop_gradient
 
 MATCH = 32  # channels of a quarter's descriptor
 GROUP = 16  # channels of a patch that find the other patches of its object
@@ -54,8 +55,8 @@ class SubpatchRefinement(nn.Module):
 
         flow, appearance = motion.float().mT.unflatten(2, group.shape[2:]).split(2, 1)
         for step in self.steps:
-            ends = places(queries) + 2 * F.interpolate(flow.detach(), scale_factor=2)
-            flow = step(flow, appearance.detach(), F.avg_pool2d(correlations(ends), 2), similarity, distances)
+            ends = places(queries) + 2 * F.interpolate(stop_gradient(flow), scale_factor=2)
+            flow = step(flow, stop_gradient(appearance), F.avg_pool2d(correlations(ends), 2), similarity, distances)
         return torch.cat([flow, appearance], 1).flatten(2).mT.to(motion.dtype)
 
 
@@ -86,7 +87,7 @@ class RefinementStep(nn.Module):
         span = range(-RADIUS, RADIUS + 1)
         offsets = constant([(x / 2, y / 2) for y in span for x in span], window)
         match_step = ((MATCH_SHARPNESS * window).softmax(1).movedim(1, 3) @ offsets).movedim(3, 1)
-        smooth_step = F.avg_pool2d(flow.detach(), 3, 1, 1, count_include_pad=False) - flow.detach()
+        smooth_step = F.avg_pool2d(stop_gradient(flow), 3, 1, 1, count_include_pad=False) - stop_gradient(flow)
 
         cues = torch.cat([3 * window, 2 * match_step, F.softsign(2 * smooth_step), appearance], 1)
         hidden = self.read(cues.to(self.read.weight.dtype)).relu()

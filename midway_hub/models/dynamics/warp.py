@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from midway_hub.config import MidwayConfig
 from midway_hub.models.dynamics.subpatch import SubpatchRefinement
 from midway_hub.models.layers.initialisation import SelfInitialising
+from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.rope import grid_places
 from midway_hub.outputs import Motion
@@ -68,7 +69,7 @@ class Voting(nn.Module):
         votes = torch.stack([own, near, affinity @ (affinity @ near), own.mean(1, keepdim=True).expand_as(own)], 2)
 
         # Weigh them by how peaked they are, with a prior for the displacement of the level above
-        certainty = (votes.detach().amax(3) + 1e-3).log() / 2 + 1
+        certainty = (stop_gradient(votes).amax(3) + 1e-3).log() / 2 + 1
         trust, inertia = self.trust(certainty).exp().split([4, 1], 2)
         evidence = (EVIDENCE * trust[:, :, None] @ (votes + 3e-3).log()).squeeze(2)
         shares = (evidence - INERTIA * inertia * _distances(above, shifts)).softmax(2)
@@ -76,7 +77,7 @@ class Voting(nn.Module):
 
         # Strength and spread of the token, and smoothing of the displacement within the object
         variance = (shares @ shifts.square() - displacement.square()).sum(2, keepdim=True).relu()
-        change = (displacement.detach() - above).norm(dim=2, keepdim=True)
+        change = (stop_gradient(displacement) - above).norm(dim=2, keepdim=True)
         cues = torch.cat([certainty, (variance + 0.1).log(), change.log1p()], 2)
         strength_and_spread, weight, smoothing = self.finish(cues).split([2, 1, 1], 2)
         weight = weight.sigmoid() + 1e-3
@@ -155,7 +156,7 @@ class WarpDynamics(SelfInitialising):
         """Infer motion tokens (B, M, 4) of every level from the `descriptors` of both frames."""
         motions: list[Tensor] = []
         for name, level in self.levels.items():
-            above = motions[-1].detach() if motions else torch.zeros_like(source[name])
+            above = stop_gradient(motions[-1]) if motions else torch.zeros_like(source[name])
             motions.append(level(source[name], target[name], above[..., :2], grid))
 
         if self.subpatch is not None:

@@ -97,6 +97,7 @@ def with_builtin_encoder(config: MidwayConfig) -> MidwayConfig:
     assert config.encoder is not None
     builtin = copy.deepcopy(config)
     builtin.update({**ARCHITECTURES[config.encoder["sha256"]], "encoder": None, "target_network": "shared"})
+    vars(builtin).pop("encoder_unfrozen", None)
     return builtin
 
 

@@ -66,12 +66,13 @@ class PublishedMixin(nn.Module):
         """Return whether its weights are still the publisher's. This reads all of them."""
         return self.published is not None and self.published.matches(self.state_dict())
 
-    def published_state(self) -> dict[str, Tensor]:
-        """Return the publisher's weights, which are loaded again if the encoder no longer has them."""
-        return self.state_dict() if self.has_published_weights() else self._reload_published_state()
-
-    def _reload_published_state(self) -> dict[str, Tensor]:
+    def published_state(self, *, warn: bool = False) -> dict[str, Tensor]:
+        """Return the publisher's weights, which are loaded again if it has others; with `warn`, it says so."""
         assert self.published is not None
+        if self.has_published_weights():
+            return self.state_dict()
+        if warn and not self.cls_token.is_meta:
+            warn_user(f"The state dict has no encoder, so the weights of {self.config.source} are restored.")
         frozen = import_module("midway_hub.models.encoders.frozen")  # it imports the subclasses
         return frozen.load_published(self.published.config).state_dict()
 
@@ -104,16 +105,20 @@ class PublishedMixin(nn.Module):
                 "change them. Call net.unfreeze_encoder() if that is intended, or net.encoder().requires_grad_(False)."
             )
 
+    def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
+        """Load a state as torch does. With `strict`, an empty one means the publisher's weights."""
+        if strict and not state_dict and self.published is not None:
+            state_dict = self.published_state(warn=True)
+        return super().load_state_dict(state_dict, strict, assign)
+
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
-        """Also accept the keys of earlier releases, and a state without the encoder, which means the publisher's."""
+        """Also accept the keys of earlier releases, and a state that leaves out an encoder which is unchanged."""
         keys = [key for key in state_dict if key.startswith(prefix)]
         state = {key.removeprefix(prefix): state_dict.pop(key) for key in keys}
         if not state and self.has_published_weights():
             state = self.state_dict()
-        elif not state and self.published is not None:
-            if not self.cls_token.is_meta:
-                warn_user(f"The state dict has no encoder, so the weights of {self.config.source} are restored.")
-            state = self._reload_published_state()
+        elif not state and self.published is not None and self.cls_token.is_meta:
+            state = self.published_state()
         elif state and all(key.startswith(WRAPPED) for key in state):
             state = self._unwrapped({key.removeprefix(WRAPPED): value for key, value in state.items()})
 
@@ -138,6 +143,12 @@ class PublishedMixin(nn.Module):
         return state
 
     # The interface of `FrozenEncoder`, which programs of earlier releases use on a network's encoder
+
+    @property
+    def external(self) -> Any:
+        if self.published is None:
+            raise AttributeError("external")
+        return self.loaded()
 
     def hold(self, encoder: nn.Module) -> None:
         import_module("midway_hub._legacy.frozen_encoder").hold(self, encoder)

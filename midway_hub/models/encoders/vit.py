@@ -146,13 +146,32 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         x, places = self._embed(images)
         return self.through(x, layers, places)
 
-    def forward_features(self, x: Tensor, attn_mask: Tensor | None = None, is_causal: bool = False) -> Tensor:
-        """Return the last block's tokens (B, 1+R+N, D) of images, with any registers, as timm's models do.
+    def forward(
+        self,
+        x: Tensor | None = None,
+        attn_mask: Tensor | None = None,
+        is_causal: bool = False,
+        images: Tensor | None = None,
+    ) -> Tensor:
+        """Return the CLS token (B, D); the arguments are those of `forward_features`."""
+        return self.forward_head(self.forward_features(x, attn_mask, is_causal, images))
+
+    def forward_features(
+        self,
+        x: Tensor | None = None,
+        attn_mask: Tensor | None = None,
+        is_causal: bool = False,
+        images: Tensor | None = None,
+    ) -> Tensor:
+        """Return the last block's tokens (B, 1+R+N, D) of `x` or `images`, with any registers, as timm's models do.
 
         Raises:
             ValueError: The encoder is a frozen published one, and H or W is not a multiple of the patch size. Other
                 encoders ignore the remaining rows and columns.
         """
+        x = images if x is None else x
+        if x is None:
+            raise TypeError("the encoder needs images (B, 3, H, W), got none")
         if self.published is not None and not self.is_unfrozen:
             self._check_size(x)
         masking: dict[str, Any] = {} if attn_mask is None else {"attn_mask": attn_mask}

@@ -30,6 +30,7 @@ from midway_hub.models.heads.flow import (
 from midway_hub.models.layers.conv import PartialConv, Residual, SpaceNorm, channels_last, conv, output_conv
 from midway_hub.models.layers.correlation import Correlations, global_matching, local_correlation, unit
 from midway_hub.models.layers.flow import places, resize_flow, upsample_convex, warp
+from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.rules import LARGEST, SWITCH, WIDTH, Rule, between, one_of, several
 from midway_hub.models.windows import Size
 from midway_hub.outputs import Motion
@@ -162,7 +163,7 @@ class CorrelationHead(RecurrentHead):
         coordinates = places(state)
         coarse = []
         for _ in range(updates):
-            flow = flow.detach()
+            flow = stop_gradient(flow)
             hidden, change = self.update(hidden, context_terms, lookup(coordinates + flow), flow)
             flow = flow + change
             coarse.append(flow)
@@ -179,7 +180,7 @@ class CorrelationHead(RecurrentHead):
         assert sequence.hidden is not None
         hidden = F.interpolate(sequence.hidden, scale_factor=2, mode="bilinear", align_corners=False)
         state = self.refine.prepare(source, target, hidden)
-        flow = F.avg_pool2d(sequence.fine[-1][:, :2].detach(), 2) / 2  # of cells of 4 pixels in the larger frames
+        flow = F.avg_pool2d(stop_gradient(sequence.fine[-1][:, :2]), 2) / 2  # of cells of 4 pixels in the larger frames
         estimate = self.refine.upsample(self.refine(state, flow))
         return FlowSequence(sequence.coarse, (*sequence.fine, estimate), hidden)
 
@@ -207,7 +208,7 @@ class CorrelationHead(RecurrentHead):
             estimates.append(torch.cat([plain, torch.zeros_like(plain[:, :1])], 1))
         state = self.refine.prepare(source.detail, target.detail, hidden)
         for step in range(1, steps + 1):
-            finer = self.refine(state, flow.detach() if step > 1 else flow)
+            finer = self.refine(state, stop_gradient(flow) if step > 1 else flow)
             flow = finer.flow
             if not last_alone or step == steps:
                 estimates.append(self.refine.upsample(finer))

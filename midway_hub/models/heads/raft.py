@@ -11,6 +11,7 @@ from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import HeadInput, register_head
 from midway_hub.models.heads.flow import STRIDE, FlowSequence, FrameFeatures, RecurrentHead, RecurrentHeadConfig, Tile
 from midway_hub.models.layers.flow import places, resize_flow
+from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.windows import pad_to
 from midway_hub.processing import IMAGENET
 
@@ -74,7 +75,7 @@ class RaftHead(RecurrentHead):
         coordinates = places(source.match)
         coarse = []
         for _ in range(updates):
-            flow = flow.detach()
+            flow = stop_gradient(flow)
             lookup = correlations.index_pyramid(coordinates + flow)
             hidden, change = self.raft.update_block(hidden, context, lookup.to(hidden.dtype), flow.to(hidden.dtype))
             flow = flow + change.float()

@@ -28,7 +28,7 @@ class Readout(nn.Conv2d):
 
 
 def matching_cost(source: Tensor, target: Tensor, candidates: Tensor) -> Tensor:
-    """Return the cost (B, K, h, w) of candidate flows (B, K, 2, h, w) between features (B, C, h, w); no gradients."""
+    """Return the cost (B, K, h, w) of candidate flows (B, K, 2, h, w) between features (B, C, h, w)."""
     source = unit(source[:, :COST_CHANNELS].contiguous())
     target = unit(target[:, :COST_CHANNELS].contiguous())
     repeated = target[:, None].expand(-1, candidates.shape[1], -1, -1, -1)

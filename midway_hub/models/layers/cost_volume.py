@@ -5,7 +5,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.models.layers.flow import constant, places
-from midway_hub.models.layers.modes import full_precision
+from midway_hub.models.layers.modes import full_precision, stop_gradient
 
 SHARPNESS = 20.0  # inverse temperature of the cosines
 
@@ -25,7 +25,7 @@ class CostVolume:
         self._half_size = constant([width / 2, height / 2], self._cosines)
 
     def best_matches(self) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Match by a dual softmax (LoFTR), which favours cells that choose each other. Nothing has gradients.
+        """Match by a dual softmax (LoFTR), which favours cells that choose each other. It is not trained.
 
         Returns:
             The flow (B, 2, h, w) to each source cell's best match, in whole cells; that match's confidence
@@ -33,10 +33,11 @@ class CostVolume:
             target cell's.
         """
         batch, height, width = self._shape
-        scores = (SHARPNESS * self._cosines.detach()).exp_()  # cosines are bounded, so no maximum is subtracted
+        scores = (SHARPNESS * stop_gradient(self._cosines)).exp_()  # cosines are bounded, so no maximum is subtracted
         by_source = scores.sum(2)
         by_target = scores.sum(1)
-        scores = scores.mul_(scores).div_(by_target[:, None]).unflatten(2, (height, width))
+        scores = scores.square() if scores.requires_grad else scores.mul_(scores)
+        scores = scores.div_(by_target[:, None]).unflatten(2, (height, width))
 
         # The best row, then its best column: on a CPU, `amax` is many times faster than `argmax`
         y = scores.amax(3).argmax(2)

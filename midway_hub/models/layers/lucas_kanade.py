@@ -82,10 +82,10 @@ def lucas_kanade(
     xe = xe - x * e
     ye = ye - y * e
 
-    # Cramer's rule, and the limit on the length
+    # Cramer's rule, and the limit on the length. The root comes last, since it has no derivative at 0.
     change = torch.cat([xy * ye - yy * xe, xy * xe - xx * ye], 1) / (xx * yy - xy * xy)
-    length = (change * change).sum(1, keepdim=True).sqrt()
-    return change * (most / length.clamp_min(most))
+    length = (change * change).sum(1, keepdim=True).clamp_min(most**2).sqrt()
+    return change * (most / length)
 
 
 def _means(*maps: Tensor, reach: int = REACH, cell: int = 2) -> tuple[Tensor, ...]:

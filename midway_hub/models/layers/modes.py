@@ -1,11 +1,20 @@
 """Switching autocast and gradients off only where they are on.
 
 torch.export records every switch, and takes quadratic time to remove those that change nothing.
+
+Flow heads and dynamics stop the gradient between their iterations, which keeps training stable (RAFT, section 4). What
+remains is not the derivative of their result. So they stop it with the functions here, which `exact_gradients` turns
+off for frames that require gradients.
 """
 
-from contextlib import AbstractContextManager, nullcontext
+import threading
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
+from torch import Tensor
+
+_current = threading.local()  # `is_exact`: whether this thread is inside `exact_gradients`
 
 
 def full_precision(device: torch.device) -> AbstractContextManager[object]:
@@ -14,6 +23,35 @@ def full_precision(device: torch.device) -> AbstractContextManager[object]:
     return torch.autocast(device.type, enabled=False) if enabled else nullcontext()
 
 
+def need_gradients(*frames: Tensor) -> bool:
+    """Return whether autograd is recording what is computed from any of the frames."""
+    return torch.is_grad_enabled() and any(each.requires_grad for each in frames)
+
+
+def exact_gradients(*frames: Tensor) -> AbstractContextManager[object]:
+    """Turn `stop_gradient` and `without_gradients` off, if any of the frames needs gradients."""
+    return _exact() if need_gradients(*frames) else nullcontext()
+
+
+def stop_gradient(values: Tensor) -> Tensor:
+    """Detach a tensor, except inside `exact_gradients`."""
+    return values if _is_exact() else values.detach()
+
+
 def without_gradients() -> AbstractContextManager[object]:
-    """Do what `torch.no_grad` does."""
-    return torch.no_grad() if torch.is_grad_enabled() else nullcontext()
+    """Do what `torch.no_grad` does, except inside `exact_gradients`."""
+    return torch.no_grad() if torch.is_grad_enabled() and not _is_exact() else nullcontext()
+
+
+def _is_exact() -> bool:
+    return getattr(_current, "is_exact", False)
+
+
+@contextmanager
+def _exact() -> Iterator[None]:
+    outer = _is_exact()
+    _current.is_exact = True
+    try:
+        yield
+    finally:
+        _current.is_exact = outer

@@ -22,6 +22,7 @@ from midway_hub.models.heads.flow import FlowSequence, Matching, RecurrentHead, 
 from midway_hub.models.layers.candidates import normed
 from midway_hub.models.layers.cost_volume import SHARPNESS
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, latent_flow, resize_flow
+from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.rules import LARGEST, SWITCH, Rule, between
 from midway_hub.models.windows import Size, pad_to, round_up
 
@@ -165,7 +166,7 @@ class AllPairsHead(RecurrentHead):
         start = evidence.best if initial is None else resize_flow(initial.float(), _size(evidence.best))
         proposals = [evidence.best]
         if motion is not None:  # the dynamics have losses of their own
-            proposals.insert(0, latent_flow(motion.latents[-1].detach(), motion.grid, _size(start)))
+            proposals.insert(0, latent_flow(stop_gradient(motion.latents[-1]), motion.grid, _size(start)))
         estimates, hidden = self.matching(evidence, first.context, start, proposals, repeats=max(0, updates - 2))
         state = FlowState(flow=estimates[-1], hidden=self.narrow(normed(hidden)), estimates=tuple(estimates))
         matching = Matching(queries=SHARPNESS * first.descriptors, keys=second.descriptors, stride=1)

@@ -22,7 +22,7 @@ from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.correlation import unit
 from midway_hub.models.layers.cost_volume import CostVolume
 from midway_hub.models.layers.flow import constant, halved, splat, warp
-from midway_hub.models.layers.modes import without_gradients
+from midway_hub.models.layers.modes import stop_gradient, without_gradients
 from midway_hub.models.layers.neighbours import ADJACENT, shifted, stacked
 
 STEM_DIM = 24
@@ -107,7 +107,7 @@ class MatchingNetwork(nn.Module):
 
         estimates = [flow]
         for select, search, proposal in iterations + repeats * iterations[-1:]:
-            selected, hidden = select(evidence, flow.detach(), proposal, normed(hidden) + context)
+            selected, hidden = select(evidence, stop_gradient(flow), proposal, normed(hidden) + context)
             flow, hidden = search(evidence, selected, hidden)
             estimates += [selected, flow]
         return estimates, hidden
@@ -164,13 +164,13 @@ class Search(nn.Module):
 
     def forward(self, evidence: Evidence, flow: Tensor, hidden: Tensor) -> tuple[Tensor, Tensor]:
         """Map flow (B, 2, h, w) in cells and the state (B, C, h, w) to new ones."""
-        fixed = flow.detach()
+        fixed = stop_gradient(flow)
         window, match_step = evidence.volume.around(fixed, RADIUS)
         left, right, up, down = shifted(fixed, ADJACENT)
         smooth_step = (left + right + up + down) / 4 - fixed
 
         # Signs of a wrong or an occluded match: other cells land at the same place, or match better
-        cosine = window[:, window.shape[1] // 2, None].detach()
+        cosine = stop_gradient(window[:, window.shape[1] // 2, None])
         landing = warp(splat(torch.ones_like(cosine), fixed), fixed)
         cues = [
             2 * F.softsign(2 * torch.cat([match_step, smooth_step, right - left, down - up, landing - 1], 1)),

@@ -17,7 +17,7 @@ from midway_hub.models.heads.all_pairs.state import FlowState
 from midway_hub.models.layers.candidates import NEIGHBOURS, Readout, matching_cost, normed, soft_peak
 from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import doubled, upsample_convex, warp
-from midway_hub.models.layers.modes import without_gradients
+from midway_hub.models.layers.modes import stop_gradient, without_gradients
 from midway_hub.models.layers.neighbours import ADJACENT, box_mean, shifted, stacked
 from midway_hub.models.layers.variational import brightness_moments, solve_flow
 
@@ -79,12 +79,12 @@ class RefinementNetwork(nn.Module):
             best: The flow (B, 2, h, w) of the all-pairs matches in this level's cells. It remains a hypothesis, so that
                 a thin part which the coarser grids gave up can still win.
         """
-        flow = doubled_to(2 * state.flow.detach(), source.match)
+        flow = doubled_to(2 * stop_gradient(state.flow), source.match)
         hidden = source.context + doubled_to(self.carry(normed(state.hidden)), source.match)
         chosen, hidden = self.propagate(source.match, target.match, flow, best, hidden)
 
         # The best match in a window needs a loss of its own: else its gate closes before the features can match
-        fixed = chosen.detach()
+        fixed = stop_gradient(chosen)
         window = local_correlation(source.match, warp(target.match, fixed), RADIUS, scaled=False)
         match_step = soft_peak(window, RADIUS)
         hidden = hidden + self.read_window(2 * torch.cat([window, match_step], 1))
@@ -161,7 +161,7 @@ class VariationalStep(nn.Module):
         self, source: Tensor, target: Tensor, flow: Tensor, hidden: Tensor, *steps: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Map both frames' intensities, flow (B, 2, h, w) in cells, the state and steps to a new flow and state."""
-        fixed = flow.detach()
+        fixed = stop_gradient(flow)
         with without_gradients():
             moments, gradient_step, cues = self._linearise(source, target, fixed)
         hidden = self.mix(hidden + self.read(cues))
