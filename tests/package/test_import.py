@@ -33,8 +33,14 @@ def test_packing_workers_need_no_torch():
 
 @pytest.mark.parametrize("name", [name for name in midway_hub.__all__ if name != "__version__"])
 def test_every_public_name_loads_and_is_documented(name):
-    assert getattr(midway_hub, name).__doc__
-    assert name in dir(midway_hub)
+    value = getattr(midway_hub, name)
+    assert value.__name__ == name
+    assert value.__doc__
+    assert not value.__doc__.startswith(f"{name}(")  # the signature, which a dataclass without a docstring gets
+
+
+def test_public_names_are_listed_before_they_are_loaded():
+    assert run("import midway_hub; print(set(midway_hub.__all__) - set(dir(midway_hub)))") == "set()"
 
 
 def test_an_unknown_name_is_an_attribute_error():

@@ -136,3 +136,34 @@ def test_unusable_labels_are_refused(folders, mode, value, named):
         Image.new(mode, (128, 96), value).save(file)
     with pytest.raises(ValueError, match=named):
         Materials(**folders).cutout(np.random.default_rng(0))
+
+
+def test_strands_are_thin_and_have_exact_flow(folders):
+    layout = next(each for each in layouts(40, strands=1, objects=(1, 1), radius=(25, 30)) if each.things[0].is_subject)
+    strand = replace(layout.things[0].parts[0], centre=np.zeros(2), thickness=3, linear=np.eye(2))
+    thing = replace(layout.things[0], parts=(strand,), deformation=0)
+    collage = render(replace(layout, things=(thing,)), Materials(**folders), np.random.default_rng(0))
+    assert layout.things[0].parts[0].thickness is not None
+    assert 1 < (collage.layers == 1).sum() / (2 * strand.radius) < 4
+    assert np.abs(collage.flow[:, collage.layers == 1].T - strand.displacement).max() < 1e-3
+
+
+def test_haze_lowers_the_contrast_and_keeps_the_flow(folders, monkeypatch):
+    monkeypatch.setattr(rendering, "FOG_UNEVENNESS", 0)
+    layout = layouts(1, objects=(0, 0), haze=1)[0]
+    clear, hazy = (
+        render(each, Materials(**folders), np.random.default_rng(0)) for each in (replace(layout, haze=0), layout)
+    )
+    assert hazy.source.mean(0).std() / clear.source.mean(0).std() == pytest.approx(np.exp(-layout.haze), rel=0.1)
+    assert np.array_equal(hazy.flow, clear.flow)
+
+
+def test_stuff_is_not_cut_out(folders):
+    with pytest.raises(ValueError, match="below 3"):
+        Materials(**folders, thing_classes=3).cutout(np.random.default_rng(0))
+
+
+def test_evaluation_reads_only_held_out_images(folders, tmp_path):
+    held_out = write_materials(tmp_path / "others")["things"]
+    files = CollageFlow(CollageSettings(**folders, held_out=held_out), 1).item_files(0)
+    assert {file.parents[1] for file in files} == {held_out}

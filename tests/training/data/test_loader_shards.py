@@ -1,13 +1,14 @@
 """Loading from shards: batches do not depend on workers, processes or the cache, and outages are replayed on resume."""
 
 import json
+import re
 import time
 from pathlib import Path
 
-import numpy as np
 import pytest
 from shard_server import serving, write_shards
 
+from midway_hub.training.data import sampler
 from midway_hub.training.data.loader import ClipBatches
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.shards import remote
@@ -135,14 +136,17 @@ def test_transient_failures_expire(batches, server, tmp_path, monkeypatch):
     server.status.clear()
 
 
-def test_substitutes_come_from_nearby_shards(batches, server):
+def test_substitutes_come_from_nearby_shards(batches, server, monkeypatch):
+    monkeypatch.setattr(sampler, "LOOKAHEAD", VISITS)
+
+    def shards(clips):
+        return [re.search(r"\d\d\.tar", str(clip))[0] for clip, _ in clips]
+
+    planned = shards(taken(batches("intact"), 0, 4))
     made = batches(cache="new")
-    order = made.source.order(np.random.default_rng(0))
-    assert sorted(order) == list(range(SHARDS * VIDEOS))
-    server.status["03.tar"] = 503
-    asked = len(server.log)
-    first = taken(made, 0, 2)
-    assert len(first) == 2 * VISITS
-    fetched = {path for method, path, _ in server.log[asked:] if method == "GET"}
-    assert len(fetched) <= 5
+    server.status[planned[0]] = 503
+    read = shards(taken(made, 0, 3))
+    assert planned[0] not in read
+    for visit, shard in enumerate(read):
+        assert shard in planned[visit : visit + VISITS + 1]
     server.status.clear()

@@ -183,12 +183,13 @@ def test_nan_on_one_rank_skips_all(job):
 
 
 def test_skipped_steps_are_not_averaged(job):
-    run(replace(job, engine={"log_every": 6}))
-    bad = elsewhere(job, nan_steps=(2, 4), engine={"log_every": 6})
-    run(bad)
-    (line,) = bad.metrics()
-    assert 0 < line["loss"] < 2
-    assert line["grad_norm"] > 0
+    run(replace(job, nan_steps=(2, 4), engine={"log_every": 1}))
+    good = [line for line in job.metrics() if line["step"] not in (3, 5)]
+    averaged = elsewhere(job, nan_steps=(2, 4), engine={"log_every": 6})
+    run(averaged)
+    (line,) = averaged.metrics()
+    for name in ("loss", "grad_norm"):
+        assert line[name] == pytest.approx(sum(each[name] for each in good) / 4, rel=1e-5)
 
 
 def test_consecutive_bad_steps_stop_the_run(job):
@@ -212,7 +213,7 @@ def test_loss_scale_overflow_is_tolerated(job, monkeypatch):
     assert task.calls.count("after_update") >= 1
     assert job.record()["incidents"] == []
     engine = json.loads((job.folder / "checkpoints/step_12/engine.json").read_text())
-    assert engine["scaler"]["scale"] < 2.0**130
+    assert engine["scaler"]["scale"] == 2.0 ** (126 - 15 * task.calls.count("after_rejection"))
 
 
 class _TooLarge(torch.amp.GradScaler):

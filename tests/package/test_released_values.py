@@ -1,0 +1,32 @@
+"""With a checkpoint named, every task gives the values that a release gave."""
+
+import numpy as np
+import pytest
+from locations import TESTS
+from task_values import TASKS, VALUES
+
+FOLDER = TESTS / "data/values/7fe6ccca"
+MAX_ERROR = 0.01  # relative to the norm of the stored values
+MIN_OVERLAP = 0.98  # in every frame
+
+
+def overlap(labels, expected):
+    """The intersection over union of everything but class 0, or `False`."""
+    union = (labels != 0) | (expected != 0)
+    return (labels == expected)[union].mean() if union.any() else 1.0
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("task", TASKS)
+def test_values_are_the_released_ones(task):
+    values = {f"{task.__name__}.{name}": np.asarray(array) for name, array in task(FOLDER).items()}
+    with np.load(FOLDER / VALUES) as file:
+        stored = {name: file[name] for name in file if name.startswith(f"{task.__name__}.")}
+    assert values.keys() == stored.keys()
+
+    for name, expected in stored.items():
+        assert (values[name].shape, values[name].dtype) == (expected.shape, expected.dtype), name
+        if expected.dtype.kind == "f":
+            assert np.linalg.norm(values[name] - expected) < MAX_ERROR * np.linalg.norm(expected), name
+        else:
+            assert min(map(overlap, values[name], expected)) > MIN_OVERLAP, name
