@@ -96,10 +96,13 @@ def _srun_step() -> Launch | None:
     step_id = whole_number("SLURM_STEP_ID", whole_number("SLURM_STEPID", 0))
     if not 0 <= step_id < _FIRST_SPECIAL_STEP or _typed_in_srun_shell():
         return None
+    tasks = whole_number("SLURM_STEP_NUM_TASKS", whole_number("SLURM_NTASKS", 1))
+    if os.environ.get("ENVIRONMENT") == "BATCH" and whole_number("SLURM_NTASKS", tasks) < tasks:
+        return None  # a smaller job, which was submitted from within the step
     return Launch(
         "srun",
         rank=whole_number("SLURM_PROCID", 0),
-        world_size=whole_number("SLURM_STEP_NUM_TASKS", whole_number("SLURM_NTASKS", 1)),
+        world_size=tasks,
         local_rank=whole_number("LOCAL_RANK", whole_number("SLURM_LOCALID", 0)),
         nodes=whole_number("SLURM_STEP_NUM_NODES", whole_number("SLURM_NNODES", 1)),
     )
@@ -112,5 +115,15 @@ def _typed_in_srun_shell() -> bool:
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY))
     except OSError:  # the tasks of another srun in that shell inherit the variable, but not the terminal
-        return False
+        return _task_has_terminal()
     return True
+
+
+def _task_has_terminal() -> bool:
+    """Return whether Slurm's task is a shell on a terminal, even if this process has left that, as notebooks do."""
+    import psutil
+
+    try:
+        return psutil.Process(whole_number("SLURM_TASK_PID", os.getpid())).terminal() is not None
+    except psutil.Error:
+        return False

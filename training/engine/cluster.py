@@ -1,11 +1,9 @@
 """Fit the devices and nodes of a run to the processes that torchrun or srun started, and connect these processes."""
 
 import os
-import re
 import time
 import uuid
 from datetime import timedelta
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -73,10 +71,11 @@ def devices_and_nodes(settings: EngineSettings, accelerator: str) -> tuple[int, 
     )
 
 
-def check_launch(devices: int, nodes: int, accelerator: str, directory: Path | None = None) -> None:
-    """Refuse a launch whose processes would collide in one run directory, or wait for processes that never start.
+def check_launch(devices: int, nodes: int, accelerator: str, *, distributed: bool = False) -> None:
+    """Refuse a launch with too many processes, or one that would wait for processes that never start.
 
-    A run of one process is allowed among other tasks if its `directory` is named after its rank, as in a sweep.
+    A run of one process is allowed among other tasks, as in a sweep, unless it is `distributed` and so would join them.
+    The lock of its directory refuses a second run there.
 
     Raises:
         LaunchError: Another number of processes was started, or nothing starts those on the other nodes.
@@ -90,7 +89,7 @@ def check_launch(devices: int, nodes: int, accelerator: str, directory: Path | N
 
     request = f"engine.devices={devices} and engine.nodes={nodes} need {required} process{'es' * (required > 1)}"
     if launch := external_launch():
-        is_sweep = required == 1 and directory is not None and _is_named_after(directory, launch.rank)
+        is_sweep = required == 1 and not distributed
         if launch.world_size != required and not is_sweep:
             raise _mismatch_error(request, launch)
         _check_gpus(launch, devices, accelerator)
@@ -103,11 +102,13 @@ def check_launch(devices: int, nodes: int, accelerator: str, directory: Path | N
             devices=devices,
             nodes=nodes,
         )
-
-
-def _is_named_after(directory: Path, rank: int) -> bool:
-    """Return whether the last number in a directory's name is a rank."""
-    return [int(number) for number in re.findall(r"\d+", directory.name)][-1:] == [rank]
+    elif nodes > 1 and _is_pod():
+        started = whole_number("WORLD_SIZE", nodes)
+        if started != (required if "LOCAL_RANK" in os.environ else nodes):
+            raise ValueError(
+                f"{request}, but WORLD_SIZE is {started}; start one process on each node, or one for each device with "
+                "its LOCAL_RANK"
+            )
 
 
 def _mismatch_error(request: str, launch: Launch) -> LaunchError:
@@ -123,7 +124,7 @@ def _mismatch_error(request: str, launch: Launch) -> LaunchError:
     if launch.world_size % nodes:
         remedy = f"start the same number on each of the {nodes} nodes"
     message = f"{request}, but {launch.launcher} started {launch.world_size}; {remedy}"
-    message += ". For an independent run in each process, end each --run-dir with its rank"
+    message += ". For an independent run in each process, use engine.devices=1 engine.nodes=1 and separate directories"
     return LaunchError(message, launcher=launcher, devices=devices, nodes=nodes)
 
 
@@ -150,14 +151,32 @@ def _started_on_every_node() -> bool:
     return by_hand or not isinstance(cluster_environment(), LightningEnvironment)
 
 
-def cluster_environment() -> ClusterEnvironment:
+def _is_pod() -> bool:
+    """Return whether a scheduler has numbered this process by RANK alone, which Lightning does not read."""
+    return "RANK" in os.environ and {"NODE_RANK", "GROUP_RANK"}.isdisjoint(os.environ)
+
+
+def cluster_environment(nodes: int = 1) -> ClusterEnvironment:
     """Return Lightning's description of the processes. Its own detection of Slurm goes by the name of the job."""
     if launch := external_launch():
         return _LaunchedEnvironment(launch)
     for other_scheduler in (LSFEnvironment, MPIEnvironment):
         if other_scheduler.detect():
             return other_scheduler()
+    if nodes > 1 and _is_pod():
+        return _PodEnvironment(whole_number("RANK", 0) * nodes // whole_number("WORLD_SIZE", nodes))
     return LightningEnvironment()
+
+
+class _PodEnvironment(LightningEnvironment):
+    """Processes whose node follows from RANK and WORLD_SIZE."""
+
+    def __init__(self, node: int) -> None:
+        super().__init__()
+        self._node = node
+
+    def node_rank(self) -> int:
+        return self._node
 
 
 class _LaunchedEnvironment(ClusterEnvironment):

@@ -62,7 +62,7 @@ def make_fabric(settings: EngineSettings, directory: Path | None = None) -> Fabr
 
     Under torchrun or srun, the processes already exist. Otherwise, with several devices, this starts the other
     processes. They run the same command line and also return from this function, each with its `fabric.global_rank`.
-    The run's `directory` tells a sweep from a wrong launch; see `check_launch`.
+    `directory` is not used; programs of earlier releases pass it.
 
     Raises:
         LaunchError: The processes that were started do not match the settings.
@@ -72,7 +72,7 @@ def make_fabric(settings: EngineSettings, directory: Path | None = None) -> Fabr
     accelerator = choose_accelerator(settings)
     checked_device(accelerator)
     devices, nodes = cluster.devices_and_nodes(settings, accelerator)
-    cluster.check_launch(devices, nodes, accelerator, directory)
+    cluster.check_launch(devices, nodes, accelerator, distributed=settings.strategy == "ddp")
     settings.check_accelerator(accelerator)
     configure_numerics(settings, accelerator)
 
@@ -88,12 +88,13 @@ def make_fabric(settings: EngineSettings, directory: Path | None = None) -> Fabr
             "`srun` before the command"
         )
 
-    plugins: list[Any] = [cluster.cluster_environment()]
+    plugins: list[Any] = [cluster.cluster_environment(nodes)]
     mixed_precision = {"fp16": "16-mixed", "bf16": "bf16-mixed"}.get(precision)
     if mixed_precision:
         plugins.append(Autocast(mixed_precision, accelerator))  # type: ignore[arg-type]
     if settings.strategy != "ddp" and devices * nodes == 1:
-        fabric = Fabric(accelerator=accelerator, devices=1, plugins=plugins)
+        own_gpu = choose_device().index if accelerator == "cuda" else None  # the tasks of a sweep may all see every GPU
+        fabric = Fabric(accelerator=accelerator, devices=[own_gpu] if own_gpu else 1, plugins=plugins)
         fabric.launch()
         return fabric
 
@@ -154,7 +155,7 @@ def is_first_process(settings: EngineSettings) -> bool:
         return True
     if launch := cluster.external_launch():
         return launch.rank == 0
-    return whole_number("RANK", current_launch().local_rank) == 0  # Lightning sets only the local rank
+    return whole_number("RANK", 0) == current_launch().local_rank == 0  # Lightning sets only the local rank
 
 
 def on_first_process(settings: EngineSettings, task: Callable[[], T]) -> T | None:

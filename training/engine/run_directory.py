@@ -27,6 +27,7 @@ import torch
 from filelock import FileLock, Timeout
 
 from midway_hub._utils.installation import versions_of
+from midway_hub._utils.launch import current_launch
 from midway_hub.media.files import (
     IS_WINDOWS,
     DamagedFileError,
@@ -299,7 +300,12 @@ class Lock:
             process = f"process {owner['pid']} on {owner['host']} since {owner['since']}"
         except (ValueError, KeyError, TypeError):
             process = "another process"
-        return f"{self._path.parent} is in use by {process}: wait for it, stop it, or choose another run directory"
+        message = f"{self._path.parent} is in use by {process}: wait for it, stop it, or choose another run directory"
+        if current_launch().world_size > 1:
+            message += (
+                ". If the processes of this launch should train one run, add engine.devices=auto engine.nodes=auto"
+            )
+        return message
 
 
 # Status and history of a run

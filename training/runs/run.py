@@ -193,7 +193,7 @@ class TrainingRun(Run, Generic[C]):
             RunDirectoryNotSharedError: The run resumes, and its nodes do not have the same checkpoints.
         """
         with preserved_numerics():
-            self.fabric = make_fabric(self.engine, self.directory)
+            self.fabric = make_fabric(self.engine)
             with contextlib.closing(Collectives(self.fabric, self.engine)) as collectives:
                 check_shared(collectives, self.directory, self.resumes)
                 self.open()

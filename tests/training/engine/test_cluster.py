@@ -39,3 +39,13 @@ def test_restarted_ranks_agree_on_a_new_attempt():
     with ThreadPoolExecutor(3) as pool:
         attempts = [list(pool.map(lambda rank: _agree_on_attempt(store, rank, 3), (2, 1, 0))) for _ in range(2)]
     assert attempts == [[1, 1, 1], [2, 2, 2]]
+
+
+@pytest.mark.parametrize("variables", [{"RANK": 1, "WORLD_SIZE": 2}, {"RANK": 5, "WORLD_SIZE": 8, "LOCAL_RANK": 1}])
+def test_pod_is_on_the_node_of_its_rank(monkeypatch, variables):
+    for name, value in (variables | {"MASTER_ADDR": "127.0.0.1"}).items():
+        monkeypatch.setenv(name, str(value))
+    check_launch(4, 2, "cpu")
+    assert cluster_environment(nodes=2).node_rank() == 1
+    with pytest.raises(ValueError, match=f"WORLD_SIZE is {variables['WORLD_SIZE']}"):
+        check_launch(4, 3, "cpu")

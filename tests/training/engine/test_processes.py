@@ -53,10 +53,20 @@ def test_tasks_of_a_sweep_train_independently(monkeypatch, tmp_path):
     for name, value in {**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_PROCID": "2", "SLURM_LOCALID": "2"}.items():
         monkeypatch.setenv(name, value)
     settings = EngineSettings(accelerator="cpu", devices=1)
-    fabric = make_fabric(settings, tmp_path / "v1_seed02")
+    fabric = make_fabric(settings, tmp_path / "seed43")
     assert (fabric.world_size, fabric.is_global_zero) == (1, True)
     with pytest.raises(ValueError, match="started 4"):
-        make_fabric(settings, tmp_path / "v2_seed1")
+        make_fabric(EngineSettings(accelerator="cpu", devices=1, strategy="ddp"))
+
+
+def test_task_of_a_sweep_takes_its_own_gpu(monkeypatch):
+    for name, value in {**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_PROCID": "2", "SLURM_LOCALID": "2"}.items():
+        monkeypatch.setenv(name, value)
+    answers = {"is_available": True, "device_count": 4, "set_device": None, "get_device_capability": (7, 0)}
+    for name, answer in answers.items():
+        monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
+    monkeypatch.setattr("midway_hub.training.engine.processes.checked_device", torch.device)
+    assert make_fabric(EngineSettings(accelerator="cuda", devices=1)).device == torch.device("cuda", 2)
 
 
 @pytest.mark.parametrize(
