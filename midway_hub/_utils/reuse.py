@@ -43,6 +43,7 @@ BLOCK_BYTES = 4096
 SAMPLED_BLOCKS = 16  # per file; editing a compressed file changes its size or nearly all later bytes
 RAW_SAMPLED_BLOCKS = 128  # per uncompressed array, which an edit changes only locally
 RAW_SUFFIXES = (".bmp", ".flo", ".flo5", ".npy", ".pfm", ".pgm", ".ppm", ".tif", ".tiff")
+RAW_VIDEO_SUFFIXES = (".avi", ".y4m")  # often uncompressed
 UNSAMPLED_SUFFIXES = (".csv", ".json", ".mat", ".pkl", ".safetensors", ".txt", ".xml")
 """Annotations and weights, which are read in full because a single number may change."""
 
@@ -111,6 +112,14 @@ def files_identity(files: Iterable[str | Path]) -> str:
         with suppress(OSError):  # the code that reads the file reports this
             digest.update(_hash_contents(path))
     return digest.hexdigest()[:HASH_DIGITS]
+
+
+def is_sample_proof(path: Path) -> bool:
+    """Return whether `files_identity` notices any ordinary edit of a file, since that is compressed or read in full."""
+    suffix = path.suffix.lower()
+    if suffix not in (*RAW_SUFFIXES, *RAW_VIDEO_SUFFIXES):
+        return True
+    return path.stat().st_size <= (RAW_SAMPLED_BLOCKS if suffix in RAW_SUFFIXES else SAMPLED_BLOCKS) * BLOCK_BYTES
 
 
 def _hash_contents(path: Path) -> bytes:

@@ -54,13 +54,14 @@ def embed(
       midway-hub embed videos/ -o embeddings.parquet
     """
     from midway_hub.inference import functions
+    from midway_hub.inference.feature_files import check_own_columns
     from midway_hub.inference.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings
     from midway_hub.inference.results import ArrayResult
     from midway_hub.media.outputs import check_places
 
     opt.check_last_input(inputs)
     files = opt.fetched(inputs)
-    if shard or (out and out.suffix == TABLE_SUFFIX) or _has_several_videos(files):
+    if shard or (out and out.suffix == TABLE_SUFFIX) or _has_several_videos(files, among_images=out is None):
         out = out or Path(f"embeddings{TABLE_SUFFIX}")
         check_table(out)
         name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
@@ -82,6 +83,8 @@ def embed(
     out = out or Path("embeddings.npy")
     ArrayResult.check_path(out)
     check_places(files, [out])
+    if not overwrite:
+        check_own_columns(out)
     name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
     with console.step_bars() as bars:
         options = {"size": opt.size_value(size), "batch": batch, "skip_broken": skip_broken, **vars(frames)}
@@ -90,22 +93,24 @@ def embed(
     show({"model": name, "out": str(out), "shape": embeddings.shape}, as_json=as_json)
 
 
-def _has_several_videos(inputs: list[str]) -> bool:
-    """Return whether the inputs are more than `midway_hub.embed` takes, which is one clip or a sequence of images."""
+def _has_several_videos(inputs: list[str], *, among_images: bool) -> bool:
+    """Return whether the inputs are more than `midway_hub.embed` takes, which is one clip or a sequence of images.
+
+    With `among_images`, so is a folder that contains videos beside its images, which may be their thumbnails.
+    """
     from midway_hub.media.clip_lists import is_clip_list, read_clip_list
-    from midway_hub.media.finding import files_in, kind_of
+    from midway_hub.media.finding import files_below, files_in, kind_of
+
+    def is_video(path: Path) -> bool:  # among images, a GIF counts as a still image
+        return kind_of(path) == "video" and path.suffix.lower() != ".gif"
 
     paths = [Path(text).expanduser() for text in inputs]
     if len(paths) == 1 and paths[0].is_dir():
-        return not files_in(paths[0])
+        return not files_in(paths[0]) or (among_images and any(map(is_video, files_below(paths[0]))))
     if len(paths) == 1 and is_clip_list(paths[0]) and paths[0].is_file():
-        paths = [paths[0].parent / clip.path for clip in read_clip_list(paths[0])[0]]
+        paths = [paths[0].parent / clip.path for clip in read_clip_list(paths[0], give_up=True)[0]]
 
-    # Among images, a GIF counts as a still image.
-    return len(paths) > 1 and any(
-        path.is_dir() or is_clip_list(path) or (kind_of(path) == "video" and path.suffix.lower() != ".gif")
-        for path in paths
-    )
+    return len(paths) > 1 and any(path.is_dir() or is_clip_list(path) or is_video(path) for path in paths)
 
 
 def embed_clip(
@@ -206,7 +211,7 @@ def features(
       midway-hub features photos/ -m midway_dinov2_v2 --size 224 --table photos.csv
     """
     from midway_hub.inference import extract_features, extract_lerobot
-    from midway_hub.inference.feature_files import save_table, table_path
+    from midway_hub.inference.feature_files import check_own_columns, save_table, table_path
 
     # Check the options before anything is loaded.
     plain = (layers, keep, output_format, network, table) == ("", "last,cls", "grid", "teacher", None)
@@ -221,6 +226,8 @@ def features(
         raise ValueError(f"--table needs timestamps, which {out} cannot store; use -o {out.stem}.npz")
     if table is not None and table_path(table).resolve().is_relative_to(out.resolve()):
         raise ValueError(f"--table {table} is inside the output folder {out}; choose a path outside it")
+    if table is not None and not overwrite:
+        check_own_columns(table)
     try:
         blocks = [int(number) for number in layers.split(",") if number.strip()]
     except ValueError:

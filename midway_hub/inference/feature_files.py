@@ -19,7 +19,7 @@ from typing import IO, Any, Literal, Self, get_args
 import numpy as np
 import psutil
 
-from midway_hub.media.files import publish, safetensors_header, whole_file
+from midway_hub.media.files import publish, safetensors_header, some_of, whole_file
 from midway_hub.media.finding import files_below
 from midway_hub.media.sources import StrPath
 from midway_hub.media.tables import write_csv
@@ -36,6 +36,7 @@ _PREFIX = ".midway-hub"
 _HOST = re.sub(r"[^A-Za-z0-9.-]", "_", socket.gethostname()) or "host"
 _PROCESS = secrets.token_hex(4)  # tells this process from an earlier one of the same number, as containers have them
 _WORKING = re.compile(re.escape(_PREFIX) + r"-(?P<host>.+)-(?P<pid>\d+)-(?P<process>[0-9a-f]{8})-[^-]+")
+_OWN_COLUMN = re.compile(r"sources?|frames?|seconds|timestamps|features|feature_\d+")  # of a saved `FeatureTable`
 _CODES = {"float16": "F16", "float32": "F32", "float64": "F64", "int64": "I64", "uint8": "U8"}
 
 # -- writing -----------------------------------------------------------------------------------------------------------
@@ -211,7 +212,7 @@ def read_metadata(path: StrPath) -> dict[str, str]:
         from pyarrow import ArrowInvalid, parquet
 
         try:
-            held = parquet.read_schema(path).metadata or {}
+            held = parquet.read_schema(path.absolute()).metadata or {}
         except ArrowInvalid as error:
             raise ValueError(f"{path} is truncated, damaged, or not a Parquet file: {error}") from error
         return {name.decode(): text.decode() for name, text in held.items()}
@@ -286,7 +287,7 @@ def load_features(folder: StrPath, *, kind: Kind = "cls") -> FeatureTable:
     """Read what `extract_features` (`midway-hub features`) wrote as one table.
 
     Args:
-        folder: Its output folder, or one of its files.
+        folder: Its output folder, one of its files, or a table that `midway-hub embed` or `embed-clip` wrote.
         kind: `"cls"`: the CLS token of every frame; `"mean"`: the mean of its patches.
 
     Returns:
@@ -298,6 +299,8 @@ def load_features(folder: StrPath, *, kind: Kind = "cls") -> FeatureTable:
     """
     if kind not in KINDS:
         raise ValueError(f"kind must be one of {', '.join(KINDS)}, got {kind!r}")
+    if Path(folder).suffix == ".parquet" and Path(folder).is_file() and "source" not in read_metadata(folder):
+        return _read_embeddings(Path(folder), kind)
     files = find_extracted(Path(folder), "features")
     parts = [_columns(file.path, kind, file.metadata["output_format"]) for file in files]
     frames, timestamps, features = zip(*parts, strict=True)
@@ -307,6 +310,38 @@ def load_features(folder: StrPath, *, kind: Kind = "cls") -> FeatureTable:
         timestamps=np.concatenate(timestamps),
         features=np.concatenate(features),
     )
+
+
+def _read_embeddings(path: Path, kind: Kind) -> FeatureTable:
+    from pyarrow import parquet
+
+    table = parquet.read_table(path.absolute())
+    if missing := [name for name in ("file", "frame", "time", "vector") if name not in table.column_names]:
+        raise ValueError(f"{path} is not a table of embeddings: it lacks the columns {', '.join(missing)}")
+    if kind != "cls":
+        raise ValueError(f"{path} has no patches for kind={kind!r}; extract them with `midway-hub features`")
+    return FeatureTable(
+        sources=tuple(table["file"].to_pylist()),
+        frames=table["frame"].to_numpy(),
+        timestamps=table["time"].to_numpy(),
+        features=np.stack(table["vector"].to_numpy()),
+    )
+
+
+def check_own_columns(path: Path) -> None:
+    """Raise a FileExistsError if saving a `FeatureTable` would replace a table to which columns have been added."""
+    columns: list[str] = []
+    if path.suffix == ".csv" and path.is_file():
+        with path.open(encoding="utf-8-sig", errors="replace") as file:
+            columns = [name.strip('"') for name in re.split("[,;\t]", file.readline().strip())]
+    elif path.suffix == ".npz" and zipfile.is_zipfile(path):
+        with np.load(path) as archive:
+            columns = archive.files
+    added = [name for name in columns if name and not _OWN_COLUMN.fullmatch(name)]
+    if added and any(map(_OWN_COLUMN.fullmatch, columns)):
+        raise FileExistsError(
+            f"{path} has the further columns {some_of(added)}; choose another name, or replace it with --overwrite"
+        )
 
 
 def save_table(folder: Path, path: Path) -> None:
@@ -345,6 +380,8 @@ def find_extracted(place: Path, kind: str) -> list[ExtractedFile]:
                 f"{path} and {files[0].path} were made with different models or settings ({', '.join(differing)}) and "
                 "cannot share a table"
             )
+        if "source_name" not in metadata:
+            raise ValueError(f"{path} is a table of many inputs; pass it alone, or move it out of {place}")
         source = path.relative_to(root).parent / "--".join(json.loads(metadata["source_name"]))
         files.append(ExtractedFile(path, source.as_posix(), metadata))
     if not files:

@@ -92,6 +92,10 @@ class FlowEstimate:
     occluded: np.ndarray | None = None
 
 
+class FrameAfterGap(Frame):
+    """A frame for `predict_clips` that forms no pair with the one before it."""
+
+
 def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:
     """Yield the flow of every pair of consecutive frames; the errors are those of `estimate_flow`."""
     options.check(net)
@@ -120,6 +124,7 @@ def predict_clips(
     stages = _stages(net, options, batcher)
 
     def compute(frames: Iterator[Marked[Frame]]) -> Iterator[FlowEstimate | None]:
+        frames = ((is_first or isinstance(frame, FrameAfterGap), frame) for is_first, frame in frames)
         if _suits_workers(net, options):
             return map_with_workers(stages, batcher.device, [net], frames)
         return ahead(stages(frames), lambda estimate: 1 if estimate is None else batcher.size(size_of(estimate.flow)))
@@ -177,7 +182,8 @@ def _suits_workers(net: Estimator, options: FlowOptions) -> bool:
 def _results(model: str, estimates: Iterable[tuple[Frame, FlowEstimate | None]]) -> Generator[FlowResult]:
     """Turn the estimate that leads to each frame of a clip into the result of the frame before it."""
     for (source, _), (_, estimate) in pairwise(estimates):
-        assert estimate is not None
+        if estimate is None:  # after a gap
+            continue
         yield FlowResult(
             flow=estimate.flow,
             reliable=np.array(not estimate.out_of_reach),

@@ -2,9 +2,11 @@
 
 import csv
 import logging
+import os
 import re
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -27,6 +29,7 @@ LABEL_COLUMNS = ("label_name", "class_name", "label", "class", "action", "catego
 TIME_COLUMNS = (("time_start", "time_end"), ("start_time", "end_time"))  # in seconds
 UNITLESS_COLUMNS = ("start", "end", "start_frame", "end_frame")
 
+PROBED_LINES = 500
 CLASS_INDEX = "classInd.txt"  # UCF101's numbers and names of the classes
 UCF101_LIST = re.compile(r"(train|test)list\d+")
 
@@ -61,8 +64,12 @@ def is_clip_list(path: Path) -> bool:
     return path.suffix.lower() in LIST_SUFFIXES and not path.is_dir()
 
 
-def read_clip_list(listing: Path) -> tuple[list[ListedClip], int]:
+def read_clip_list(listing: Path, *, give_up: bool = False) -> tuple[list[ListedClip], int]:
     """Read a table with a header, or lines of a path that a label may follow.
+
+    Args:
+        listing: The file.
+        give_up: Return only the first clips of a very long list if none of them exists.
 
     Returns:
         The clips in the order of their lines, repeated ones too; and the number of comment lines.
@@ -71,12 +78,21 @@ def read_clip_list(listing: Path) -> tuple[list[ListedClip], int]:
         OSError: The file cannot be read.
         ValueError: A line is malformed, or several folders contain the clips.
     """
-    folder = listing.parent
     if listing.name == CLASS_INDEX:
         clips = [ListedClip(line, name, name) for line, name in enumerate(_class_names(listing).values(), start=1)]
         return _located(clips, listing, is_published=True), 0
 
     lines = _text_lines(listing)
+    if give_up and len(lines) > 20 * PROBED_LINES:
+        with suppress(ValueError):  # the whole list may settle what its beginning leaves open
+            clips, comments = _read_clips(lines[:PROBED_LINES], listing)
+            if clips and not any(os.access(listing.parent / clip.path, os.F_OK) for clip in clips):
+                return clips, comments
+    return _read_clips(lines, listing)
+
+
+def _read_clips(lines: Sequence[str], listing: Path) -> tuple[list[ListedClip], int]:
+    folder = listing.parent
     if (table := _find_table(lines, listing)) is not None:
         return clips_of_table(table, listing), 0
 

@@ -14,6 +14,7 @@ from midway_hub.media.clip_lists import is_clip_list, read_clip_list
 from midway_hub.media.files import refuse_irregular, some_of
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.path_lists import read_list
+from midway_hub.media.series import select_frames
 from midway_hub.media.video.images import numbered_pictures
 
 RECORD = "flow.json"  # marks folders that flow was written into: a search for clips skips them
@@ -34,11 +35,18 @@ class Source:
         paths: The image or the clip; for a pair, the two images.
         name: Path of the output below the output folder, without the output's own extension: `day/clip.mp4`.
         kind: `"image"`, `"pair"`, or `"video"` for every kind of clip.
+        seconds: Start and end of the part of a video that is meant, with which `name` then ends; default: all of it.
     """
 
     paths: tuple[Path, ...]
     name: str
     kind: Kind
+    seconds: tuple[float, float] | None = None
+
+    @property
+    def file_name(self) -> str:
+        """Its `name` without the times of a part."""
+        return self.name.rpartition("@")[0] if self.seconds else self.name
 
     def __str__(self) -> str:
         return " and ".join(map(str, self.paths))
@@ -91,6 +99,7 @@ class Sources:
 
     items: tuple[Source, ...]
     left_out: LeftOut = LeftOut()
+    as_listed: tuple[Source, ...] = ()  # for a table: the items as often as the inputs name them
 
     @property
     def ignored(self) -> int:
@@ -144,24 +153,37 @@ def find_motion_sources(inputs: StrPath | Sequence[StrPath]) -> Sources:
     return Sources((Source(pair, f"{pair[0].name}--{pair[1].name}", "pair"),))
 
 
-def _find(paths: Sequence[Path], kinds: Sequence[Kind], *, frame_folders: bool) -> Sources:
+def find_table_sources(inputs: StrPath | Sequence[StrPath], *, clips: bool) -> Sources:
+    """Find the sources of a table with a row for each frame, or for each of its `clips`.
+
+    Unlike for `find_sources`, a file that a list names may be missing, and then fails alone. Clips are those that
+    `embed_clip` reads: a list may give parts of videos, and a folder of frames may contain other images.
+    """
+    paths = _paths(inputs)
+    if clips and (pair := _pair(paths, "motion")):
+        raise ValueError(f"expected videos, got the images {pair[0]} and {pair[1]}; for still images, use embed")
+    return _find(paths, ("video",) if clips else ("image", "video"), frame_folders=clips, for_table=True)
+
+
+def _find(paths: Sequence[Path], kinds: Sequence[Kind], *, frame_folders: bool, for_table: bool = False) -> Sources:
     """Find sources of some kinds; with `frame_folders`, a folder of frames is one video."""
     if not paths:
         raise ValueError(f"no inputs; pass {_wanted(kinds)}, folders of them, or a {finding.LIST_SUFFIX} list")
     items: list[Source] = []
     left_out = Counter[str]()
     comments = 0
+    list_frames = select_frames if for_table else numbered_pictures
     for path in paths:
         if path.is_dir():
-            found, others = find_in_folder(path, kinds, list_frames=numbered_pictures if frame_folders else None)
+            found, others = find_in_folder(path, kinds, list_frames=list_frames if frame_folders else None)
             left_out.update(other.suffix.lower() for other in others)
         elif is_clip_list(path) and path.exists():
-            found, skipped = _in_list(path, kinds, frame_folders=frame_folders)
+            found, skipped = _in_list(path, kinds, frame_folders=frame_folders, for_table=for_table)
             comments += skipped
         else:
             found = [_file(path, path.name, kinds)]
         items += found
-    return Sources(_without_collisions(items), LeftOut(left_out, comments))
+    return Sources(_without_collisions(items), LeftOut(left_out, comments), tuple(items) if for_table else ())
 
 
 def find_in_folder(
@@ -313,24 +335,31 @@ def _clips_below(folder: Path) -> list[FlowSource]:
     return [FlowSource(name, path) for name, path in clips]
 
 
-def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool) -> tuple[list[Source], int]:
+def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_table: bool) -> tuple[list[Source], int]:
     """Find the files in a list, and how many of its lines are comments."""
-    lines, comments = read_clip_list(listing)
-    if any(line.seconds for line in lines):
+    lines, comments = read_clip_list(listing, give_up=not for_table)
+    may_be_missing = for_table and any((listing.parent / line.path).exists() for line in lines)
+    takes_parts = for_table and frame_folders
+    if not takes_parts and any(line.seconds for line in lines):
         logger.warning("%s: ignored the start and end times; whole videos are read", listing)
     found = []
     for line in lines:
         written, path = Path(line.path), listing.parent / line.path
         below = not written.is_absolute() and ".." not in written.parts and path == listing.parent / written
         name = written.as_posix() if below else path.name
-        if frame_folders and path.is_dir():
+        if (frame_folders and path.is_dir()) or (may_be_missing and not path.exists()):
             found.append(Source((path,), name, "video"))
         else:
             found.append(_file(path, name, kinds, where=f"{listing}, line {line.line}: "))
     if not found:
         passed = f" ({comments} lines are comments)" if comments else ""
         raise ValueError(f"list {listing} is empty: expected one path per line, relative to its folder{passed}")
-    return _told_apart(found), comments
+    sources = _told_apart(found)
+    for position, line in enumerate(lines):
+        if takes_parts and line.seconds:
+            name = f"{sources[position].name}@{line.seconds[0]}-{line.seconds[1]}"
+            sources[position] = replace(sources[position], name=name, seconds=line.seconds)
+    return sources, comments
 
 
 def _flow_in_list(listing: Path) -> list[FlowSource]:

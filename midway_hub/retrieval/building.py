@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from midway_hub.inference.jobs.arrays import Settings, run
+from midway_hub.inference.jobs.arrays import ArrayJob, Settings
 from midway_hub.inference.jobs.merging import STATE, merge_outputs
 from midway_hub.inference.jobs.records import claim_folder, recorded_request
 from midway_hub.inference.jobs.runner import Extraction, Progress
@@ -76,10 +76,8 @@ def build_index(
         paths_by_name = {source.name: str(source.paths[0]) for source in sources.items}
         request = {**settings.request, **job.request}
         claim_folder(output_folder(folder), RECORD, paths_by_name, request, overwrite=overwrite)
-        parts = folder / PARTS
-        result = run(
-            job, settings, sources, parts, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress
-        )
+        parts = ArrayJob(job, settings, sources, folder / PARTS, overwrite=overwrite)
+        result = parts.run(rank=rank, world_size=world_size, progress=progress)
 
     # The table also has the videos of earlier calls, if they still exist.
     record = read_json(folder / RECORD, REMEDY, keys=("request", "sources"))
@@ -87,16 +85,8 @@ def build_index(
     loaded = net.load_report
     about = {"model": model or (str(loaded.directory) if loaded else ""), "request": record["request"]}
     write = partial(_write_table, videos=videos, about=about)
-    result.table = merge_outputs(
-        folder / TABLE,
-        parts,
-        result,
-        names=videos,
-        awaited=paths_by_name,
-        request=request,
-        write=write,
-        label=about["model"],
-    )
+    indexed = [Source((Path(path),), name, "video") for name, path in videos.items()]
+    result.table = merge_outputs(folder / TABLE, parts, result, sources=indexed, write=write, label=about["model"])
     return result
 
 

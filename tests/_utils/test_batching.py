@@ -1,6 +1,7 @@
 """Batches of frames: grouping, errors, running out of memory, and batches that span clips."""
 
 import threading
+import weakref
 from dataclasses import dataclass
 
 import numpy as np
@@ -241,3 +242,58 @@ def test_a_camera_gets_each_result_before_the_next_frame(frames, task):
     camera = (read.append(frame) or frame for frame in frames[:4])
     results = getattr(mh, task)(camera, model="midway_pico", size=32, stream=True)
     assert [len(read) for _ in results] == ([2, 3, 4] if task == "motion" else [1, 2, 3, 4])
+
+
+class SmallDevice:
+    """A task of two stages, whose second runs out of memory while the first holds more than three frames."""
+
+    def __init__(self):
+        self.batcher = Batcher(torch.device("meta"), 8)
+        self.live = weakref.WeakValueDictionary()
+
+    def prepare(self, frames):
+        values = torch.tensor([int(frame.pixels[0, 0, 0]) for frame in frames])
+        self.live[id(values)] = values
+        return values
+
+    def estimate(self, sources, targets):
+        if sum(map(len, self.live.values())) > 3 or 99 in targets:
+            raise RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`")
+        return (10 * sources + targets).tolist()
+
+    def __call__(self, marked):
+        return self.batcher.map_pairs(self.estimate, self.batcher.map_rows(self.prepare, marked, small))
+
+
+def test_clip_starts_again_with_smaller_batches():
+    task = SmallDevice()
+    clips = task.batcher.map_clips(task, [clip_of(1, 2, 3, 4, 5), clip_of(6, 7)])
+    assert [[value for _, value in clip] for clip in clips] == [[None, 12, 23, 34, 45], [None, 67]]
+
+    task = SmallDevice()
+    clip = open_clip([frame.pixels for frame in clip_of(1, 2, 3, 4, 5)])
+    assert [*task.batcher.run_on_clip(lambda frames: task(mark_first(frames)), clip)] == [None, 12, 23, 34, 45]
+
+
+def test_failure_holds_no_memory():
+    task = SmallDevice()
+    with pytest.raises(RuntimeError, match="ALLOC_FAILED") as caught:
+        [*task.batcher.map_clip(task, clip_of(1, 99))]
+    assert caught.value
+    assert not task.live
+
+
+def test_large_frames_do_not_shrink_the_batches_of_small_ones():
+    def lengths(sides):
+        if sum(sides) > 64:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return [len(sides)] * len(sides)
+
+    assert [*Batcher(CPU, 4).map(lengths, [64, 64, 8, 8, 8, 8], lambda side: [(side, side)])] == [1, 1, 4, 4, 4, 4]
+
+
+def test_decoding_goes_on_when_executors_take_no_more_work(monkeypatch):
+    results = Batcher(CPU, 2, read_ahead=True).map_clip(iter, clip_of(*range(9)))
+    next(results)
+    monkeypatch.setattr("concurrent.futures.thread._shutdown", True)  # as when the main thread has ended
+    assert [frame.origin.frame for frame, _ in results] == [*range(1, 9)]

@@ -1,13 +1,17 @@
 """Tools to use before pretraining: trace one step, estimate a run's cost, and cache a frozen encoder's features."""
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import astuple, dataclass
+from functools import reduce
+from operator import add
 from pathlib import Path
 from typing import get_args
 
 import torch
 
+from midway_hub._utils.launch import current_launch
 from midway_hub.inference.jobs.runner import this_process
+from midway_hub.inference.jobs.sharing import ranks_to_do
 from midway_hub.media.video import available_readers
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.training.configuration.text import ConfigError
@@ -138,6 +142,7 @@ class FeatureCache:
         self.folder = folder
         self.videos = find_videos(Path(config.data.path), config.data.pattern)
         self.rank, self.processes = this_process(world_size=processes)
+        self._may_be_alone = processes is None and self.processes > 1 and current_launch().launcher == "srun"
 
     def forecast(self) -> features.Forecast:
         """Estimate the cost of writing the features; see `forecast_features`."""
@@ -152,6 +157,13 @@ class FeatureCache:
             FeaturesError: The folder contains other data, or the disk has no room for the features.
         """
         features.need_room(forecast, self.folder)
-        return features.write_features(
-            self.videos, self.folder, self.writer, rank=self.rank, world_size=self.processes, progress=progress
-        )
+        ranks: Iterable[int] = [self.rank]
+        if self._may_be_alone:
+            ranks = ranks_to_do(self.folder, repr(self.videos), self.rank, min(self.processes, len(self.videos)))
+        shares = [
+            features.write_features(
+                self.videos, self.folder, self.writer, rank=rank, world_size=self.processes, progress=progress
+            )
+            for rank in ranks
+        ]
+        return features.Written(*(reduce(add, values) for values in zip(*map(astuple, shares), strict=True)))

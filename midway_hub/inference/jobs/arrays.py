@@ -13,17 +13,29 @@ import numpy as np
 import torch
 
 from midway_hub._utils.batching import Batcher, check_batch
+from midway_hub._utils.launch import current_launch
 from midway_hub._utils.reuse import IDENTITY, describe_mismatch, files_identity, network_identity
 from midway_hub._utils.version import __version__
 from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
 from midway_hub.inference.features import Rows
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
-from midway_hub.inference.jobs.provenance import as_metadata, network_request, reading_request
+from midway_hub.inference.jobs.provenance import as_json, as_metadata, network_request, reading_request
+from midway_hub.inference.jobs.receipts import Receipt
 from midway_hub.inference.jobs.records import OutputExistsError, fingerprint_files
-from midway_hub.inference.jobs.runner import Extraction, Outcome, Progress, Report, Task, Written, run_job
+from midway_hub.inference.jobs.runner import (
+    Extraction,
+    Outcome,
+    Outputs,
+    Progress,
+    Report,
+    Task,
+    Written,
+    is_finished,
+    run_job,
+)
 from midway_hub.inference.sizes import of_one_clip
-from midway_hub.media.clip import Frame, Reading, VideoClip, size_of
+from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
 from midway_hub.media.files import changes, fitting
 from midway_hub.media.finding import files_in, is_hidden
 from midway_hub.media.sources import Source, Sources, StrPath
@@ -93,9 +105,9 @@ class Frames:
         frame_size: (height, width) in pixels of the first frame, once it was read.
     """
 
-    def __init__(self, source: Source, settings: Settings) -> None:
+    def __init__(self, source: Source, settings: Settings, clip: Clip | None = None) -> None:
         self.frame_size: tuple[int, int] | None = None
-        self.clip = open_source(source, settings.reading)
+        self.clip = open_source(source, settings.reading) if clip is None else clip
         if source.kind == "video" and settings.apart is not None:
             self.clip = self.clip.part(slice(None, None, max(1, round(settings.apart * self.clip.fps))))
         self.numbers = np.array(self.clip.numbers, dtype=np.int64)
@@ -130,13 +142,17 @@ class Extractor(Protocol):
         """Return what the network needs of a source; by default, every frame."""
         return frames
 
+    def open(self, source: Source, reading: Reading) -> Clip:
+        """Open a source."""
+        return open_source(source, reading)
+
 
 @dataclass(frozen=True)
 class ArrayTask(Task):
     """A source and its file of arrays."""
 
-    request: Mapping[str, Any]  # includes the size and time of the source's files
-    finished: bool  # whether the file exists and was made by the same request
+    request: Mapping[str, Any]  # includes the size and time of the source's files; empty if it is finished
+    conflict: str = ""  # why an existing file may be replaced only with `overwrite`
 
 
 Make = Callable[[Any, Settings, ArrayTask, Path, Report], Written]
@@ -165,13 +181,14 @@ def run(
         What this process did.
     """
     array_job = ArrayJob(job, settings, sources, Path(output), overwrite=overwrite, make=make)
-    result = run_job(array_job, rank=rank, world_size=world_size, progress=progress)
-    result.left_out = sources.left_out
-    return result
+    return array_job.run(rank=rank, world_size=world_size, progress=progress)
 
 
 class ArrayJob:
-    """A `Job` whose outputs each record their own request, so that only those that differ are replaced."""
+    """A `Job` whose outputs each record their own request, so that only those that differ are replaced.
+
+    The arguments are those of `run`. `inputs` returns all files that a source's output is made from.
+    """
 
     def __init__(
         self,
@@ -181,12 +198,17 @@ class ArrayJob:
         output: Path,
         *,
         overwrite: bool,
-        make: Make | None,
+        make: Make | None = None,
+        inputs: Callable[[Source], Sequence[Path]] = lambda source: source.paths,
     ) -> None:
         self._extractor = extractor
         self._settings = settings
         self._sources = sources.items
-        self._overwrite = overwrite
+        self._left_out = sources.left_out
+        self._inputs = inputs
+        self.overwrite = overwrite
+        self.request = as_json({**settings.request, **extractor.request})
+        self.names = [source.name for source in sources.items]
         self._make = make
         self._file = output if names_a_file(output) else None
         self.folder = output.parent if self._file else output
@@ -196,21 +218,47 @@ class ArrayJob:
                 f"-o {output.with_suffix('')}"
             )
 
-    def plan(self, share: slice) -> list[ArrayTask]:
-        shared = {**self._settings.request, **self._extractor.request}
-        tasks, conflicts = [], []
-        for source in self._sources[share]:
-            identity = {**shared[IDENTITY], "files": {"": files_identity(source.paths)}}
-            request = {**shared, "source": _describe_files(source), IDENTITY: identity}
-            output = self._file or output_of(source.name, self.folder, self._settings.format)
-            # A file that the user names is replaced, as by every other command.
-            resumable = self._file is None and output.exists()
-            difference = _difference(output, request) if resumable else ""
-            tasks.append(ArrayTask(source, output, request, finished=resumable and not difference))
-            if difference:
-                conflicts.append(f"  {output}: {difference}")
+    def run(
+        self, *, rank: int | None, world_size: int | None, progress: Callable[[Progress], None] | None
+    ) -> Extraction:
+        """Do as `run_job`."""
+        if self._file and rank is None and world_size is None and current_launch().launcher == "srun":
+            world_size = 1  # one file is nothing to share
+        result = run_job(self, rank=rank, world_size=world_size, progress=progress)
+        result.left_out = self._left_out
+        return result
 
-        if conflicts and not self._overwrite:
+    def output_of(self, source: Source) -> Path:
+        """Return the path of a source's file."""
+        return self._file or output_of(source.name, self.folder, self._settings.format)
+
+    def has_finished(self, source: Source) -> bool:
+        """Return whether any process has finished a source with this job's request."""
+        return is_finished(self, self._task(source))
+
+    def _task(self, source: Source) -> ArrayTask:
+        output = self.output_of(source)
+        if self._file:  # a file that the user names is replaced, as by every other command
+            return ArrayTask(source, output, None, self._request_of(source))
+        receipt = Receipt(self.folder, f"{source.name}.{self._settings.format}", self._inputs(source), self.request)
+        if receipt.is_finished():
+            return ArrayTask(source, output, receipt, {})
+
+        request = self._request_of(source)
+        if not (output.exists() and request["source"]):
+            return ArrayTask(source, output, receipt, request)
+        conflict = _difference(output, request, receipt)
+        receipt.trusts_unlisted = not conflict
+        return ArrayTask(source, output, receipt, request, conflict)
+
+    def _request_of(self, source: Source) -> dict[str, Any]:
+        identity = {**self.request[IDENTITY], "files": {"": files_identity(source.paths)}}
+        return {**self.request, "source": _describe_files(source), IDENTITY: identity}
+
+    def plan(self, share: slice) -> list[ArrayTask]:
+        tasks = [self._task(source) for source in self._sources[share]]
+        conflicts = [f"  {task.output}: {task.conflict}" for task in tasks if task.conflict]
+        if conflicts and not self.overwrite:
             hidden = len(conflicts) - SHOWN_CONFLICTS
             listed = "\n".join(conflicts[:SHOWN_CONFLICTS]) + (f"\n  ... and {hidden} more" if hidden > 0 else "")
             raise OutputExistsError(
@@ -224,10 +272,10 @@ class ArrayJob:
 
     def _check_precision(self, tasks: Sequence[ArrayTask]) -> None:
         """Refuse to mix int8 results with others in a folder. Since none is mixed, one further file tells."""
-        if all(task.finished for task in tasks):
+        if all(task.output.exists() and not task.conflict for task in tasks):
             return
         precision = self._settings.net.precision
-        replaced = {output_of(source.name, self.folder, self._settings.format) for source in self._sources}
+        replaced = set(map(self.output_of, self._sources))
         for file in _outputs_below(self.folder):
             if file in replaced:
                 continue
@@ -241,8 +289,8 @@ class ArrayJob:
                 )
             return
 
-    def is_finished(self, task: ArrayTask) -> bool:
-        return task.finished
+    def outputs(self, task: ArrayTask) -> Outputs:
+        return Outputs({task.output: ""})
 
     def process(self, tasks: Sequence[ArrayTask]) -> Generator[Outcome]:
         extractor = self._extractor
@@ -254,7 +302,7 @@ class ArrayJob:
 
     @contextmanager
     def _open(self, task: ArrayTask) -> Iterator[Frames]:
-        frames = Frames(task.source, self._settings)
+        frames = Frames(task.source, self._settings, self._extractor.open(task.source, self._settings.reading))
         with frames.clip:
             self._extractor.count(frames)  # so that nothing is computed for a source that is too short
             yield frames
@@ -325,16 +373,18 @@ def _describe_files(source: Source) -> list[dict[str, int | str]]:
     for path in source.paths:
         if path.is_dir():
             described.append({"frames": fingerprint_files(files_in(path))})
-        else:
+        elif path.exists():  # else opening it fails
             stat = path.stat()
             described.append({"bytes": stat.st_size, "modified_ns": stat.st_mtime_ns})
     return described
 
 
-def _difference(output: Path, request: Mapping[str, Any]) -> str:
-    """Say how an existing output differs from a request; empty if it is intact and was made by the same."""
+def _difference(output: Path, request: Mapping[str, Any], receipt: Receipt) -> str:
+    """Say how the request of an existing output differs; empty if it is the same, or if that output was damaged."""
     try:
-        stored = read_metadata(output)["request"]
-        return "" if stored == json.dumps(request) else describe_mismatch(json.loads(stored), request, changes)
-    except (ValueError, KeyError) as error:
-        return f"it is damaged, or was not written by this command ({error})"
+        stored = json.loads(read_metadata(output)["request"])
+    except (OSError, ValueError, KeyError) as error:
+        return "" if receipt.lists(output) else f"it is damaged, or was not written by this command ({error})"
+    if (receipt.has_same_input or "files" in stored.get(IDENTITY, {})) and receipt.may_be_copy:
+        stored["source"] = request["source"]
+    return describe_mismatch(stored, request, changes)

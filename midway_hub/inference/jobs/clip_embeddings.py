@@ -8,14 +8,22 @@ from typing import Any, get_args
 import numpy as np
 
 from midway_hub.actions.descriptor import DESCRIPTOR
-from midway_hub.actions.embedding import ClipEncoder, Part, check_window, check_window_length, split_windows
+from midway_hub.actions.embedding import (
+    ClipEncoder,
+    Part,
+    check_window,
+    check_window_length,
+    cut_segment,
+    split_windows,
+)
 from midway_hub.inference.features import Rows
+from midway_hub.inference.inputs import open_frame_folder, open_source
 from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings
 from midway_hub.inference.jobs.embeddings import VECTORS, run_embedding_job
 from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import ALL_FRAMES, Clip, Reading
-from midway_hub.media.sources import StrPath, find_motion_sources
+from midway_hub.media.sources import Source, StrPath, find_table_sources
 from midway_hub.models.network import MidwayNetwork
 
 
@@ -51,10 +59,7 @@ def extract_clip_embeddings(
     if part not in get_args(Part):
         raise ValueError(f"part must be one of {', '.join(get_args(Part))}, got {part!r}")
     check_window(window)
-    sources = find_motion_sources(inputs)
-    if sources.items[0].kind == "pair":
-        raise ValueError(f"expected videos, got the images {sources.items[0]}; for still images, use embed")
-
+    sources = find_table_sources(inputs, clips=True)
     return run_embedding_job(
         _ClipExtractor(ClipEncoder(net, size, batch), window, part),
         Settings(net, reading, batch, net.image_processor, "safetensors"),
@@ -79,6 +84,15 @@ class _ClipExtractor(Extractor):
     def request(self) -> dict[str, Any]:
         size = short_side(self.encoder.size)
         return {"kind": "clips", "descriptor": DESCRIPTOR, "size": size, "window": self.window, "part": self.part}
+
+    def open(self, source: Source, reading: Reading) -> Clip:
+        (path,) = source.paths
+        clip = open_frame_folder(path, reading) if path.is_dir() else open_source(source, reading)
+        try:
+            return cut_segment(clip, source.seconds)
+        except ValueError:
+            clip.close()
+            raise
 
     def count(self, frames: Frames) -> int:
         return len(self.read(frames))

@@ -1,28 +1,32 @@
 """The embeddings of many images and videos, as one Parquet table."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays
+from midway_hub._utils.reuse import describe_mismatch
+from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays, read_metadata
 from midway_hub.inference.features import FeatureOptions, feature_processor
-from midway_hub.inference.jobs.arrays import Extractor, Settings, run
+from midway_hub.inference.jobs.arrays import ArrayJob, Extractor, Settings, output_of
 from midway_hub.inference.jobs.features import FeatureExtractor
-from midway_hub.inference.jobs.merging import STATE, merge_outputs
+from midway_hub.inference.jobs.merging import STATE, merge_outputs, table_receipt
 from midway_hub.inference.jobs.provenance import as_metadata
+from midway_hub.inference.jobs.records import OutputExistsError
 from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.inference.sizes import Size
 from midway_hub.media.clip import ALL_FRAMES, Reading
-from midway_hub.media.files import need_folder
-from midway_hub.media.sources import Sources, StrPath, find_sources
+from midway_hub.media.files import need_folder, some_of
+from midway_hub.media.sources import Source, Sources, StrPath, find_table_sources
 from midway_hub.models.network import MidwayNetwork
 
 TABLE_SUFFIX = ".parquet"
 PARTS_SUFFIX = ".parts"  # of the folder beside the table, with one file per source
 VECTORS = "cls"  # the array of these files that becomes the column `vector`
+COLUMNS = ("file", "frame", "time", "vector", "path")
 ROW_GROUP_SOURCES = 1024  # per row group at most, since each costs memory however few rows it has
 
 
@@ -41,8 +45,10 @@ def extract_embeddings(
 ) -> Extraction:
     """Write the embedding of every image and frame, as `midway_hub.embed` computes it, to one Parquet table.
 
-    The columns are `file` (its name below the input folder or list), `frame`, `time` in seconds, and `vector` (D,)
-    float32. Rows are in the order of the inputs. Each source is first written to the folder `NAME.parts` beside the
+    The columns are `file` (its name below the input folder or list), `frame`, `time` in seconds, `vector` (D,)
+    float32, and `path` (as it was opened).
+
+    Rows are in the order of the inputs. Each source is first written to the folder `NAME.parts` beside the
     table, so runs resume and share work as in `extract_features`, which describes the other arguments and errors. The
     last process to finish writes the table.
 
@@ -58,7 +64,7 @@ def extract_embeddings(
     return run_embedding_job(
         FeatureExtractor(settings, FeatureOptions(keep=(VECTORS,))),
         settings,
-        find_sources(inputs),
+        find_table_sources(inputs, clips=False),
         Path(output),
         overwrite=overwrite,
         rank=rank,
@@ -85,63 +91,110 @@ def check_table(path: Path) -> None:
 
 
 def run_embedding_job(
-    extractor: Extractor, settings: Settings, sources: Sources, table: Path, **options: Any
+    extractor: Extractor, settings: Settings, sources: Sources, table: Path, *, overwrite: bool = False, **options: Any
 ) -> Extraction:
-    """Store an extractor's `VECTORS`, `frame_indices` and `timestamps`, and merge them; `options` are as for `run`."""
+    """Store an extractor's `VECTORS`, `frame_indices` and `timestamps`, and merge them; `options` are for `run_job`."""
     check_table(table)
-    parts = table.with_suffix(PARTS_SUFFIX)
-    result = run(extractor, settings, sources, parts, **options)
+    job = ArrayJob(extractor, settings, sources, table.with_suffix(PARTS_SUFFIX), overwrite=overwrite)
+    if table.exists() and not overwrite and (reason := _what_would_be_lost(table, job, sources)):
+        raise OutputExistsError(
+            f"{table} exists, and {reason}; choose another name, or replace it with --overwrite (overwrite=True)"
+        )
+    result = job.run(**options)
 
-    names = dict.fromkeys(source.name for source in sources.items)
-    request = {**settings.request, **extractor.request}
-    write = partial(_write_table, metadata=as_metadata(request))
-    result.table = merge_outputs(table, parts, result, names=names, awaited=names, request=request, write=write)
+    rows = sources.as_listed or sources.items
+    write = partial(_write_table, sources=rows, metadata=as_metadata(job.request))
+    label = repr([(source.name, str(source)) for source in rows])
+    result.table = merge_outputs(table, job, result, sources=sources.items, write=write, label=label)
     return result
 
 
-def _write_table(path: Path, outputs: Mapping[str, Path], state: str, *, metadata: Mapping[str, str]) -> None:
+def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
+    """Say why an existing table could not be rebuilt after the job has replaced it; empty if it could."""
+    from pyarrow import ArrowException, parquet
+
+    has_receipt = table_receipt(job).lists(table)
+    try:
+        metadata = read_metadata(table)
+        if STATE not in metadata:
+            return "another program has written or edited it"
+        request = json.loads(metadata["request"])
+        with table.open("rb") as file:
+            stored = parquet.ParquetFile(file)
+            columns = stored.schema_arrow.names
+            keys = [name for name in ("file", "path") if name in columns]
+            inputs = stored.read(keys, use_threads=False).group_by(keys, use_threads=False).aggregate([]).to_pylist()
+    except (ArrowException, OSError, ValueError, KeyError):
+        return "" if has_receipt else "it is damaged, or not a table of embeddings"
+
+    # With a receipt, merging notices any edit
+    if not has_receipt and (added := [name for name in columns if name not in COLUMNS]):
+        return f"it has the further columns {some_of(added)}"
+
+    # A row can be rebuilt from its part, or from the same input with the same request
+    is_same_request = not describe_mismatch(request, job.request)
+    asked = {_names_of(source) for source in sources.items} if is_same_request else set()
+    others = [row.get("file", "") for row in inputs if (row.get("file"), row.get("path")) not in asked]
+    parts = {_names_of(source)[0]: source.name for source in sources.items}
+    lost = [name for name in others if not output_of(parts.get(name, name), job.folder, "safetensors").exists()]
+    return f"it has the only copy of its rows for {some_of(lost)}" if lost else ""
+
+
+def _names_of(source: Source) -> tuple[str, str]:
+    """Return a source's values of the columns `file` and `path`. File names may contain bytes that are not UTF-8."""
+    file, path = (
+        text.encode(errors="surrogateescape").decode(errors="backslashreplace")
+        for text in (source.file_name, str(source))
+    )
+    return file, path
+
+
+def _write_table(
+    path: Path, outputs: Mapping[str, Path], state: str, *, sources: Sequence[Source], metadata: Mapping[str, str]
+) -> None:
     """Write the Parquet file; a `WriteTable`. Only one row group is in memory."""
     from pyarrow import parquet
 
-    groups = _row_groups(outputs)
+    groups = _row_groups((source, outputs[source.name]) for source in sources if source.name in outputs)
     first = next(groups)
     schema = first.schema.with_metadata({**metadata, STATE: state})
-    with parquet.ParquetWriter(path, schema, use_dictionary=["file"]) as writer:
+    with path.open("wb") as file, parquet.ParquetWriter(file, schema, use_dictionary=["file", "path"]) as writer:
         writer.write_table(first)
         for group in groups:
             writer.write_table(group)
 
 
-def _row_groups(outputs: Mapping[str, Path]) -> Iterator[Any]:
+def _row_groups(outputs: Iterable[tuple[Source, Path]]) -> Iterator[Any]:
     """Yield the rows of consecutive sources as Arrow tables."""
-    group: dict[str, Mapping[str, np.ndarray]] = {}
+    group = []
     size = 0
-    for name, path in outputs.items():
-        group[name] = read_arrays(path, lambda _: True)
-        size += group[name][VECTORS].nbytes
+    for source, path in outputs:
+        arrays = read_arrays(path, lambda _: True)
+        group.append((source, arrays))
+        size += arrays[VECTORS].nbytes
         if size >= ROW_GROUP_BYTES or len(group) == ROW_GROUP_SOURCES:
             yield _as_arrow(group)
-            group = {}
+            group = []
             size = 0
     if group:
         yield _as_arrow(group)
 
 
-def _as_arrow(group: Mapping[str, Mapping[str, np.ndarray]]) -> Any:
+def _as_arrow(group: Sequence[tuple[Source, Mapping[str, np.ndarray]]]) -> Any:
     import pyarrow as pa
 
     def column(name: str) -> np.ndarray:
-        return np.concatenate([arrays[name] for arrays in group.values()])
+        return np.concatenate([arrays[name] for _, arrays in group])
 
-    # File names may contain bytes that are not UTF-8.
-    names = [name.encode(errors="surrogateescape").decode(errors="backslashreplace") for name in group]
-    counts = [len(arrays[VECTORS]) for arrays in group.values()]
+    files, paths = zip(*(_names_of(source) for source, _ in group), strict=True)
+    positions = np.arange(len(group)).repeat([len(arrays[VECTORS]) for _, arrays in group])
     vectors = column(VECTORS).astype(np.float32, copy=False)
     return pa.table(
         {
-            "file": pa.array(names).take(np.arange(len(names)).repeat(counts)),
+            "file": pa.array(files).take(positions),
             "frame": column("frame_indices"),
             "time": column("timestamps"),
             "vector": pa.FixedSizeListArray.from_arrays(vectors.reshape(-1), vectors.shape[1]),
+            "path": pa.array(paths).take(positions),
         }
     )

@@ -1,24 +1,24 @@
 """The flow of many clips and pairs as numbered files in a folder that a later run can resume."""
 
-import logging
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
-from itertools import groupby
+from functools import cached_property, partial
+from itertools import groupby, islice
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.reuse import files_identity, network_identity
-from midway_hub.inference.flow import FlowEstimate, FlowOptions, predict_ahead, predict_clips
+from midway_hub._utils.reuse import IDENTITY, network_identity
+from midway_hub.inference.flow import FlowEstimate, FlowOptions, FrameAfterGap, predict_clips
 from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
-from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
-from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files, recorded_sources
-from midway_hub.inference.jobs.runner import Outcome, Report, Task, Written, as_steps, run_job
-from midway_hub.inference.jobs.truncation import is_complete
+from midway_hub.inference.jobs.provenance import as_json, head_request, network_request, reading_request
+from midway_hub.inference.jobs.receipts import Receipt
+from midway_hub.inference.jobs.records import LOOK, claim_sources, recorded_sources
+from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
+from midway_hub.inference.jobs.truncation import is_readable
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
 from midway_hub.media.clip import Clip, Frame, Reading
@@ -29,8 +29,6 @@ from midway_hub.media.sources import RECORD, FlowSource, Source
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.flow import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
-
-logger = logging.getLogger("midway_hub")
 
 COLOURS = "colours.json"  # the colour scale of a clip, by the frame from which it applies
 KITTI = "kitti"
@@ -141,9 +139,11 @@ def run_flow_job(
         result=FlowFolder(Path(out)),
     )
     ran = run_job(job, rank=rank, world_size=world_size, progress=as_steps(progress))
+    finished = {written.source: job.receipts[written.source].summary for written in ran.skipped}
     return replace(
         job.result,
-        skipped=job.result.skipped + len(ran.skipped),
+        skipped=job.result.skipped + sum(finished[written.source]["count"] for written in ran.skipped),
+        notes=job.result.notes + [f"{source}: {each['note']}" for source, each in finished.items() if each["note"]],
         failed={failure.source.name: failure.reason for failure in ran.failed},
         share=ran.share,
     )
@@ -168,13 +168,9 @@ def _suffixes(formats: Sequence[str]) -> dict[str, bool]:
 class FlowTask(Task):
     """A clip, or one pair of a list; `output` is the folder of its files."""
 
+    receipt: Receipt
     origin: FlowSource  # the clip, or the whole list
     pair_name: str | None = None  # the stem of a pair's files; None for a clip
-
-    @property
-    def key(self) -> str:
-        """Its name in the folder's record."""
-        return self.origin.name if self.pair_name is None else str(PurePosixPath(self.origin.name, self.pair_name))
 
 
 @dataclass(frozen=True)
@@ -185,11 +181,11 @@ class _Pairs:
     names: Sequence[str]  # the stems of their files
     missing: Sequence[range]  # the positions of those that have to be estimated, in runs without gaps
 
-    def frames(self, run: range) -> Clip:
-        return self.clip.part(slice(run.start, run.stop + 1))
-
-    def first_run(self) -> Iterable[Frame]:
-        return self.frames(self.missing[0]) if self.missing else ()
+    def frames(self) -> Iterator[Frame]:
+        """Yield the frames of all runs as one clip."""
+        for run in self.missing:
+            for position, frame in enumerate(self.clip.part(slice(run.start, run.stop + 1))):
+                yield frame if position else FrameAfterGap(**vars(frame))
 
 
 @dataclass(frozen=True)
@@ -205,53 +201,93 @@ class FlowJob:
     overwrite: bool
     options: FlowOptions
     result: FlowFolder  # counts pairs as they are written, also those of a clip that fails later
+    receipts: dict[Source, Receipt] = field(default_factory=dict)  # of the tasks that have been planned
+    _written: dict[Source, _Pairs] = field(default_factory=dict)  # the clip that was just written
+
+    @cached_property
+    def request(self) -> dict[str, Any]:
+        """What the files depend on besides their frames. Formats are left out, so that more can be added."""
+        options = self.options
+        size = "default" if options.size is None else None if options.size == "original" else options.size
+        request = {**reading_request(self.reading), "size": size, "tile": options.tile, "overlap": options.overlap}
+        optional = {"updates": options.iterations, "both": options.bidirectional}  # earlier releases lack these
+        request |= {name: value for name, value in optional.items() if value}
+        if isinstance(self.net, MidwayNetwork):
+            head = {} if self.net.flow_head.config_in_digest else head_request(self.net, "flow")
+            identity = {"network": network_identity(self.net)}
+            return as_json({**network_request(self.net), **head, **request, IDENTITY: identity})
+        return as_json({"estimator": dict(self.net.settings), **request})
+
+    @cached_property
+    def _units(self) -> dict[str, tuple[FlowSource, int | None]]:
+        """Every clip, and every pair with its position in its list, by its name in the folder's record."""
+        units: dict[str, tuple[FlowSource, int | None]] = {}
+        for source in self.sources:
+            if source.clip is not None:
+                units[source.name] = (source, None)
+            for position in range(len(source.pairs)):
+                units[str(PurePosixPath(source.name, _pair_name(position)))] = (source, position)
+        return units
+
+    @property
+    def names(self) -> list[str]:
+        return [*self._units]
 
     def plan(self, share: slice) -> list[FlowTask]:
-        all_tasks = [task for source in self.sources for task in self._tasks(source)]
-        tasks = all_tasks[share]
+        tasks = {name: self._task(name) for name in self.names[share]}
         if not tasks:
             return []
-        files = {task.key: task.source.paths if task.pair_name else task.origin.files for task in tasks}
-        for task in tasks:
-            if task.output.resolve() in {parent.resolve() for parent in {file.parent for file in files[task.key]}}:
+        for task in tasks.values():
+            self.receipts[task.source] = task.receipt
+            if task.output.resolve() in {parent.resolve() for parent in {file.parent for file in task.receipt.inputs}}:
                 raise ValueError(f"the output would overwrite the input folder {task.output}; choose another folder")
 
-        lists = {task.origin.name: task.origin for task in tasks if task.pair_name}
-        self._claim(files, lists, others=[task.key for task in all_tasks if task.key not in files])
-        for name, source in lists.items():
-            self._prepare_folder(self.folder / name, _pair_names(source))
-        return tasks
-
-    def _tasks(self, source: FlowSource) -> list[FlowTask]:
-        output = self.folder / source.name
-        if source.clip is not None:
-            return [
-                FlowTask(Source((source.clip,), source.name or source.clip.resolve().name, "video"), output, source)
-            ]
-        return [
-            FlowTask(Source(pair, f"{pair[0]} and {pair[1]}", "pair"), output, source, pair_name=name)
-            for name, pair in zip(_pair_names(source), source.pairs, strict=True)
-        ]
-
-    def _claim(self, files: Mapping[str, Sequence[Path]], lists: Mapping[str, FlowSource], others: list[str]) -> None:
-        """Record the files of this process's tasks. Earlier releases recorded a list of pairs as a whole."""
+        # Earlier releases recorded a list of pairs as a whole.
+        lists = {task.origin.name: task.origin for task in tasks.values() if task.pair_name}
         recorded = recorded_sources(self.folder, RECORD) if lists and not self.overwrite else {}
-        whole_lists = {name: source.files for name, source in lists.items() if recorded.get(name, BY_PAIR) != BY_PAIR}
-        files = {**files, **whole_lists}
+        whole_lists = [name for name in lists if recorded.get(name, BY_PAIR) != BY_PAIR]
+        receipts = {name: Receipt(self.folder, name, lists[name].files, self.request) for name in whole_lists}
 
-        made_of = dict.fromkeys(lists, BY_PAIR) | {name: fingerprint_files(paths) for name, paths in files.items()}
-        identity = {"files": {name: files_identity(paths) for name, paths in files.items()}}
-        if isinstance(self.net, MidwayNetwork):
-            identity["network"] = network_identity(self.net)
-        request = self._request()
-        claim_folder(self.folder, RECORD, made_of, request, overwrite=self.overwrite, identity=identity, others=others)
+        claim_sources(
+            self.folder,
+            RECORD,
+            receipts | {name: task.receipt for name, task in tasks.items()},
+            self.request | ({LOOK: self._look} if self._draws else {}),
+            overwrite=self.overwrite,
+            others=[name for name in self._units if name not in tasks],
+            unprocessed=[name for name, task in tasks.items() if not task.output.exists()],
+            further=dict.fromkeys(lists, BY_PAIR),
+        )
+        for name, source in lists.items():
+            self._prepare_folder(self.folder / name, [*map(_pair_name, range(len(source.pairs)))])
+        return [*tasks.values()]
 
-    def is_finished(self, task: FlowTask) -> bool:
-        return task.pair_name is not None and self._is_written(task.output, task.pair_name)
+    def _task(self, name: str) -> FlowTask:
+        origin, position = self._units[name]
+        inputs = origin.files if position is None else origin.pairs[position]
+        selection = repr([sorted(self.suffixes.items()), self._draws and self._look])
+        receipt = Receipt(self.folder, name, inputs, self.request, selection)
+        if position is None:
+            source = Source(origin.paths, name or origin.paths[0].resolve().name, "video")
+            return FlowTask(source, self.folder / name, receipt, origin)
+        source = Source(tuple(inputs), f"{inputs[0]} and {inputs[1]}", "pair")
+        return FlowTask(source, self.folder / origin.name, receipt, origin, _pair_name(position))
+
+    def outputs(self, task: FlowTask) -> Outputs:
+        if task.pair_name is not None:
+            return Outputs(self._variants(task.output, task.pair_name), count=1)
+        if (pairs := self._written.pop(task.source, None)) is None:
+            with open_source(task.source, self.reading) as clip:
+                pairs = _Pairs(clip, first_frames(clip, "flow").names(), ())
+        files = {path: variant for name in pairs.names for path, variant in self._variants(task.output, name).items()}
+        colours = task.output / COLOURS
+        if self._draws and (colours.exists() or task.receipt.lists(colours)):  # the first releases wrote none
+            files[colours] = ""
+        return Outputs(files, len(pairs.names), pairs.clip.note)
 
     def process(self, tasks: Sequence[FlowTask]) -> Generator[Outcome]:
         compute = partial(predict_clips, self.net, options=self.options)
-        return batched_outcomes(tasks, open_task=self._open, read=_Pairs.first_run, compute=compute, write=self._store)
+        return batched_outcomes(tasks, open_task=self._open, read=_Pairs.frames, compute=compute, write=self._store)
 
     @contextmanager
     def _open(self, task: FlowTask) -> Iterator[_Pairs]:
@@ -261,13 +297,15 @@ class FlowJob:
                 return
             names = first_frames(clip, "flow").names()
             self._prepare_folder(task.output, names)
-            missing = [position for position, name in enumerate(names) if not self._is_written(task.output, name)]
+            colours = task.output / COLOURS
+            has_lost_scale = self._draws and task.receipt.lists(colours) and not is_readable(colours)
+            missing = [position for position, name in enumerate(names) if has_lost_scale or not self._has(task, name)]
             yield _Pairs(clip, names, [*_consecutive(missing)])
 
     def _store(self, task: FlowTask, pairs: _Pairs, results: Iterator[FlowResult], report: Report) -> Written:
         if task.pair_name is not None:
             (result,) = results
-            self._write(task.output, task.pair_name, result, self.look.largest or common_scale([result.flow]))
+            self._write(task, task.pair_name, result, self.look.largest or common_scale([result.flow]))
             return Written(task.source, task.output, count=1)
 
         if pairs.clip.note:
@@ -278,35 +316,18 @@ class FlowJob:
         self.result.skipped += done
         report(done=done, total=total)
 
-        with closing(self._runs(pairs, results)) as runs:
-            for run, estimated in runs:
-                for name, result, largest in self._with_scales(estimated, pairs.names, run, task.output / COLOURS):
-                    self._write(task.output, name, result, largest)
-                    done += 1
-                    report(done=done, total=total)
+        for run in pairs.missing:
+            estimated = islice(results, len(run))
+            for name, result, largest in self._with_scales(estimated, pairs.names, run, task.output / COLOURS):
+                self._write(task, name, result, largest)
+                done += 1
+                report(done=done, total=total)
+        self._written[task.source] = pairs
         return Written(task.source, task.output, count, pairs.clip.note)
 
-    def _runs(self, pairs: _Pairs, first: Iterator[FlowResult]) -> Generator[tuple[range, Iterator[FlowResult]]]:
-        """Yield each run of missing pairs with its flow. Only lost or damaged files leave more than one run."""
-        if pairs.missing:
-            yield pairs.missing[0], first
-        for run in pairs.missing[1:]:
-            with closing(predict_ahead(self.net, pairs.frames(run), self.options)) as results:
-                yield run, results
-
-    def _request(self) -> dict[str, Any]:
-        """Return what the files depend on besides their frames. Formats are left out, so that more can be added."""
-        options = self.options
-        size = "default" if options.size is None else None if options.size == "original" else options.size
-        request = {**reading_request(self.reading), "size": size, "tile": options.tile, "overlap": options.overlap}
-        optional = {"updates": options.iterations, "both": options.bidirectional}  # earlier releases lack these
-        request |= {name: value for name, value in optional.items() if value}
-        if self._draws:
-            request[LOOK] = [self.look.largest, self.look.arrows, self.look.legend, bool(self.look.beside)]
-        if isinstance(self.net, MidwayNetwork):
-            head = {} if self.net.flow_head.config_in_digest else head_request(self.net, "flow")
-            return {**network_request(self.net), **head, **request}
-        return {"estimator": dict(self.net.settings), **request}
+    @property
+    def _look(self) -> list[Any]:
+        return [self.look.largest, self.look.arrows, self.look.legend, bool(self.look.beside)]
 
     @property
     def _draws(self) -> bool:
@@ -318,7 +339,7 @@ class FlowJob:
         """Yield name, flow and colour scale of consecutive pairs. The scale continues from the pairs before."""
         steps: dict[str, float] = {}
         with suppress(OSError, ValueError):  # none yet, or damaged: the scale starts from scratch
-            steps = {} if self.overwrite else read_json(colours)
+            steps = {} if len(positions) == len(names) else read_json(colours)
         recorded = max((steps[name] for name in names[: positions.start] if name in steps), default=0.0)
         scale = ColourScale(self.look.largest, start=recorded)
         if self._draws:
@@ -332,10 +353,11 @@ class FlowJob:
                 write_json(colours, {each: steps[each] for each in names if each in steps})
             yield name, result, largest
 
-    def _write(self, folder: Path, name: str, result: FlowResult, largest: float) -> None:
-        forward, backward = self._files(folder, name)
+    def _write(self, task: FlowTask, name: str, result: FlowResult, largest: float) -> None:
+        forward, backward = self._files(task.output, name)
         look = replace(self.look, legend=self.look.legend and "corner")  # so that images keep the frames' size
         write_flow_files(result, forward, list(backward), look=look, largest=largest)
+        task.receipt.add(self._variants(task.output, name))
         self.result.count(FlowEstimate(result.flow, result.max_displacement, out_of_reach=not result.reliable))
 
     def _prepare_folder(self, folder: Path, names: Sequence[str]) -> None:
@@ -354,13 +376,18 @@ class FlowJob:
         backward, occluded = backward_files(max(forward, key=lambda path: forward[path]))
         return forward, {backward: any(forward.values()), occluded: False}
 
-    def _is_written(self, folder: Path, name: str) -> bool:
+    def _variants(self, folder: Path, name: str) -> dict[Path, str]:
+        """Return all files of a pair, as for `Receipt.add`. A .png may contain flow, or show it in some style."""
         forward, backward = self._files(folder, name)
-        return not self.overwrite and all(map(_is_intact, forward | backward))
+        files = {path: "" if is_array else repr(self._look) for path, is_array in (forward | backward).items()}
+        return files | dict.fromkeys([*backward][1:], "")  # the occlusions have no style
+
+    def _has(self, task: FlowTask, name: str) -> bool:
+        return all(task.receipt.has(path, variant) for path, variant in self._variants(task.output, name).items())
 
 
-def _pair_names(source: FlowSource) -> list[str]:
-    return [f"{number:05d}" for number in range(len(source.pairs))]
+def _pair_name(position: int) -> str:
+    return f"{position:05d}"
 
 
 def _consecutive(numbers: Sequence[int]) -> Iterator[range]:
@@ -368,12 +395,3 @@ def _consecutive(numbers: Sequence[int]) -> Iterator[range]:
     for _, group in groupby(enumerate(numbers), key=lambda entry: entry[1] - entry[0]):
         members = [number for _, number in group]
         yield range(members[0], members[-1] + 1)
-
-
-def _is_intact(path: Path) -> bool:
-    if not path.exists():
-        return False
-    if not is_complete(path):
-        logger.info("%s is damaged and will be written again", path)
-        return False
-    return True

@@ -9,18 +9,20 @@ from __future__ import annotations
 import json
 import os
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 
 from midway_hub._utils.batching import upload
-from midway_hub.inference.jobs.arrays import ArrayTask, Settings, output_of, run
+from midway_hub.inference.jobs.arrays import ArrayJob, ArrayTask, Settings
 from midway_hub.inference.jobs.provenance import as_metadata
 from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
 from midway_hub.inference.streaming import FramePairs
@@ -82,6 +84,18 @@ class Episodes:
         places = {(row["data/chunk_index"], row["data/file_index"]) for row in self.rows.values()}
         named = [self.info["data_path"].format(chunk_index=chunk, file_index=file) for chunk, file in sorted(places)]
         return Sources(tuple(Source((self.root / name,), name.removesuffix(".parquet"), "video") for name in named))
+
+    def inputs(self, source: Source) -> list[Path]:
+        """Return one of `files`, and the videos of its episodes."""
+        return [*source.paths, *sorted(self._videos[source.paths[0]])]
+
+    @cached_property
+    def _videos(self) -> dict[Path, set[Path]]:
+        videos: dict[Path, set[Path]] = defaultdict(set)
+        for episode, row in self.rows.items():
+            file = self.info["data_path"].format(chunk_index=row["data/chunk_index"], file_index=row["data/file_index"])
+            videos[self.root / file] |= {self.video(episode, camera)[0] for camera in self.cameras.values()}
+        return videos
 
     def video(self, episode: int, camera: str) -> tuple[Path, float]:
         """Return the video of an episode, and the second at which the episode begins in it."""
@@ -152,20 +166,12 @@ def extract_lerobot(
     job = _Columns(Episodes.open(root), gap)
     settings = Settings(net, Reading(reader=reader), batch, processor or net.image_processor, "parquet")
     files = job.episodes.files()
-    result = run(
-        job,
-        settings,
-        files,
-        out,
-        overwrite=overwrite,
-        rank=rank,
-        world_size=world_size,
-        progress=progress,
-        make=_add_columns,
+    array_job = ArrayJob(
+        cast(Any, job), settings, files, out, overwrite=overwrite, make=_add_columns, inputs=job.episodes.inputs
     )
-    made = [output_of(source.name, out, "parquet") for source in files.items]
-    if not result.failed and all(path.exists() for path in made):
-        _finish(job.episodes, out, made)
+    result = array_job.run(rank=rank, world_size=world_size, progress=progress)
+    if not result.failed and all(map(array_job.has_finished, files.items)):
+        _finish(job.episodes, out, [*map(array_job.output_of, files.items)])
     return result
 
 
@@ -211,7 +217,7 @@ def _write_like(held: Any, table: Any, path: Path) -> None:
     from pyarrow import parquet
 
     first = 0
-    with parquet.ParquetWriter(path, table.schema) as writer:
+    with parquet.ParquetWriter(path.absolute(), table.schema) as writer:
         for rows in (held.metadata.row_group(group).num_rows for group in range(held.num_row_groups)):
             writer.write_table(table.slice(first, rows), row_group_size=max(1, rows))
             first += rows

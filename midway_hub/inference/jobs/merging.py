@@ -1,76 +1,101 @@
 """Merge the files of a job into one table, in the process that finishes last.
 
-Processes do not communicate. When one ends, it checks whether every source has an output or is marked as failed. If
+Processes do not communicate. When one ends, it checks whether every source has a receipt or is marked as failed. If
 so, it writes the table, unless that was written from the same files. A killed process only delays this until a rerun.
 """
 
 import hashlib
 import json
+import logging
 import os
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-from midway_hub._utils.reuse import describe_mismatch
 from midway_hub.inference.feature_files import read_metadata
-from midway_hub.inference.jobs.arrays import output_of
-from midway_hub.inference.jobs.runner import Extraction
-from midway_hub.media.files import changes, whole_file, write_text
+from midway_hub.inference.jobs.arrays import ArrayJob
+from midway_hub.inference.jobs.receipts import Receipt
+from midway_hub.inference.jobs.records import OutputExistsError
+from midway_hub.inference.jobs.runner import Extraction, describe_edits
+from midway_hub.media.files import some_of, whole_file, write_text
+from midway_hub.media.sources import Source
 
 FAILED = ".failed"  # a folder among the outputs, with the reason for each source that failed
 STATE = "merged"  # key of a table's metadata: a hash of the files that it was written from
+
+logger = logging.getLogger("midway_hub")
 
 WriteTable = Callable[[Path, Mapping[str, Path], str], None]
 """Writes a table, given its path, the outputs by the names of their sources, and the value for `STATE`."""
 
 
 def merge_outputs(
-    table: Path,
-    folder: Path,
-    result: Extraction,
-    *,
-    names: Iterable[str],
-    awaited: Collection[str],
-    request: Mapping[str, Any],
-    write: WriteTable,
-    label: str = "",
+    table: Path, job: ArrayJob, result: Extraction, *, sources: Sequence[Source], write: WriteTable, label: str = ""
 ) -> Path | None:
     """Bring a table up to date, unless other processes still have work to do.
 
     Args:
         table: A .safetensors or .parquet file.
-        folder: The job's folder of .safetensors files.
+        job: The job that writes the files.
         result: What this process did.
-        names: Of the sources that belong in the table, in order.
-        awaited: Those of them that the processes are working on. The others are left out if they have no output.
-        request: What all outputs must have been made with.
+        sources: Those that belong in the table, in order. Those that are not the job's are left out if unfinished.
         write: Writes the table.
         label: Whatever else the table depends on.
 
     Returns:
         The table if it is complete; None if sources are unfinished, or if all have failed.
+
+    Raises:
+        OutputExistsError: The table is out of date, but somebody has edited it.
     """
-    if not folder.exists():  # a single process removes it if all sources fail
+    if not job.folder.exists():  # a single process removes it if all sources fail
         return None
-    _mark_failures(folder, result)
-    outputs = {name: output_of(name, folder, "safetensors") for name in names}
+    _mark_failures(job, result)
+    awaited = set(job.names)
+    outputs = {source.name: job.output_of(source) for source in sources}
+    finished = {written.source.name for written in (*result.done, *result.skipped)}
 
     # Look again after writing, in case another process has added or replaced a file in the meantime.
     written = None
-    while stamps := _stamps(outputs, awaited, folder):
-        state = json.dumps(hashlib.sha256(json.dumps([label, request, stamps]).encode()).hexdigest())
-        if state in (written, _stored_state(table)):
+    while stamps := _stamps(outputs, awaited, job.folder):
+        finished |= {each.name for each in sources if each.name not in finished and job.has_finished(each)}
+        stamps = {name: stamp for name, stamp in stamps.items() if name in finished}
+        if not stamps or not _markers(job.folder).issuperset(map(_marker, awaited - finished)):
+            return None
+
+        state = json.dumps(hashlib.sha256(json.dumps([label, job.request, stamps]).encode()).hexdigest())
+        if state == written or _is_up_to_date(table, job, state):
+            if stale := [
+                str(source) for source in sources if source.name not in awaited and source.name not in finished
+            ]:
+                logger.warning(
+                    "%s lacks %s, whose results are missing or outdated; pass them again", table, some_of(stale)
+                )
             return table
 
-        # With `overwrite`, other processes may not have replaced their files yet.
-        current = _made_with(request, {name: outputs[name] for name in stamps})
-        if not current or any(name in awaited and name not in current for name in stamps):
-            return None
         with whole_file(table) as partial:
-            write(partial, current, state)
+            write(partial, {name: outputs[name] for name in stamps}, state)
+        receipt = table_receipt(job)
+        receipt.add({table: state})
+        receipt.finish([table], state=state)
         written = state
     return None
+
+
+def table_receipt(job: ArrayJob) -> Receipt:
+    """Return the receipt of a job's table."""
+    return Receipt(job.folder, "table", (), {})
+
+
+def _is_up_to_date(table: Path, job: ArrayJob, state: str) -> bool:
+    """Return whether a table can stay. An edited one does while its rows are current; see `merge_outputs`."""
+    stored = _stored_state(table)
+    receipt = table_receipt(job)
+    if receipt.summary.get("state") == stored and receipt.edited() and not job.overwrite:
+        if stored != state:
+            raise OutputExistsError(describe_edits([table]))
+        return True
+    return stored == state and receipt.has(table, state)
 
 
 def _marker(name: str) -> str:
@@ -83,16 +108,18 @@ def _markers(folder: Path) -> set[str]:
     return set()
 
 
-def _mark_failures(folder: Path, result: Extraction) -> None:
+def _mark_failures(job: ArrayJob, result: Extraction) -> None:
     """Tell the other processes not to wait for the sources that failed."""
+    folder = job.folder
     if markers := _markers(folder):
-        for marker in markers.intersection(_marker(written.source.name) for written in result.done):
+        for marker in markers.intersection(_marker(written.source.name) for written in (*result.done, *result.skipped)):
             (folder / FAILED / marker).unlink(missing_ok=True)
 
     for failure in result.failed:
         (folder / FAILED).mkdir(exist_ok=True)
         write_text(folder / FAILED / _marker(failure.source.name), f"{failure.source}: {failure.reason}\n")
-        output_of(failure.source.name, folder, "safetensors").unlink(missing_ok=True)  # one that was to be replaced
+        if job.overwrite:
+            job.output_of(failure.source).unlink(missing_ok=True)  # one that was to be replaced
 
 
 def _stamps(outputs: Mapping[str, Path], awaited: Collection[str], folder: Path) -> dict[str, tuple[int, int]]:
@@ -114,15 +141,3 @@ def _stored_state(table: Path) -> str | None:
     with suppress(OSError, ValueError):  # there is none, or it is damaged
         return read_metadata(table).get(STATE)
     return None
-
-
-def _made_with(request: Mapping[str, Any], outputs: Mapping[str, Path]) -> dict[str, Path]:
-    """Return the outputs that are intact and were made with a request."""
-    matching = {}
-    for name, path in outputs.items():
-        with suppress(OSError, ValueError, KeyError):
-            stored = json.loads(read_metadata(path)["request"])
-            del stored["source"]
-            if not describe_mismatch(stored, request, changes):
-                matching[name] = path
-    return matching

@@ -1,16 +1,22 @@
 """The record of a job's output folder, which lets a later run continue it."""
 
+from __future__ import annotations
+
 import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from midway_hub._utils.reuse import IDENTITY, claim
+from midway_hub._utils.reuse import IDENTITY, claim, files_identity, without_identity
 from midway_hub.media.files import changes, differences, need_keys, read_json, some_of, write_json
 
+if TYPE_CHECKING:
+    from midway_hub.inference.jobs.receipts import Receipt
+
 LOOK = "look"  # key of a record's drawing options; absent if the run writes no images
+OVERWRITTEN = "overwritten"  # key of a record whose folder may still contain files of another request
 ADVICE = "use another folder, or replace everything with --overwrite (overwrite=True)"
 OPTION_NAMES = {"both": "bidirectional"}  # command-line options whose key in a record differs
 
@@ -28,6 +34,8 @@ def claim_folder(
     overwrite: bool,
     identity: Mapping[str, Any] | None = None,
     others: Collection[str] = (),
+    copies: Collection[str] = (),
+    unprocessed: Collection[str] = (),
 ) -> None:
     """Record the inputs and settings of a job's folder in its file `record`; refuse a folder with other results.
 
@@ -36,6 +44,8 @@ def claim_folder(
         request: What the files depend on besides these, as plain data.
         identity: As `midway_hub._utils.reuse` describes it.
         others: Names of the inputs that other processes record, perhaps at this moment. `overwrite` keeps them.
+        copies: Names of the inputs that are the recorded ones if their `identity` is, whatever their fingerprint.
+        unprocessed: Names of the inputs that have no outputs yet, and may therefore change.
 
     Raises:
         OutputExistsError: Its files were created with other settings, from other inputs, or by another program.
@@ -46,10 +56,62 @@ def claim_folder(
     contents: dict[str, Any] = {"request": dict(request), "sources": dict(made_of), IDENTITY: dict(identity or {})}
     with WeakFileLock(folder / f".{record}.lock") if others else nullcontext():
         if overwrite:
-            write_json(file, _with_others(contents, file, others))
+            write_json(file, _with_others(contents, file, others) | {OVERWRITTEN: True})
         else:
-            compare = partial(_job_changes, file)
-            claim(file, contents, error=OutputExistsError, advice=ADVICE, compare=compare, exclusive=True)
+            compare = partial(_job_changes, file, {*copies, *unprocessed})
+            claim(
+                file,
+                contents,
+                error=OutputExistsError,
+                advice=ADVICE,
+                compare=compare,
+                exclusive=True,
+                unprocessed=unprocessed,
+            )
+
+
+def claim_sources(
+    folder: Path,
+    record: str,
+    receipts: Mapping[str, Receipt],
+    request: Mapping[str, Any],
+    *,
+    overwrite: bool,
+    others: Collection[str],
+    unprocessed: Collection[str],
+    further: Mapping[str, str] | None = None,
+) -> None:
+    """Do as `claim_folder` for the inputs of some receipts, and tell these what the record vouches for.
+
+    Args:
+        receipts: By the names of their sources.
+        request: With its identity.
+        further: Other fingerprints to record, by name.
+    """
+    stored: dict[str, Any] = {}
+    with suppress(OSError, ValueError):  # there is none yet; or it is damaged, which `claim_folder` reports
+        stored = read_json(folder / record, keys=("sources",))
+    sampled = stored.get(IDENTITY, {}).get("files", {})
+
+    files = {name: files_identity(receipt.inputs) for name, receipt in receipts.items()}
+    made_of = {name: fingerprint_files(receipt.inputs) for name, receipt in receipts.items()}
+    claim_folder(
+        folder,
+        record,
+        {**(further or {}), **made_of},
+        without_identity(request),
+        overwrite=overwrite,
+        identity={**request.get(IDENTITY, {}), "files": files},
+        others=others,
+        copies=[
+            name for name, receipt in receipts.items() if not overwrite and name in sampled and receipt.may_be_copy
+        ],
+        unprocessed=unprocessed,
+    )
+    for receipt in receipts.values():
+        receipt.trusts_unlisted = not stored.get(OVERWRITTEN)
+        if overwrite:
+            receipt.start_over()
 
 
 def _with_others(contents: dict[str, Any], file: Path, others: Collection[str]) -> dict[str, Any]:
@@ -69,12 +131,13 @@ def _with_others(contents: dict[str, Any], file: Path, others: Collection[str]) 
     return contents | {"sources": sources, IDENTITY: contents[IDENTITY] | {"files": files}}
 
 
-def _job_changes(file: Path, stored: dict[str, Any], requested: dict[str, Any]) -> str:
+def _job_changes(file: Path, exempt: Collection[str], stored: dict[str, Any], requested: dict[str, Any]) -> str:
     """Compare the options, and the inputs that both have. Drawing options count only if both runs write images."""
     need_keys(stored, file, ADVICE, ("request", "sources"))
     drawn = {LOOK: stored["request"].get(LOOK, requested["request"].get(LOOK))}
     problems = [_describe_changes(stored["request"] | drawn, drawn | requested["request"])]
-    changed = [name for name, digest in requested["sources"].items() if stored["sources"].get(name, digest) != digest]
+    compared = {name: digest for name, digest in requested["sources"].items() if name not in exempt}
+    changed = [name for name, digest in compared.items() if stored["sources"].get(name, digest) != digest]
     if changed:
         problems.append(f"the files of {some_of([name or 'its source' for name in changed])} have changed")
     return "; ".join(filter(None, problems))

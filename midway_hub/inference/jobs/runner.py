@@ -4,18 +4,20 @@ Features, motion, embeddings, flow and labels are each a `Job`; `run_job` runs a
 """
 
 import logging
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 from midway_hub._utils import progress as reporting
 from midway_hub._utils.launch import current_launch
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub.inference.feature_files import StorageError
-from midway_hub.media.files import DiskFullError, no_empty_folder
+from midway_hub.inference.jobs.receipts import Receipt
+from midway_hub.inference.jobs.sharing import ranks_to_do
+from midway_hub.media.files import DiskFullError, no_empty_folder, some_of
 from midway_hub.media.outputs import output_folder
 from midway_hub.media.sources import LeftOut, Source
 from midway_hub.media.video import VideoError
@@ -83,12 +85,28 @@ class Task:
 
     source: Source
     output: Path
+    receipt: Receipt | None  # None for a file that the user names, which is always written
 
 
 class Report(Protocol):
     """Reports how many frames or pairs of the current source are done."""
 
     def __call__(self, *, done: int = 0, total: int = 0) -> None: ...
+
+
+@dataclass(frozen=True)
+class Outputs:
+    """All files of a source.
+
+    Attributes:
+        files: Each with its variant, as for `Receipt.add`.
+        count: Frames (for motion and flow: pairs) that they contain; 0 if the job does not report that.
+        note: As in `Written`.
+    """
+
+    files: Mapping[Path, str]
+    count: int = 0
+    note: str = ""
 
 
 Outcome = Callable[[Report], Written]
@@ -104,15 +122,27 @@ class Job(Protocol[TaskT]):
     def folder(self) -> Path:
         """The folder that contains the outputs; it exists when `plan` is called."""
 
+    @property
+    def overwrite(self) -> bool:
+        """Whether outputs may be replaced that were edited, or made in another way."""
+
+    @property
+    def request(self) -> Mapping[str, Any]:
+        """What all outputs depend on besides their sources, as JSON values."""
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The names of all tasks, whose order is the same in every process."""
+
     def plan(self, share: slice) -> Sequence[TaskT]:
-        """Return a slice of all tasks, whose order is the same in every process. Only its sources may be opened.
+        """Return a slice of all tasks. Only its sources may be opened.
 
         Raises:
             OutputExistsError: Existing outputs were made with other options or from other files.
         """
 
-    def is_finished(self, task: TaskT) -> bool:
-        """Return whether a task's output is complete, so that it is skipped."""
+    def outputs(self, task: TaskT) -> Outputs:
+        """List the files of a task, whether they exist or not. It may open the source."""
 
     def process(self, tasks: Sequence[TaskT]) -> Generator[Outcome]:
         """Yield an outcome for each unfinished task, in order. Sources may be opened ahead, to fill a batch."""
@@ -125,7 +155,9 @@ def run_job(
     world_size: int | None = None,
     progress: Callable[[Progress], None] | None = None,
 ) -> Extraction:
-    """Run this process's share of a job: every `world_size`-th task. Processes do not communicate.
+    """Run this process's share of a job: every `world_size`-th task.
+
+    Unless `rank` or `world_size` is given, a task of srun also does the shares of those that do not run this job.
 
     Args:
         job: What to do.
@@ -140,39 +172,105 @@ def run_job(
         OutputExistsError: From `Job.plan`, before any work.
         StorageError, DiskFullError: Outputs cannot be stored, which ends the run.
     """
+    may_be_alone = rank is None and world_size is None and current_launch().launcher == "srun"
     rank, world_size = this_process(rank, world_size)
-    result = Extraction(share=f"share {rank + 1} of {world_size}" if world_size > 1 else "")
+    result = Extraction()
 
     # With several processes, an empty folder may be one that another is about to write to.
     with no_empty_folder(job.folder) if world_size == 1 else nullcontext():
         output_folder(job.folder)
-        tasks = job.plan(slice(rank, None, world_size))
-        finished = [job.is_finished(task) for task in tasks]
-        unfinished = [task for task, is_finished in zip(tasks, finished, strict=True) if not is_finished]
+        ranks: Iterable[int] = [rank]
+        if may_be_alone and world_size > 1:
+            work = repr([job.request, job.names, job.overwrite])
+            ranks = ranks_to_do(job.folder, work, rank, shares=min(world_size, len(job.names)))
+        done = []
+        for each in ranks:
+            _run_tasks(job, job.plan(slice(each, None, world_size)), result, progress)
+            done.append(str(each + 1))
 
-        with closing(job.process(unfinished)) as outcomes:
-            for position, task in enumerate(tasks):
-                start = Progress(task.source, file=position + 1, files=len(tasks), done=0, total=0, state="working")
-                report = partial(_report, progress, start)
-                if finished[position]:
-                    result.skipped.append(Written(task.source, task.output, count=0))
-                    report(state="skipped")
-                    continue
-
-                write = next(outcomes)
-                try:
-                    written = write(report)
-                except Exception as error:
-                    reason = _failure_reason(error)
-                    if reason is None:
-                        raise
-                    logger.debug("%s failed", task.source, exc_info=True)
-                    result.failed.append(Failure(task.source, reason))
-                    report(state="failed")
-                else:
-                    result.done.append(written)
-                    report(state="done", done=written.count, total=written.count)
+    if len(done) < world_size:
+        result.share = f"share {', '.join(done)} of {world_size}"
     return result
+
+
+def is_finished(job: Job[TaskT], task: TaskT) -> bool:
+    """Return whether all outputs of a task are there, intact, and made from its input by the job's request.
+
+    Its receipt says so. Files without one, as earlier releases wrote them, are read once and then get one.
+    """
+    receipt = task.receipt
+    if receipt is None:
+        return False
+    if receipt.is_finished():
+        return True
+    if not task.output.exists():
+        return False
+
+    try:
+        outputs = job.outputs(task)
+    except (VideoError, OSError, ValueError):  # processing the task reports it
+        return False
+    if not all(receipt.has(path, variant) for path, variant in outputs.files.items()):
+        return False
+    receipt.finish(outputs.files, count=outputs.count, note=outputs.note)
+    return True
+
+
+def _run_tasks(
+    job: Job[TaskT], tasks: Sequence[TaskT], result: Extraction, progress: Callable[[Progress], None] | None
+) -> None:
+    """Process the tasks that are not finished, and add all of them to the result."""
+    unfinished = {position: task for position, task in enumerate(tasks) if not is_finished(job, task)}
+    edited = {
+        position: files
+        for position, task in unfinished.items()
+        if task.receipt and not job.overwrite and (files := task.receipt.edited())
+    }
+
+    with closing(job.process([task for position, task in unfinished.items() if position not in edited])) as outcomes:
+        for position, task in enumerate(tasks):
+            start = Progress(task.source, file=position + 1, files=len(tasks), done=0, total=0, state="working")
+            report = partial(_report, progress, start)
+            if position not in unfinished:
+                result.skipped.append(Written(task.source, task.output, count=0))
+                report(state="skipped")
+                continue
+            if position in edited:
+                result.failed.append(Failure(task.source, describe_edits(edited[position])))
+                report(state="failed")
+                continue
+
+            write = next(outcomes)
+            try:
+                if task.receipt is not None:
+                    task.receipt.release()
+                written = write(report)
+                _write_receipt(job, task)
+            except Exception as error:
+                reason = _failure_reason(error)
+                if reason is None:
+                    raise
+                logger.debug("%s failed", task.source, exc_info=True)
+                result.failed.append(Failure(task.source, reason))
+                report(state="failed")
+            else:
+                result.done.append(written)
+                report(state="done", done=written.count, total=written.count)
+
+
+def _write_receipt(job: Job[TaskT], task: TaskT) -> None:
+    if task.receipt is not None:
+        outputs = job.outputs(task)
+        task.receipt.add(outputs.files)
+        task.receipt.finish(outputs.files, count=outputs.count, note=outputs.note)
+
+
+def describe_edits(files: Sequence[Path]) -> str:
+    """Say why files that somebody has edited are not written again."""
+    return (
+        f"{some_of([*map(str, files)])}: edited since this command wrote it; move it elsewhere, or replace it with "
+        "--overwrite (overwrite=True)"
+    )
 
 
 def _report(

@@ -2,18 +2,19 @@
 
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import groupby
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.reuse import files_identity, network_identity
+from midway_hub._utils.reuse import IDENTITY, network_identity
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
-from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
-from midway_hub.inference.jobs.records import LOOK, claim_folder, fingerprint_files, recorded_request
-from midway_hub.inference.jobs.runner import Outcome, Report, Task, Written, as_steps, run_job
+from midway_hub.inference.jobs.provenance import as_json, head_request, network_request, reading_request
+from midway_hub.inference.jobs.receipts import Receipt, relative_name
+from midway_hub.inference.jobs.records import LOOK, claim_sources, recorded_request
+from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.keyframes import keyframe_interval
 from midway_hub.inference.labels import SegmentOptions, caps_size
 from midway_hub.inference.results import SegmentationResult
@@ -23,7 +24,7 @@ from midway_hub.media.clip import Clip, Reading
 from midway_hub.media.outputs import output_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.visualization.labels import DEFAULT_LOOK, LabelStyle
+from midway_hub.visualization.labels import DEFAULT_LOOK, Classes, LabelStyle
 
 RECORD = "classes.json"
 SUFFIXES = {"image": ".png", "video": ".mp4"}
@@ -80,7 +81,7 @@ def run_segmentation_job(
 ) -> LabelFolder:
     """Write the classes of every image as OUT/NAME.png and of every video as OUT/NAME.mp4.
 
-    Existing files are kept, so the same call resumes an interrupted run. Several processes share the
+    Intact files are kept, so the same call resumes an interrupted run. Several processes share the
     sources. `classes.json` records how the files were made.
 
     Args:
@@ -149,14 +150,10 @@ class LabelJob:
     reading: Reading
     look: LabelStyle
     overwrite: bool
+    _numbers: dict[str, Sequence[int]] = field(default_factory=dict)  # of the frames of the video that was just written
 
-    def plan(self, share: slice) -> list[LabelTask]:
-        tasks = self._tasks()[share]
-        if not tasks:
-            return []
-        sources = self.sources[share]
-        self._refuse_overwriting_inputs(tasks, self.sources if self.overwrite else sources)
-
+    @cached_property
+    def request(self) -> dict[str, Any]:
         size = self.options.size
         request = {
             **network_request(self.net),
@@ -165,20 +162,54 @@ class LabelJob:
             LOOK: [self.look.opacity, self.look.legend, self.look.beside],
             "size": None if size == "original" and not caps_size(self.net) else size,
             "slide": self.options.slide,
+            IDENTITY: {"network": network_identity(self.net)},
         }
         if self.options.keyframes != 1:  # earlier releases have no such key
             request["keyframes"] = self.options.keyframes
-        made_of = {source.name: fingerprint_files(source.paths) for source in sources}
-        files = {source.name: files_identity(source.paths) for source in sources}
-        identity = {"network": network_identity(self.net), "files": files}
-        others = [source.name for source in self.sources if source.name not in made_of]
-        claim_folder(self.folder, RECORD, made_of, request, overwrite=self.overwrite, identity=identity, others=others)
+        return as_json(request)
+
+    @property
+    def names(self) -> list[str]:
+        return [source.name for source in self.sources]
+
+    def plan(self, share: slice) -> list[LabelTask]:
+        selection = "" if self.maps is None else relative_name(self.maps, self.folder)
+        tasks = []
+        receipts = {}
+        for file, source in [*self._sources_by_file().items()][share]:
+            receipts[source.name] = Receipt(self.folder, file, source.paths, self.request, selection)
+            labels = self.maps and self.maps / (
+                file if source.kind == "image" else file.removesuffix(SUFFIXES["video"])
+            )
+            tasks.append(LabelTask(source, self.folder / file, receipts[source.name], labels))
+        if not tasks:
+            return []
+        self._refuse_overwriting_inputs(tasks, self.sources if self.overwrite else self.sources[share])
+
+        claim_sources(
+            self.folder,
+            RECORD,
+            receipts,
+            self.request,
+            overwrite=self.overwrite,
+            others=[name for name in self.names if name not in receipts],
+            unprocessed=[task.source.name for task in tasks if not task.output.exists()],
+        )
         if self.maps is not None:
             output_folder(self.maps)
+            for receipt in receipts.values():  # the record does not vouch for label maps that a receipt lacks
+                receipt.trusts_unlisted &= not receipt.is_current
         return tasks
 
-    def is_finished(self, task: LabelTask) -> bool:
-        return not self.overwrite and all(path.exists() for path in (task.output, task.labels) if path)
+    def outputs(self, task: LabelTask) -> Outputs:
+        numbers = self._numbers.pop(task.source.name, None)
+        if task.labels is None or task.source.kind == "image":
+            return Outputs(dict.fromkeys(filter(None, (task.output, task.labels)), ""))
+        if numbers is None:
+            with open_source(task.source, self.reading) as clip:
+                numbers = clip.numbers
+        maps = [task.labels / f"{number:0{Classes.digits}d}.png" for number in numbers]
+        return Outputs(dict.fromkeys([task.output, *maps], ""))
 
     def process(self, tasks: Sequence[LabelTask]) -> Generator[Outcome]:
         for kind, group in groupby(tasks, lambda task: task.source.kind):
@@ -202,23 +233,21 @@ class LabelJob:
             report(done=done, total=total)
 
         facts = write_label_video(results, clip, task.output, self.look, labels_out=task.labels, progress=progress)
+        self._numbers[task.source.name] = clip.numbers
         return Written(task.source, task.output, facts["frames"], clip.note)
 
-    def _tasks(self) -> list[LabelTask]:
+    def _sources_by_file(self) -> dict[str, Source]:
         """Name the outputs; a ValueError refuses two of one name."""
         if self.maps is not None and self.maps.resolve() == self.folder.resolve():
             raise ValueError(f"overlays and label maps have the same names; use different folders, got {self.maps}")
         taken: dict[str, Source] = {}
-        tasks = []
         for source in self.sources:
             stem = PurePosixPath(source.name).with_suffix("").as_posix()
             file = f"{stem}{SUFFIXES[source.kind]}"
             first = taken.setdefault(file, source)
             if first is not source:
                 raise ValueError(f"{first} and {source} would both be written to {file}; rename one of them")
-            labels = self.maps and self.maps / (file if source.kind == "image" else stem)
-            tasks.append(LabelTask(source, self.folder / file, labels))
-        return tasks
+        return taken
 
     def _refuse_overwriting_inputs(self, tasks: Sequence[LabelTask], sources: Sequence[Source]) -> None:
         inputs = {path.resolve() for source in sources for path in source.paths}

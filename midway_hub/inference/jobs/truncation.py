@@ -1,19 +1,61 @@
-"""Whether a file of flow or an image is complete, judged by its header, its size and its last bytes."""
+"""Whether an output is complete and can be read. It decides for files that have no receipt, and so no checksum."""
 
 import math
 import os
 import zipfile
+from collections import deque
 from pathlib import Path
 from typing import IO
 
 import numpy as np
+from PIL import Image
 
-from midway_hub.media.flow.formats import FLO_HEADER, FLO_MAGIC
+from midway_hub.inference.feature_files import read_metadata
+from midway_hub.media.clip import ALL_FRAMES, VideoClip
+from midway_hub.media.files import read_json
+from midway_hub.media.flow.formats import FLO_HEADER, FLO_MAGIC, read_flow
 
 ENDINGS = {".png": b"IEND\xaeB`\x82", ".jpg": b"\xff\xd9"}
 HEADER_BYTES = 64
 FLOAT_BYTES = 4
 HDF5_MAGIC = b"\x89HDF\r\n\x1a\n"
+
+
+def is_readable(path: Path) -> bool:
+    """Return whether a file that a job wrote exists, and can be decoded to its end."""
+    try:
+        return path.is_file() and _decodes(path)
+    except (ImportError, MemoryError):
+        raise
+    except Exception:  # decoders raise anything for damaged data
+        return False
+
+
+def _decodes(path: Path) -> bool:
+    match path.suffix:
+        case ".safetensors":
+            return bool(read_metadata(path))  # which compares the header with the size
+        case ".json":
+            return isinstance(read_json(path), dict)
+        case ".parquet":
+            from pyarrow import parquet
+
+            with path.open("rb") as file:
+                deque(parquet.ParquetFile(file).iter_batches(use_threads=False), maxlen=0)
+            return True
+        case ".npz":
+            with zipfile.ZipFile(path) as archive:
+                return archive.testzip() is None
+        case ".mp4":
+            with VideoClip.open(path, ALL_FRAMES) as clip:
+                deque(clip, maxlen=0)
+                return not clip.note
+        case ".png" | ".jpg" | ".webp":
+            with Image.open(path) as image:
+                image.verify() if path.suffix == ".png" else image.load()
+        case ".flo5":
+            read_flow(path)
+    return is_complete(path)
 
 
 def is_complete(path: Path) -> bool:

@@ -97,7 +97,8 @@ def with_builtin_encoder(config: MidwayConfig) -> MidwayConfig:
     assert config.encoder is not None
     builtin = copy.deepcopy(config)
     builtin.update({**ARCHITECTURES[config.encoder["sha256"]], "encoder": None, "target_network": "shared"})
-    vars(builtin).pop("encoder_unfrozen", None)
+    if builtin.encoder_unfrozen:
+        del builtin.encoder_unfrozen
     return builtin
 
 

@@ -1,5 +1,6 @@
 """The embeddings of many videos in one table: its contents, shards, failures and reruns."""
 
+import shutil
 import signal
 from pathlib import Path
 
@@ -67,7 +68,13 @@ def test_pandas_and_datasets_read_the_table(net, tmp_path):
     extract_embeddings(net, "videos", TABLE, size=32)
     np.testing.assert_array_equal(np.stack(pandas.read_parquet(TABLE)["vector"]), column("vector"))
     dataset = datasets.Dataset.from_parquet(str(TABLE), cache_dir=str(tmp_path / "cache"))
-    assert dataset[4] == {"file": "b.mp4", "frame": 0, "time": 0, "vector": column("vector")[4]}
+    assert dataset[4] == {
+        "file": "b.mp4",
+        "frame": 0,
+        "time": 0,
+        "vector": column("vector")[4],
+        "path": str(Path("videos/b.mp4")),
+    }
 
 
 def test_a_batch_spans_videos_around_a_broken_one(net, videos, monkeypatch):
@@ -188,4 +195,71 @@ def test_a_rerun_after_a_kill_has_each_video_once(net):
     results = [extract_embeddings(net, "videos", TABLE, size=32, rank=rank, world_size=3) for rank in range(3)]
     assert {each.source.name for result in results for each in result.done} == {"5.mp4", "9.mp4", "b.mp4"}
     assert column("file") == [name for name in (*names, *NAMES) for _ in range(4)]
-    assert not list(Path("embeddings.parts").glob(".*"))
+    assert [path.name for path in Path("embeddings.parts").glob(".*")] == [".receipts"]
+
+
+def test_only_copy_of_rows_is_not_replaced(run):
+    run("embed", "videos")
+    shutil.rmtree("embeddings.parts")
+    before = TABLE.read_bytes()
+    shutil.copytree("videos", "others")
+    for arguments in (["others"], ["videos", "--every", 2]):
+        code, _, err = run("embed", *arguments)
+        assert (code, "a.mp4" in err, TABLE.read_bytes()) == (1, True, before)
+    assert run("embed", "videos")[0] == 0
+
+
+@pytest.mark.parametrize("keeps_metadata", [False, True])
+def test_added_column_is_not_lost(run, keeps_metadata):
+    run("embed", "videos")
+    table = parquet.read_table(TABLE).append_column("label", [["cat"] * 12])
+    parquet.write_table(table if keeps_metadata else table.replace_schema_metadata(), TABLE)
+    assert run("embed", "videos")[0] == (0 if keeps_metadata else 1)
+    make_video(Path("videos/d.mp4"), frames=2)
+    assert run("embed", "videos")[0] == 1
+    assert column("label") == ["cat"] * 12
+    assert run("embed", "videos", "--overwrite")[0] == 0
+    assert len(column("file")) == 14
+
+
+@pytest.mark.parametrize("command", [("embed", "videos/a.mp4", "-o"), ("features", "videos/a.mp4", "--table")])
+def test_added_csv_column_is_not_lost(run, command):
+    file = Path("table.csv")
+    assert [run(*command, file)[0] for _ in range(2)] == [0, 0]
+    edited = file.read_bytes().replace(b"source,", b"label,source,")
+    file.write_bytes(edited)
+    assert (run(*command, file)[0], file.read_bytes()) == (1, edited)
+
+
+def test_rows_are_those_of_the_function(net, run, videos):
+    a, b, c = (str(video.absolute()) for video in videos)
+    lines = [f"{a},x,0,0.2", f"{a},y,0.2,0.4", "gone.mp4,x,0,1", f"{c},x,0,0.4", f"{b},x,0,0.4", f"{c},x,0,0.4"]
+    Path("list.csv").write_text("\n".join(["path,label,time_start,time_end", *lines]), encoding="utf-8")
+    code, facts, _ = run("embed-clip", "list.csv", "-o", TABLE)
+    assert (code, len(facts["failed"])) == (1, 1)
+    assert column("path") == [a, a, c, b, c]
+
+    expected = mh.embed_clip("list.csv", model=net, size=32, skip_broken=True, progress=False)
+    table = mh.load_features(TABLE)
+    assert table.sources == ("a.mp4", "a.mp4", "c.mp4", "b.mp4", "c.mp4")
+    assert table.frames.tolist() == [origin.frame for origin in expected.origins] == [0, 2, 0, 0, 0]
+    assert table.timestamps.tolist() == pytest.approx([origin.time for origin in expected.origins])
+    np.testing.assert_allclose(table.features, expected, atol=1e-3)
+
+
+def test_stray_images_hide_no_clip(run):
+    Path("videos/frames").mkdir()
+    for number, name in enumerate(
+        ["a.jpg", "frames/img_0.png", "frames/img_1.png", "frames/img_2.png", "frames/preview.png"]
+    ):
+        Image.new("RGB", (32, 32), (40 * number, 0, 0)).save(Path("videos", name))
+    assert run("embed", "videos")[0] == run("embed-clip", "videos")[0] == 0
+    assert set(NAMES) < set(column("file"))
+    assert column("file", "clips.parquet") == [*NAMES, "frames"]
+
+
+def test_colon_in_the_path(run):
+    table = Path("run-12:30/table.parquet")
+    table.parent.mkdir()
+    assert [run("embed", "videos", "-o", table)[0] for _ in range(2)] == [0, 0]
+    assert len(mh.load_features(table)) == 12

@@ -7,6 +7,7 @@ import shutil
 import numpy as np
 import pytest
 import torch
+from commands import run_cli
 from network_commands import command_on
 from PIL import Image
 from tiny_networks import make_minimal_net
@@ -49,7 +50,11 @@ def write_frames(folder, numbers, size=(67, 101)):
 
 
 def names(folder):
-    return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+    return sorted(
+        path.relative_to(folder).as_posix()
+        for path in folder.rglob("*")
+        if path.is_file() and ".receipts" not in path.parts
+    )
 
 
 def frames_of(clip):
@@ -361,3 +366,8 @@ def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, cl
     with pytest.raises(MissingHeadError, match="this checkpoint has no flow head"):
         write_flow_folder(make_minimal_net(), find_flow_sources([clip]), tmp_path / "out")
     assert not (tmp_path / "out").exists()
+
+
+def test_compile_says_that_the_default_flow_has_nothing_to_compile(tmp_path, clip):
+    ran = run_cli("flow", clip, "-o", tmp_path / "out", "--end", 2, "--compile")
+    assert (ran.exit_code, "--compile" in ran.stderr) == (0, True)

@@ -85,7 +85,11 @@ def columns(root: Path) -> dict[str, np.ndarray]:
 
 
 def contents(root: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}
+    return {
+        str(path.relative_to(root)): path.read_bytes()
+        for path in root.rglob("*")
+        if path.is_file() and ".receipts" not in path.parts
+    }
 
 
 @pytest.mark.parametrize("gap", [1, 2])

@@ -30,7 +30,11 @@ def videos(tmp_path) -> Path:
 
 
 def files(folder: Path) -> list[str]:
-    return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+    return sorted(
+        path.relative_to(folder).as_posix()
+        for path in folder.rglob("*")
+        if path.is_file() and ".receipts" not in path.parts
+    )
 
 
 def times(folder: Path) -> dict[str, int]:
@@ -101,7 +105,7 @@ def test_other_weights_are_another_request(videos, tmp_path):
 
 def test_a_source_that_changed_is_another_request(minimal_net, videos, tmp_path):
     extract_features(minimal_net, videos, tmp_path / "out")
-    os.utime(videos / "a.mp4", ns=(0, 12345))
+    os.utime(make_video(videos / "a.mp4", frames=3, seed=9), ns=(0, 12345))
     with pytest.raises(OutputExistsError, match=r"1 of 3 outputs .*\n.*a.mp4.safetensors: source was .*12345"):
         extract_features(minimal_net, videos, tmp_path / "out")
 
@@ -109,7 +113,7 @@ def test_a_source_that_changed_is_another_request(minimal_net, videos, tmp_path)
 def test_overwriting_makes_anew_only_what_was_made_otherwise(minimal_net, videos, tmp_path):
     extract_features(minimal_net, videos, tmp_path / "out")
     before = times(tmp_path / "out")
-    os.utime(videos / "a.mp4", ns=(0, 12345))
+    make_video(videos / "a.mp4", frames=3, seed=9)
     result = extract_features(minimal_net, videos, tmp_path / "out", overwrite=True)
     after = times(tmp_path / "out")
     assert [written.source.name for written in result.done] == ["a.mp4"]
@@ -120,6 +124,7 @@ def test_overwriting_makes_anew_only_what_was_made_otherwise(minimal_net, videos
 def test_a_damaged_or_foreign_file_in_an_outputs_place_is_not_taken_for_it(minimal_net, videos, tmp_path, format):
     output = extract_features(minimal_net, videos / "a.mp4", tmp_path / "out", format=format).done[0].output
     whole = output.read_bytes()
+    shutil.rmtree(tmp_path / "out" / ".receipts")  # so nothing says that the file was ours
     for wrong in (whole[:-9], b"", b"notes of somebody"):
         output.write_bytes(wrong)
         with pytest.raises(OutputExistsError, match="it is damaged, or was not written"):
@@ -317,7 +322,7 @@ def test_killed_half_way_it_keeps_what_is_finished_and_the_next_run_does_the_res
     assert said == f"{6 - len(finished)} done {len(finished)} skipped 0 failed\n"
     assert sorted(after) == outputs(*(f"{seed}.mp4" for seed in range(6)))
     assert {name: after[name] for name in finished} == {name: before[name] for name in finished}
-    assert [path.name for path in (tmp_path / "out").iterdir() if path.is_dir()] == []
+    assert [path.name for path in (tmp_path / "out").iterdir() if path.is_dir()] == [".receipts"]
 
 
 # -- long names ----------------------------------------------------------------------------------------------------

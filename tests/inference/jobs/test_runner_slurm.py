@@ -58,3 +58,22 @@ def test_index_under_torchrun_skips_a_broken_video(slurm, tmp_path):  # noqa: F8
     assert ran.returncode == 0, ran.stderr
     assert "broken.mp4" in ran.stderr
     assert MomentIndex.open(tmp_path / "index").videos == tuple(str(tmp_path / "videos" / name) for name in NAMES)
+
+
+@pytest.mark.parametrize(
+    ("command", "done"),
+    [
+        ("midway-hub features videos", [1, 1, 1, 2]),
+        ("midway-hub features videos/$SLURM_PROCID.mp4 own$SLURM_PROCID.mp4", [2, 2, 2, 2]),
+        ("test $SLURM_PROCID != 2 || midway-hub features videos", [5]),
+    ],
+    ids=["same inputs", "own inputs", "lone process"],
+)
+def test_four_tasks_do_every_video_once(slurm, tmp_path, command, done):  # noqa: F811
+    (tmp_path / "videos" / "broken.mp4").unlink()
+    for rank in range(4):
+        make_video(tmp_path / f"own{rank}.mp4", frames=2)
+    ran = slurm.run("srun", "-n4", "--overcommit", "sh", "-c", " ".join(map(str, [command, *SMALL])))
+    assert ran.returncode == 0, ran.stderr
+    assert sorted(map(int, re.findall(r"(\d) done", ran.stdout))) == done, ran.stderr
+    assert len([*tmp_path.glob("features/*.safetensors")]) == sum(done)

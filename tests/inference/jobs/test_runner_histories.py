@@ -1,0 +1,186 @@
+"""After any history, a plain rerun gives the outputs of a clean run, or it refuses and loses nothing.
+
+`MIDWAY_HUB_HISTORIES=200` runs that many seeds for each command.
+"""
+
+import itertools
+import os
+import random
+import shutil
+import time
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+import torch
+from commands import run_cli
+from extraction import make_video
+from safetensors.numpy import load_file
+from tiny_networks import make_minimal_net
+
+from midway_hub.cli import options
+from midway_hub.inference.jobs.receipts import Receipt
+
+parquet = pytest.importorskip("pyarrow.parquet")
+
+SEEDS = int(os.environ.get("MIDWAY_HUB_HISTORIES", 4))
+EVENTS = 7  # in a history
+COMMANDS = {
+    "features": "-o {out}/all",
+    "motion": "-o {out}/all --format npz",
+    "flow": "-o {out}/all --format flo,kitti",
+    "segment": "-o {out}/all --labels {out}/maps",
+    "embed": "-o {out}/table.parquet",
+    "embed-clip": "-o {out}/table.parquet",
+    "index": "-o {out}/all",
+}
+
+
+@pytest.fixture(scope="module")
+def networks():
+    heads = {
+        "flow_head": {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4},
+        "segmentation_head": {"classes": ["road", "sky"], "palette": [[128, 64, 128], [70, 130, 180]]},
+    }
+    nets = {name: make_minimal_net(target_network="shared", **heads).requires_grad_(False) for name in ("old", "new")}
+    generator = torch.Generator().manual_seed(0)
+    for parameter in nets["new"].parameters():
+        parameter += 0.1 * torch.randn(parameter.shape, generator=generator)
+    return nets
+
+
+def results(folder):
+    """The visible files of a folder, without its record."""
+    return sorted(path for path in Path(folder).rglob("[!.]*.*") if path.is_file() and path.suffix != ".json")
+
+
+def contents(path):
+    """What a file contains, without the times of its input."""
+    if path.suffix == ".parquet":
+        return parquet.read_table(path).to_pydict()
+    if path.suffix == ".npz":
+        with np.load(path) as file:
+            return {name: file[name] for name in file if name != "metadata"}
+    return load_file(path) if path.suffix == ".safetensors" else path.read_bytes()
+
+
+class History:
+    """A folder of videos, a folder of outputs, and what may happen to them."""
+
+    def __init__(self, command, seed):
+        self.command = command
+        self.random = random.Random(f"{command} {seed}")
+        self.numbers = itertools.count(10)
+        self.model = "old"
+        self.may_refuse = False
+        for _ in range(3):
+            self.add_input()
+
+    def call(self, *more, out="out"):
+        Path(out).mkdir(exist_ok=True)
+        arguments = [*COMMANDS[self.command].format(out=out).split(), "-m", self.model, "--size", 32, "--batch", 1]
+        ran = run_cli(self.command, "videos", *arguments, *more)
+        assert ran.exception is None or isinstance(ran.exception, SystemExit), ran.exception
+        time.sleep(0.02)  # so that what happens next has a later time, on any file system
+        return ran
+
+    def video(self):
+        return self.random.choice(sorted(Path("videos").iterdir()))
+
+    def write_video(self, path):
+        make_video(path, frames=6 if self.command == "index" else 3, size=(32, 32), seed=next(self.numbers))
+
+    # Events
+
+    def run(self, *more):
+        self.call(*more)
+
+    def run_some_shards(self, *more):
+        count = self.random.randint(2, 4)
+        for shard in self.random.sample(range(count), self.random.randint(1, 2)):
+            self.call("--shard", f"{shard}/{count}", *more)
+
+    def run_and_stop(self, *more):
+        """Press Ctrl+C when a file has been written, before or after it gets its receipt."""
+        calls = itertools.count(-self.random.randrange(6))
+        add = Receipt.add
+
+        def add_or_stop(receipt, files):
+            if not next(calls):
+                raise KeyboardInterrupt
+            add(receipt, files)
+            if not next(calls):
+                raise KeyboardInterrupt
+
+        with patch.object(Receipt, "add", add_or_stop):
+            self.call(*more)
+
+    def overwrite(self):
+        self.model = "new" if self.model == "old" else "old"
+        self.may_refuse |= self.command not in ("flow", "segment")
+        self.random.choice([self.run, self.run_some_shards, self.run_and_stop])("--overwrite")
+
+    def add_input(self):
+        self.write_video(Path(f"videos/{next(self.numbers)}.mp4"))
+
+    def remove_input(self):
+        if len([*Path("videos").iterdir()]) > 2:
+            self.video().unlink()
+            self.may_refuse |= self.command.startswith("embed")  # the table may have the only copy of its rows
+
+    def change_input(self):
+        self.write_video(self.video())
+        self.may_refuse = True
+
+    def copy_inputs(self):
+        shutil.copytree(Path("videos").rename("archive"), "videos", copy_function=shutil.copyfile)
+        shutil.rmtree("archive")
+
+    def lose_output(self):
+        if files := results("out"):
+            self.random.choice(files).unlink()
+
+    def damage_output(self):
+        if files := results("out"):
+            file = self.random.choice(files)
+            data = file.read_bytes()
+            start = self.random.randrange(len(data) + 1)
+            file.write_bytes(
+                self.random.choice([data[:start], (data[:start] + bytes(40) + data[start + 40 :])[: len(data)]])
+            )
+            self.may_refuse |= self.command not in ("flow", "segment")  # without a receipt, it may be somebody else's
+
+
+RUNS = [History.run, History.run_some_shards, History.run_and_stop]
+CHANGES = [History.add_input, History.remove_input, History.change_input, History.copy_inputs]
+LOSSES = [History.lose_output, History.damage_output]
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("command", COMMANDS)
+def test_rerun_equals_a_clean_run_or_refuses(command, seed, networks, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(options, "_load", lambda name, **_: (name, networks[name]))
+    history = History(command, seed)
+    events = [
+        history.random.choice(RUNS),
+        *history.random.choices([*RUNS, *CHANGES, *LOSSES, *[History.overwrite] * 2], k=EVENTS),
+    ]
+    story = " ".join(event.__name__ for event in events)
+    for event in events:
+        event(history)
+
+    before = {path: path.read_bytes() for path in results("out")}
+    last = history.call()
+    if last.exit_code:
+        assert history.may_refuse, f"{story}: {last.output}"
+        assert "--overwrite" in last.output, f"{story}: {last.output}"
+        assert {path: path.read_bytes() for path in before} == before, story
+        assert history.call("--overwrite").exit_code == 0, story
+
+    assert history.call(out="clean").exit_code == 0
+    assert len(results("clean")) >= 2
+    for path in results("clean"):
+        np.testing.assert_equal(contents("out" / path.relative_to("clean")), contents(path), err_msg=story)
