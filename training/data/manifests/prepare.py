@@ -24,6 +24,7 @@ from midway_hub.media.video import VideoError, open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.manifests import Row, read_manifest, urls_of
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint, check_timeline
+from midway_hub.training.data.segmentation.coco_panoptic import CLASSES
 
 logger = logging.getLogger("midway_hub")
 
@@ -64,12 +65,13 @@ def prepare_manifest(
     rows = read_manifest(name)
     dataset = CocoFiles(coco, downloads=out)
     folder = out / name
+    values = _label_values(name)
 
     failures = {}
     for done, row in enumerate(rows, start=1):
         try:
             if row["source"] == "coco":
-                _write_labelled_image(row, folder, dataset, things_only=name == "coco_things")
+                _write_labelled_image(row, folder, dataset, values)
             elif "seconds" in row:
                 _write_clip(row, folder)
             else:
@@ -154,7 +156,7 @@ def _reporting_damage(archive: Path | str) -> Iterator[None]:
         raise OSError(f"{archive} is damaged: {error}; delete it to download it again") from error
 
 
-def _write_labelled_image(row: Row, folder: Path, dataset: CocoFiles, *, things_only: bool) -> None:
+def _write_labelled_image(row: Row, folder: Path, dataset: CocoFiles, values: np.ndarray) -> None:
     image_path = folder / "images" / f"{row['name']}.jpg"
     labels_path = folder / "labels" / f"{row['name']}.png"
     if image_path.is_file() and labels_path.is_file():
@@ -167,15 +169,26 @@ def _write_labelled_image(row: Row, folder: Path, dataset: CocoFiles, *, things_
     label_size = read_picture(label_map, "its label map").shape[:2]
     if label_size != pixels.shape[:2]:
         raise ValueError(f"its label map has the size {label_size}, expected {pixels.shape[:2]}")
-    if things_only:
-        label_map = _without_stuff(label_map)
+    if not np.array_equal(values, np.arange(len(values))):
+        label_map = _relabelled(label_map, values)
     _write_file(labels_path, label_map)
     _write_file(image_path, image)
 
 
-def _without_stuff(label_map: bytes) -> bytes:
-    labels = np.array(Image.open(io.BytesIO(label_map)))
-    labels[labels >= FIRST_STUFF] = UNLABELLED
+def _label_values(manifest: str) -> np.ndarray:
+    """Return the label (256,) uint8 that each value of COCO-Stuff's maps gets in the data of a manifest."""
+    values = np.arange(256, dtype=np.uint8)
+    if manifest.startswith("coco133"):
+        values[:] = UNLABELLED
+        for label, merged in enumerate(CLASSES.values()):
+            values[[*merged]] = label
+    if manifest.endswith("_things"):
+        values[FIRST_STUFF:] = UNLABELLED
+    return values
+
+
+def _relabelled(label_map: bytes, values: np.ndarray) -> bytes:
+    labels = values[np.array(Image.open(io.BytesIO(label_map)))]
     file = io.BytesIO()
     Image.fromarray(labels).save(file, "PNG")
     return file.getvalue()

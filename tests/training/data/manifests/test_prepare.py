@@ -30,6 +30,7 @@ LABELS = np.repeat([[0, 90, 91, 156]], 4, axis=0).astype(np.uint8)
 MANIFESTS = {
     "coco_stuff": "name\tsource\tlicence\n1\tcoco\tCC-BY-2.0\n2\tcoco\tCC-BY-NC-2.0\n",
     "coco_things": "name\tsource\tlicence\n2\tcoco\tCC-BY-NC-2.0\n",
+    **dict.fromkeys(("coco133", "coco133_things"), "name\tsource\tlicence\n1\tcoco\tCC-BY-2.0\n"),
     "photographs": "name\tsource\tlicence\n1\topen_images\tCC-BY-2.0\n2\topen_images\tCC-BY-2.0\n",
     "clips": "name\tsource\tlicence\tpath\tstart\tseconds\twidth\theight\n"
     "walk\tgithub\tCC0-1.0\tclip.mp4\t0.5\t0.2\t128\t96\nsmall\tgithub\tMIT\tclip.mp4\t0\t0.2\t64\t48\n",
@@ -109,6 +110,19 @@ def test_labels_of_things_have_no_stuff(server):
     assert server.requests.count("/maps.zip") == 1
 
 
+@pytest.mark.parametrize(("name", "labels"), [("coco133", [0, 255, 80, 118]), ("coco133_things", [0, 255, 255, 255])])
+def test_labels_are_merged_into_the_panoptic_classes(server, name, labels):
+    assert prepare_manifest(name, Path("data")) == {}
+    assert np.asarray(Image.open(f"data/{name}/labels/1.png"))[0].tolist() == labels
+
+
+def test_long_flow_training_uses_only_free_images():
+    inputs = read_chain("midway_pico_flow_v3").inputs.values()
+    rows = [row for each in inputs for row in read_manifest(each.prepared.parts[0])]
+    assert {row["licence"] for row in rows} == {"CC-BY-2.0", "CC-BY-SA-2.0", "no known restrictions"}
+    assert len({row["name"] for row in rows}) == len(rows)  # so the held-out images are not trained on
+
+
 def test_clips_are_cut_and_scaled(server):
     assert prepare_manifest("clips", Path("data")) == {}
     with open_video("data/clips/walk.mp4") as video:
@@ -156,7 +170,15 @@ def test_unreachable_source_stops_at_once(server):
 def test_manifests_match_the_cards():
     rows = {name: read_manifest(name) for name in list_manifests()}
     counts = {name: len({row["name"] for row in each}) for name, each in rows.items()}
-    assert counts == {"clips": 33, "coco_stuff": 154, "coco_things": 300, "coco_held_out": 45, "photographs": 700}
+    assert counts == {
+        "clips": 33,
+        "coco_stuff": 154,
+        "coco_things": 300,
+        "coco_held_out": 45,
+        "photographs": 700,
+        "coco133": 620,
+        "coco133_things": 75,
+    }
     assert all(urls_of(row) and row["fingerprint"] for each in rows.values() for row in each)
     assert all(row["timeline"] and "/HEAD/" not in row["path"] for row in rows["clips"])
 
