@@ -183,13 +183,17 @@ class Batcher:
         with closing(self.map_clips(compute, [frames])) as clips:
             yield from next(clips)
 
+    def decode_ahead(self, frames: Iterable[Frame]) -> Generator[Frame]:
+        """Pass on the frames of one clip, read as `map_clips` reads them."""
+        return (frame for frame, _ in self.map_clip(iter, frames))
+
     def run_on_clip(self, compute: Callable[[Iterator[Frame]], Iterable[R]], clip: Clip) -> Iterator[R]:
         """Do as `map_clip` for a tracker, which is called at once, and may also read the clip by itself.
 
         If memory runs out, it is called anew with smaller batches, unless the clip can be read only once.
         """
-        frames = self.map_clip(iter, clip)
-        results = iter(compute(frame for frame, _ in frames))
+        frames = self.decode_ahead(clip)
+        results = iter(compute(frames))
 
         def restarting() -> Iterator[R]:
             nonlocal frames, results
@@ -204,8 +208,8 @@ class Batcher:
                 except Exception as error:
                     if not (self._shrink_after(error) and clip.count):
                         raise
-                frames = self.map_clip(iter, clip)
-                results = islice(compute(frame for frame, _ in frames), returned, None)
+                frames = self.decode_ahead(clip)
+                results = islice(compute(frames), returned, None)
 
         return restarting()
 

@@ -93,8 +93,11 @@ def claim_sources(
         stored = read_json(folder / record, keys=("sources",))
     sampled = stored.get(IDENTITY, {}).get("files", {})
 
-    files = {name: files_identity(receipt.inputs) for name, receipt in receipts.items()}
     made_of = {name: fingerprint_files(receipt.inputs) for name, receipt in receipts.items()}
+    files = {}
+    for name, receipt in receipts.items():
+        is_unchanged = name in sampled and stored["sources"].get(name) == made_of[name] and receipt.has_same_input
+        files[name] = sampled[name] if is_unchanged else files_identity(receipt.inputs)
     claim_folder(
         folder,
         record,
