@@ -27,7 +27,6 @@ import torch
 from filelock import FileLock, Timeout
 
 from midway_hub._utils.installation import versions_of
-from midway_hub._utils.launch import current_launch
 from midway_hub.media.files import (
     IS_WINDOWS,
     DamagedFileError,
@@ -300,12 +299,7 @@ class Lock:
             process = f"process {owner['pid']} on {owner['host']} since {owner['since']}"
         except (ValueError, KeyError, TypeError):
             process = "another process"
-        message = f"{self._path.parent} is in use by {process}: wait for it, stop it, or choose another run directory"
-        if current_launch().world_size > 1:
-            message += (
-                ". If the processes of this launch should train one run, add engine.devices=auto engine.nodes=auto"
-            )
-        return message
+        return f"{self._path.parent} is in use by {process}: wait for it, stop it, or choose another run directory"
 
 
 # Status and history of a run
