@@ -84,8 +84,11 @@ class DynamicsLevel(nn.Module):
 class Dynamics(nn.Module):
     """Motion latents between two frames, and the target's features predicted from the source's (paper Figure 2)."""
 
+    _is_ema = True  # for pickles of earlier releases
+
     def __init__(self, config: MidwayConfig) -> None:
         super().__init__()
+        self._is_ema = config.target_network == "ema"
         self.stored_grid = config.grid_size
         self.target_gradient = config.target_network == "shared"
         self.refinement = config.refinement
@@ -108,7 +111,7 @@ class Dynamics(nn.Module):
         """Keep gradients from training the moving averages. While these are frozen, they may pass to the frames."""
         if self.target_gradient:
             return nullcontext()
-        return torch.no_grad() if self.target_embed.weight.requires_grad else without_gradients()
+        return without_gradients() if self._is_ema and not self.target_embed.weight.requires_grad else torch.no_grad()
 
     def _positions(self, grid: tuple[int, int]) -> tuple[Tensor, Tensor]:
         both = self.position_embedding.unflatten(1, (2, -1))[0]

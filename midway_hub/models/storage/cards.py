@@ -138,7 +138,7 @@ def _head_sections(config: dict[str, Any]) -> list[str]:
 def head_facts(config: dict[str, Any]) -> dict[str, str]:
     """Describe a saved head from its `config.json`: its type, and which networks it attaches to."""
     properties = _describe_heads(config)
-    if reads := config.get("reads"):
+    if reads := [module for module in config.get("reads") or () if module != "position_resizing"]:
         return {**properties, "attaches to": f"a network with the {', '.join(reads)} that it was trained on"}
     return {**properties, "attaches to": "any network (the head uses pixels only)"}
 
