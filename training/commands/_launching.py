@@ -43,7 +43,8 @@ def suggesting_a_command(run: TrainingRun, name: str, target: str, overrides: Se
     from midway_hub.training.engine.cluster import LaunchError, srun_command
 
     try:
-        yield
+        with _explaining_collisions(run):
+            yield
     except LaunchError as error:
         kept = [redacted(each) for each in overrides if not each.startswith(("engine.devices=", "engine.nodes="))]
         if error.launcher is None and not run.longer:  # only `resume` extends a run
@@ -55,6 +56,22 @@ def suggesting_a_command(run: TrainingRun, name: str, target: str, overrides: Se
             launcher = error.launcher or srun_command(error.devices, error.nodes)
             command = f"{launcher} {MODULE} {shlex.join(arguments)}"
         raise ValueError(f"{error}. For one run on all of them:\n  {command}") from error
+
+
+@contextlib.contextmanager
+def _explaining_collisions(run: TrainingRun) -> Iterator[None]:
+    """Turn the error of a directory's lock into a `LaunchError`, if several tasks each train a run of their own."""
+    from midway_hub.training.engine.cluster import external_launch, mismatch_error
+    from midway_hub.training.engine.processes import processes_wanted
+    from midway_hub.training.engine.run_directory import RunDirectoryInUseError
+
+    try:
+        yield
+    except RunDirectoryInUseError as error:
+        launch = external_launch()
+        if launch is None or launch.world_size == processes_wanted(run.engine):
+            raise
+        raise mismatch_error(f"{error}. This run needs 1 process", launch) from error
 
 
 def fail_with_other_nodes(run_dir: Path) -> None:

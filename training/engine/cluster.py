@@ -91,7 +91,7 @@ def check_launch(devices: int, nodes: int, accelerator: str, *, distributed: boo
     if launch := external_launch():
         is_sweep = required == 1 and not distributed
         if launch.world_size != required and not is_sweep:
-            raise _mismatch_error(request, launch)
+            raise mismatch_error(request, launch)
         _check_gpus(launch, devices, accelerator)
     elif nodes > 1 and (current_allocation() or not _started_on_every_node()):
         in_slurm = current_allocation() is not None or "SLURM_JOB_ID" in os.environ
@@ -111,7 +111,7 @@ def check_launch(devices: int, nodes: int, accelerator: str, *, distributed: boo
             )
 
 
-def _mismatch_error(request: str, launch: Launch) -> LaunchError:
+def mismatch_error(request: str, launch: Launch) -> LaunchError:
     """Return the error for a wrong number of processes, with the settings that use those that were started."""
     nodes = launch.nodes
     devices = launch.world_size // nodes

@@ -1,13 +1,14 @@
 """The commands that are printed when a run is started in the wrong way, and runs on nodes without a shared folder."""
 
 import shlex
+from unittest.mock import patch
 
 import pytest
 from processes import Python, torchrun_environments
 from training_runs import command
 
 from midway_hub.training.configuration.text import dump_yaml
-from midway_hub.training.engine.run_directory import CONFIG
+from midway_hub.training.engine.run_directory import CONFIG, Lock, RunDirectoryInUseError
 from midway_hub.training.runs.pretraining_config import load_config
 
 
@@ -19,13 +20,14 @@ def suggested(errors: str) -> list[str]:
 def test_colliding_workers_get_the_right_command(tmp_path, monkeypatch):
     for name, value in torchrun_environments(2)[0].items():
         monkeypatch.setenv(name, value)
-    code, _, errors = command("pretrain", "smoke", "steps=3", "--run-dir", tmp_path / "run")
+    with patch.object(Lock, "acquire", side_effect=RunDirectoryInUseError("the other worker has the lock")):
+        code, _, errors = command("pretrain", "smoke", "steps=3", "--run-dir", tmp_path / "run")
     assert code == 1
     assert suggested(errors) == [
         *["torchrun", "--nproc-per-node", "2", "-m", "midway_hub.training", "pretrain", "smoke", "steps=3"],
         *["engine.devices=2", "engine.nodes=1", "--run-dir", str(tmp_path / "run")],
     ]
-    assert not (tmp_path / "run").exists()
+    assert not (tmp_path / "run" / CONFIG).exists()
 
 
 def test_resume_of_two_nodes_suggests_submit(tmp_path, monkeypatch):

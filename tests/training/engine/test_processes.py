@@ -36,9 +36,9 @@ def job(tmp_path):
         ({**FOUR_TASKS, "SLURM_STEP_NUM_TASKS": "2"}, {"devices": 4}, "need 4 processes.*started 2"),
         ({**FOUR_TASKS, "SLURM_NNODES": "2", "SLURM_NTASKS": "8"}, {}, "need 8 processes.*started 1.*srun"),
         ({**FOUR_TASKS, "SLURM_STEP_NUM_TASKS": "3", "SLURM_NNODES": "2"}, {}, "started 3.*2 nodes"),
-        ({**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_JOB_NAME": "interactive"}, {"devices": 1}, "engine.devices=4"),
+        ({**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_JOB_NAME": "interactive"}, {"devices": 2}, "engine.devices=4"),
         ({"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}, {"devices": 4}, "started 2"),
-        ({"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}, {"devices": 1}, "engine.devices=2"),
+        ({"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"}, {"devices": 3}, "engine.devices=2"),
         ({}, {"nodes": 2}, "need 2 processes.*started 1.*submit"),
     ],
 )
