@@ -234,7 +234,8 @@ class ArrayJob:
 
     def has_finished(self, source: Source) -> bool:
         """Return whether any process has finished a source with this job's request."""
-        return is_finished(self, self._task(source))
+        task = self._task(source)
+        return not task.conflict and is_finished(self, task)
 
     def _task(self, source: Source) -> ArrayTask:
         output = self.output_of(source)

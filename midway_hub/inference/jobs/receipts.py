@@ -24,6 +24,7 @@ from midway_hub.media.finding import files_in
 
 RECEIPTS = ".receipts"  # a folder among the outputs
 CHUNK_BYTES = 2**20
+KEPT_ENTRIES = 2  # that a receipt has in memory while it is not in use
 
 logger = logging.getLogger("midway_hub")
 
@@ -35,6 +36,13 @@ class _Entry(NamedTuple):
     times: str
     checksum: int
     variant: str
+
+
+class _Listing(NamedTuple):
+    """The files of a receipt, by their paths relative to the output folder."""
+
+    entries: dict[str, _Entry]  # all that were written
+    outputs: list[str]  # those with which the source was finished
 
 
 class Receipt:
@@ -58,19 +66,14 @@ class Receipt:
         self.trusts_unlisted = False
         self.inputs = [file for path in inputs for file in (files_in(path) if path.is_dir() else [path])]
         self._folder = folder
-        self._file = folder / RECEIPTS / f".{hashed_name(name)}"
+        self._file = folder.joinpath(RECEIPTS, f".{hashed_name(name)}")
         self._name = name
         self._request = request
         self._selection = selection
         self._stamp = _stamp(self.inputs)
-        self._is_verified = False
 
-        self._stored: dict[str, Any] = {}
-        self._entries: dict[str, _Entry] = {}
-        with suppress(FileNotFoundError, NotADirectoryError):
-            for line in self._file.read_bytes().splitlines():
-                with suppress(ValueError, TypeError, AttributeError):  # it was cut off
-                    self._apply(json.loads(line))
+        self._stored, self._listing = self._read()
+        self._drop_long_listing()
         stored_request = self._stored.pop("request", None)
         self._exists = stored_request is not None
         self._has_request = self._exists and (
@@ -90,6 +93,7 @@ class Receipt:
             return False
         if self._has_request:
             self._append({"stamp": self._stamp, "contents": self._contents})  # so that it is read only once
+            self._drop_long_listing()
         return True
 
     @property
@@ -107,21 +111,22 @@ class Receipt:
         """What was passed to `finish`."""
         return self._stored.get("summary", {})
 
-    def is_finished(self) -> bool:
-        """Return whether all outputs were written, and are as they were then."""
+    def is_finished(self, besides: Iterable[Path] = ()) -> bool:
+        """Return whether all outputs were written, and all `besides` some are as they were then."""
         if not self.is_current or self._stored.get("finished") != self._selection:
             return False
-        self._is_verified = self._is_verified or all(map(self._is_intact, self._stored["outputs"]))
-        return self._is_verified
+        are_intact = all(map(self._is_intact, set(self._listing.outputs) - set(map(self._key, besides))))
+        self._drop_long_listing()
+        return are_intact
 
     def lists(self, path: Path) -> bool:
         """Return whether a file was written for this request and input, whatever has become of it."""
-        return self.is_current and self._key(path) in self._entries
+        return self.is_current and self._key(path) in self._listing.entries
 
     def has(self, path: Path, variant: str = "") -> bool:
         """Return whether a file is there and intact; `variant` is as for `add`. One that is not listed is read."""
         if self.lists(path):
-            is_intact = self._entries[self._key(path)].variant == variant and self._is_intact(self._key(path))
+            is_intact = self._listing.entries[self._key(path)].variant == variant and self._is_intact(self._key(path))
         elif not self.trusts_unlisted or self._replaces_outputs:
             return False
         elif is_intact := is_readable(path):
@@ -133,7 +138,9 @@ class Receipt:
     def edited(self) -> list[Path]:
         """Return the outputs that were changed on purpose: unlike damaged ones, they are valid at another size."""
         resized = []
-        for key, entry in self._entries.items() if self.is_current and self._stored.get("finished") is not None else ():
+        for key, entry in (
+            self._listing.entries.items() if self.is_current and self._stored.get("finished") is not None else ()
+        ):
             with suppress(OSError):  # it is lost
                 if (self._folder / key).stat().st_size != entry.size:
                     resized.append(self._folder / key)
@@ -159,7 +166,7 @@ class Receipt:
         for path, variant in files.items():
             status = path.stat()
             key = self._key(path)
-            known = self._entries.get(key)
+            known = self._listing.entries.get(key)
             if known is None or (known.size, known.times, known.variant) != (status.st_size, _times(status), variant):
                 entries[key] = _Entry(status.st_size, _times(status), _checksum(path), variant)
         self._append({"files": entries, "finished": None})
@@ -167,6 +174,7 @@ class Receipt:
     def finish(self, files: Iterable[Path], **summary: Any) -> None:
         """Record that these files, which have been added, are all outputs of the source."""
         self._append({"finished": self._selection, "outputs": [*map(self._key, files)], "summary": summary})
+        self._drop_long_listing()
 
     # Helpers
 
@@ -191,7 +199,7 @@ class Receipt:
             "contents": self._contents,
             "replaces": self._exists,
         }
-        self._entries = {}
+        self._listing = _Listing({}, [])
         self._file.parent.mkdir(exist_ok=True)
         with whole_file(self._file, durable=False) as partial:
             partial.write_text(json.dumps({**self._stored, "request": self._request}), encoding="ascii")
@@ -200,14 +208,28 @@ class Receipt:
     def _append(self, line: dict[str, Any]) -> None:
         with explain_full_disk(self._folder), self._file.open("ab") as file:
             file.write(f"\n{json.dumps(line)}".encode())
-        self._apply(line)
+        _apply(line, self._stored, self._listing)
 
-    def _apply(self, line: dict[str, Any]) -> None:
-        self._entries |= {key: _Entry(*entry) for key, entry in line.pop("files", {}).items()}
-        self._stored |= line
+    def _read(self) -> tuple[dict[str, Any], _Listing]:
+        stored: dict[str, Any] = {}
+        listing = _Listing({}, [])
+        with suppress(FileNotFoundError, NotADirectoryError):
+            for line in self._file.read_bytes().splitlines():
+                with suppress(ValueError, TypeError, AttributeError):  # it was cut off
+                    _apply(json.loads(line), stored, listing)
+        return stored, listing
+
+    @cached_property
+    def _listing(self) -> _Listing:
+        return self._read()[1]
+
+    def _drop_long_listing(self) -> None:
+        """Free the list of files until it is needed again. A job has all of its receipts, and flow a file per frame."""
+        if len(self._listing.entries) > KEPT_ENTRIES:
+            del self._listing
 
     def _is_intact(self, key: str) -> bool:
-        entry = self._entries.get(key)
+        entry = self._listing.entries.get(key)
         path = self._folder / key
         try:
             status = path.stat()
@@ -238,6 +260,14 @@ def relative_name(path: Path, folder: Path) -> str:
 def hashed_name(text: str) -> str:
     """Return a file name that stands for any text."""
     return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:32]
+
+
+def _apply(line: dict[str, Any], stored: dict[str, Any], listing: _Listing) -> None:
+    """Add a line of a receipt to what the lines before it have said."""
+    listing.entries.update({key: _Entry(*entry) for key, entry in line.pop("files", {}).items()})
+    if "outputs" in line:
+        listing.outputs[:] = line.pop("outputs")
+    stored |= line
 
 
 def _times(status: os.stat_result) -> str:

@@ -203,6 +203,9 @@ def is_finished(job: Job[TaskT], task: TaskT) -> bool:
         return False
     if receipt.is_finished():
         return True
+    if not job.overwrite and (edited := receipt.edited()):
+        logger.warning("keeping %s, edited since this command wrote it", some_of([*map(str, edited)]))
+        return receipt.is_finished(besides=edited)
     if not task.output.exists():
         return False
 

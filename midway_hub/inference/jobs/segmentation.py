@@ -184,7 +184,8 @@ class LabelJob:
             tasks.append(LabelTask(source, self.folder / file, receipts[source.name], labels))
         if not tasks:
             return []
-        self._refuse_overwriting_inputs(tasks, self.sources if self.overwrite else self.sources[share])
+        if pending := [task for task in tasks if self.overwrite or not receipts[task.source.name].is_finished()]:
+            self._refuse_overwriting_inputs(pending, self.sources if self.overwrite else self.sources[share])
 
         claim_sources(
             self.folder,
@@ -193,7 +194,7 @@ class LabelJob:
             self.request,
             overwrite=self.overwrite,
             others=[name for name in self.names if name not in receipts],
-            unprocessed=[task.source.name for task in tasks if not task.output.exists()],
+            unprocessed=[task.source.name for task in pending if not task.output.exists()],
         )
         if self.maps is not None:
             output_folder(self.maps)

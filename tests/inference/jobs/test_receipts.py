@@ -71,6 +71,9 @@ def test_edited_output_is_not_replaced(run):
     file = Path("out/00001.png")
     Image.new("RGB", (32, 32)).save(file)
     edited = file.read_bytes()
+    assert (run("flow", "--format", "png")[0], file.read_bytes()) == (0, edited)
+
+    Path("out/00000.png").unlink()
     code, facts, _ = run("flow", "--format", "png")
     assert (code, file.read_bytes()) == (1, edited)
     assert file.name in str(facts["failed"])
