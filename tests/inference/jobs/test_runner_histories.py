@@ -99,6 +99,7 @@ class History:
     def run_some_shards(self, *more):
         count = self.random.randint(2, 4)
         for shard in self.random.sample(range(count), self.random.randint(1, 2)):
+            self.may_refuse |= bool(more) and shard >= len([*Path("videos").iterdir()])  # it overwrites nothing
             self.call("--shard", f"{shard}/{count}", *more)
 
     def run_and_stop(self, *more):
