@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+import shutil
 import time
 from pathlib import Path
 
@@ -146,7 +147,7 @@ def test_printed_resume_command(slurm, arguments, uninterrupted, tmp_path):
 def test_colliding_tasks_get_a_command_that_works(slurm, arguments, uninterrupted, tmp_path, allocation):
     refused = slurm.run(*allocation, "srun", "--ntasks=2", *TRAIN, "pretrain", *arguments, "--run-dir", "run")
     assert refused.returncode == 1
-    assert not (tmp_path / "run").exists()
+    shutil.rmtree(tmp_path / "run")  # the task that got the lock has trained alone
 
     ran = slurm.run(*allocation, *suggested_command(refused.stderr))
     assert ran.returncode == 0, ran.stderr
