@@ -81,6 +81,7 @@ midway_dinov2 = _entry("midway_dinov2", "The predecessor of `midway_dinov2_v2`; 
 midway_dinov2_v2 = _entry(
     "midway_dinov2_v2", "Features, motion, flow and segmentation of real footage; downloads DINOv2-small."
 )
+midway_dinov2_v3 = _entry("midway_dinov2_v3", "`midway_dinov2_v2` with 133 classes; downloads DINOv2-small.")
 midway_dino_s16 = _entry("midway_dino_s16", "The paper's dynamics for real footage, with heads; downloads DINO.")
 midway_vits_flow = _entry(
     "midway_vits_flow",

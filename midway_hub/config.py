@@ -213,7 +213,7 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         )
         if self.segmentation_head is not None:
             kwargs.pop("num_labels", None)
-            kwargs.update(_label_maps(self.segmentation_head["classes"]))
+            kwargs.update(_label_maps(head_config("segmentation", self.segmentation_head).class_set().names))
         super().__init__(**kwargs)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -311,7 +311,8 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         others = {name: numbers for name, numbers in (self.head_normalisation or {}).items() if name != task}
         config.head_normalisation = others or None
         if task == "segmentation":
-            config.update(_label_maps(DEFAULT_LABELS if values is None else values["classes"]))
+            names = DEFAULT_LABELS if values is None else head_config(task, values).class_set().names
+            config.update(_label_maps(names))
         config.check_numbers()
         return config
 

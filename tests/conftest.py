@@ -18,6 +18,7 @@ from midway_hub._utils.telemetry import disable_telemetry
 pytest_plugins = ["hub_fixtures", "slurm", "speedups"]
 
 disable_telemetry()  # tests import ONNX Runtime and OpenVINO themselves
+os.environ["MIDWAY_HUB_ORGANISATION"] = ""  # whatever `make configure` has set
 os.environ["CI"] = "true"  # which older releases of OpenVINO read instead
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -32,7 +32,8 @@ EXTRAS = {
 """Extras by the name that a package is imported by."""
 
 
-SOURCE = "git+https://github.com/org/midway"  # where pip finds this package, which is not on PyPI
+REPOSITORY = "org/midway"  # on GitHub; `make configure` sets it
+SOURCE = f"git+https://github.com/{REPOSITORY}"  # where pip finds this package
 REINSTALL = f"pip install --force-reinstall --no-deps {SOURCE} (in a clone, replace the URL with '.')"
 
 

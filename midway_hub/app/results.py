@@ -15,6 +15,7 @@ from midway_hub.inference.object_files import ObjectFile
 from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
+from midway_hub.models.default_heads import default_head_name
 from midway_hub.registry import list_models
 from midway_hub.visualization.names import drawable_names
 
@@ -52,7 +53,7 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool) 
     with session.lock:
         clip, model = session.clip, session.model
         numbers = figures.film_numbers(clip, *session.frames, 1 if estimator == COARSE else figures.FILM_FRAMES)
-    if estimator == HEAD and not model.net.has_flow_head:
+    if estimator == HEAD and not model.net.has_flow_head and not default_head_name(model.net, "flow"):
         raise ValueError(f"{model.name} has no flow head. Choose one of: {', '.join(list_models(task='flow'))}")
 
     with session.uploads.result_folder("flow") as folder:

@@ -1,12 +1,14 @@
 """Fetch everything that a model needs, so that it then loads offline."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from midway_hub import registry
+from midway_hub.hub.connection import WeightsAccessError, WeightsNotFoundError
 from midway_hub.hub.local_files import segmenter_folder
 from midway_hub.hub.weight_files import CONFIG, OTHER_MODEL_TYPES, read_object, stored_type
-from midway_hub.models.storage.resolving import resolve_part
+from midway_hub.models.storage.resolving import resolve_part, resolve_published_head
 
 
 def prefetch(name: str, *, revision: str | None = None, cache_dir: Path | None = None) -> dict[str, Any]:
@@ -19,7 +21,8 @@ def prefetch(name: str, *, revision: str | None = None, cache_dir: Path | None =
         cache_dir: Where downloads are kept; default: the Hugging Face cache.
 
     Returns:
-        `source`, `directory`, `commit`, `sha256` and `converted`, and `encoder` for a checkpoint with an external one.
+        `source`, `directory`, `commit`, `sha256` and `converted`, `encoder` for a checkpoint with an external one,
+        and `segmentation head` for one whose default head is published.
 
     Raises:
         OSError: A file could not be downloaded, or is damaged.
@@ -51,7 +54,20 @@ def prefetch(name: str, *, revision: str | None = None, cache_dir: Path | None =
     )
     if encoder := read_object(resolved.directory / CONFIG).get("encoder"):
         summary["encoder"] = _prefetch_encoder(encoder, cache_dir)["source"].removeprefix("encoder ")
+    if resolved.kind == "registry name" and (head := _prefetch_default_head(resolved.name, cache_dir)):
+        summary["segmentation head"] = head
     return summary
+
+
+def _prefetch_default_head(name: str, cache_dir: Path | None) -> str | None:
+    """Fetch a checkpoint's default segmentation head if it is published, and return its source."""
+    head = registry.get_entry(name).default_heads.get("segmentation")
+    if head not in registry.COMPLETED:
+        return None
+    with suppress(WeightsNotFoundError, WeightsAccessError):
+        if (files := resolve_published_head(head, cache_dir=cache_dir)) is not None:
+            return files.source
+    return None
 
 
 def _prefetch_encoder(source: Any, cache_dir: Path | None) -> dict[str, Any]:

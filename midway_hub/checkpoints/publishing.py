@@ -1,21 +1,27 @@
 """Publishing this project's checkpoints on the Hub, each with its card in a repository of its name."""
 
+import logging
 import re
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from huggingface_hub import HfApi, RepoFile, constants
 
+from midway_hub._utils.plugins import REPOSITORY, SOURCE
 from midway_hub._utils.version import __version__
-from midway_hub.hub.completed import TRIAL, completed_folder
+from midway_hub.hub.completed import HEAD_FOLDER, TRIAL, completed_folder
+from midway_hub.hub.connection import WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError
 from midway_hub.hub.credits import origins_of, write_credits
-from midway_hub.hub.weight_files import CARD, CREDITS, hash_file
+from midway_hub.hub.weight_files import CARD, CREDITS, HEADS, hash_file
+from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.storage.cards import card_of
-from midway_hub.models.storage.resolving import resolve
+from midway_hub.models.storage.resolving import resolve, resolve_heads
 from midway_hub.models.storage.upload import checkpoint_files, commit_operations, hub_client, name_repository
-from midway_hub.registry import COMPLETED, RegisteredName, own_models
+from midway_hub.registry import COMPLETED, PREDECESSORS, TOYS, RegisteredName, get_entry, own_models
+
+logger = logging.getLogger("midway_hub")
 
 
 @dataclass(frozen=True)
@@ -33,15 +39,17 @@ class Publication:
     changed: bool
 
 
-def publish(organisation: str, *, private: bool | None = None) -> Iterator[Publication]:
-    """Upload every checkpoint that this project made, with the stored token. Repeating it makes no new commits.
+def publish(organisation: str, *, private: bool | None = None, superseded: bool = True) -> Iterator[Publication]:
+    """Upload this project's checkpoints and the authors', with the stored token. Repeating it makes no new commits.
 
     The weight files are uploaded as they are in the package; those of a composition become the shards of one
-    checkpoint. The authors' checkpoints are uploaded only as `complete` has completed them on this machine.
+    checkpoint. The authors' checkpoints are uploaded as they were converted, and also as `complete` has completed them
+    on this machine. One that cannot be downloaded is left out, with a warning.
 
     Args:
         organisation: The organisation or user on the Hub that owns the repositories.
         private: Whether newly created repositories are private; by default the owner's setting.
+        superseded: Whether to include the toys and the predecessors.
 
     Yields:
         Each checkpoint, once its repository is up to date.
@@ -59,48 +67,92 @@ def publish(organisation: str, *, private: bool | None = None) -> Iterator[Publi
                 "again without them, or delete that folder"
             )
 
-    for name in own_models():
+    names = [name for name in own_models() if superseded or name not in (*PREDECESSORS, *TOYS)]
+    for name in (*names, *COMPLETED.values(), *COMPLETED):
         repo_id = f"{organisation}/{name}"
-        resolved = resolve(RegisteredName(name))
-        with hub_client(repo_id, None) as api, tempfile.TemporaryDirectory() as temporary:
-            folder = Path(temporary)
-            (folder / CARD).write_bytes(hub_card(name, organisation).encode())
-            write_credits(folder, origins_of(resolved, name))
-            files = {**checkpoint_files(resolved.directory), CARD: folder / CARD, CREDITS: folder / CREDITS}
-
-            api.create_repo(repo_id, private=private, exist_ok=True)
-            changed = _synchronise(api, repo_id, files)
+        with tempfile.TemporaryDirectory() as temporary:
+            if name in COMPLETED:
+                files = _completed_files(name, repo_id, Path(temporary))
+            else:
+                files = _registered_files(name, hub_card(name, organisation, names), Path(temporary))
+            if not files:
+                continue
+            with hub_client(repo_id, None) as api:
+                api.create_repo(repo_id, private=private, exist_ok=True)
+                changed = _synchronise(api, repo_id, files)
         yield Publication(name=name, repo_id=repo_id, changed=changed)
 
-    for name in COMPLETED:
-        if completed_folder(name).is_dir():
-            repo_id = f"{organisation}/{name}"
-            folder = resolve(completed_folder(name)).directory  # refuses damaged files
-            with hub_client(repo_id, None) as api, tempfile.TemporaryDirectory() as temporary:
-                card = Path(temporary, CARD)
-                card.write_bytes(name_repository((folder / CARD).read_text(encoding="utf-8"), repo_id).encode())
-                api.create_repo(repo_id, private=private, exist_ok=True)
-                changed = _synchronise(api, repo_id, {**checkpoint_files(folder), CARD: card})
-            yield Publication(name=name, repo_id=repo_id, changed=changed)
+
+def _registered_files(name: str, card: str, folder: Path) -> dict[str, Path]:
+    """Return the files of a registered checkpoint by their names on the Hub; none if it cannot be downloaded."""
+    try:
+        resolved = resolve(RegisteredName(name))
+        heads = resolve_heads(RegisteredName(name))  # so that continued pretraining needs no pickle either
+    except (WeightsNotFoundError, WeightsAccessError, WeightsUnavailableError) as error:
+        if get_entry(name).bundled:
+            raise
+        logger.warning("%s is not published, because it could not be downloaded: %s", name, error)
+        return {}
+
+    (folder / CARD).write_bytes(card.encode())
+    write_credits(folder, origins_of(resolved, name))
+    files = {**checkpoint_files(resolved.directory), CARD: folder / CARD, CREDITS: folder / CREDITS}
+    return files if heads is None else {**files, HEADS: heads}
 
 
-def hub_card(name: str, organisation: str) -> str:
-    """Return the card of a registered checkpoint with code that loads its repository, and links to the others'."""
+def _completed_files(name: str, repo_id: str, folder: Path) -> dict[str, Path]:
+    """Do as `_registered_files` for a completed checkpoint, and add its segmentation head by itself."""
+    source = completed_folder(name)
+    if not source.is_dir():
+        return {}
+    card = name_repository((source / CARD).read_text(encoding="utf-8"), repo_id)
+    (folder / CARD).write_bytes(_with_installation(card).encode())
+
+    net = MidwayNetwork.from_pretrained(source)  # refuses damaged files
+    if net.has_segmentation_head:
+        net.save_head("segmentation", folder / HEAD_FOLDER)
+    head = {f"{HEAD_FOLDER}/{path.name}": path for path in sorted(folder.glob(f"{HEAD_FOLDER}/*"))}
+    return {**checkpoint_files(source), CARD: folder / CARD, **head}
+
+
+def hub_card(name: str, organisation: str, published: Collection[str] | None = None) -> str:
+    """Return the card of a registered checkpoint as it is shown on the Hub.
+
+    Args:
+        name: The checkpoint.
+        organisation: The owner of its repository, which the card's code loads.
+        published: Our checkpoints that the card may link to; default: all.
+    """
+    linked = {*(own_models() if published is None else published), *COMPLETED.values()}
 
     def link(match: re.Match[str]) -> str:
         text, target = match.groups()
-        return f"[{text}]({constants.ENDPOINT}/{organisation}/{target})" if target in own_models() else text
+        return f"[{text}]({constants.ENDPOINT}/{organisation}/{target})" if target in linked else text
 
     card = re.sub(r"\[([^]]+)]\((\w+)\.md\)", link, card_of(name))
-    card = card.replace("from midway_hub.hub import resolve\n", "import midway_hub  # registers the model type\n")
-    for source in (f'resolve("{name}").directory', f'"{name}"'):
-        card = card.replace(f"from_pretrained({source})", f'from_pretrained("{organisation}/{name}")')
-    return card
+    card = re.sub(r'"path/to/midway_hub", ("\w+"), source="local"\).*', rf'"{REPOSITORY}", \1)', card)
+    card = card.replace(
+        "from midway_hub.checkpoints import resolve\n", "import midway_hub  # registers the model type\n"
+    )
+    card = card.replace(f'from_pretrained(resolve("{name}").directory)', f'from_pretrained("{organisation}/{name}")')
+    if not get_entry(name).default_heads:  # which come only with the name
+        card = card.replace(f'from_pretrained("{name}")', f'from_pretrained("{organisation}/{name}")')
+    return _with_installation(card)
+
+
+def _with_installation(card: str) -> str:
+    """Put the command that installs this package at the top of the section with a card's first Python code."""
+    before, fence, after = card.partition("```python")
+    if not fence:
+        return card
+    headings = list(re.finditer(r"^#+ .*\n\n", before, re.MULTILINE))
+    start = headings[-1].end() if headings else len(before)
+    return f"{before[:start]}```bash\npip install {SOURCE}\n```\n\n{before[start:]}{fence}{after}"
 
 
 def _synchronise(api: HfApi, repo_id: str, files: dict[str, Path]) -> bool:
     """Commit the files that differ from the repository's, and remove earlier weights; return whether any did."""
-    existing = {file.path: file for file in api.list_repo_tree(repo_id) if isinstance(file, RepoFile)}
+    existing = {file.path: file for file in api.list_repo_tree(repo_id, recursive=True) if isinstance(file, RepoFile)}
     unchanged = {name for name, path in files.items() if name in existing and _is_same(path, existing[name])}
     changes = [change for change in commit_operations(files, list(existing)) if change.path_in_repo not in unchanged]
     if changes:

@@ -14,6 +14,7 @@ import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
+from midway_hub.checkpoints.prediction import prediction_errors
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import GOLDEN
@@ -29,6 +30,8 @@ POOLED = 4  # side of the grid that flow and logits are pooled to; on the CPU, a
 # Rounding in float32 moves midway_dinov2_v2's latents by about 2e-4 of it, and weights in float16 by 4e-2.
 RTOL = 1e-3
 ATOL = 1e-4
+
+MIN_REVERSAL_COST = 1.01  # ratio of prediction errors from which motion latents count as having a direction
 
 
 @dataclass(frozen=True)
@@ -86,11 +89,12 @@ def save_golden(net: MidwayNetwork, directory: Path) -> None:
     save_file(golden_outputs(net), directory / GOLDEN, metadata={"format": "pt"})
 
 
-def verify(name_or_path: str | Path, **kwargs: Any) -> list[Check]:
+def verify(name_or_path: str | Path, *, motion: bool = False, **kwargs: Any) -> list[Check]:
     """Load a checkpoint and test it on this machine.
 
     Args:
         name_or_path: As for `MidwayNetwork.from_pretrained`.
+        motion: Also check on the sample clip that the dynamics beat copying, and do worse with reversed latents.
         **kwargs: For `MidwayNetwork.from_pretrained`, such as `device` and `local_files_only`.
 
     Returns:
@@ -109,7 +113,7 @@ def verify(name_or_path: str | Path, **kwargs: Any) -> list[Check]:
         with suppress(WeightsNotFoundError):  # not published, or not cached while offline
             repository.fetch(Path(kwargs.get("subfolder") or "", GOLDEN).as_posix())
     with _without_tf32():
-        return list(_checks(net))
+        return [*_checks(net), *(_check_motion(net) if motion else ())]
 
 
 @contextmanager
@@ -176,6 +180,14 @@ def _check_golden(net: MidwayNetwork, path: Path) -> Check:
     if failed:
         detail += f"; {len(failed)} out of tolerance, such as {failed[0]}"
     return Check("golden outputs", not failed, detail)
+
+
+def _check_motion(net: MidwayNetwork) -> Iterator[Check]:
+    errors = prediction_errors(net)
+    detail = f"error {errors.predicted:.3f}, against {errors.copied:.3f} for copying"
+    yield Check("prediction", errors.predicted < errors.copied, detail)
+    detail = f"error {errors.reversed:.3f}, against {errors.predicted:.3f} with the right ones"
+    yield Check("reversed latents", errors.reversed > MIN_REVERSAL_COST * errors.predicted, detail)
 
 
 def describe_network(network: MidwayNetwork) -> dict[str, Any]:

@@ -111,7 +111,7 @@ def fit_video(
 
     (source,) = opt.fetched([video])
     side = opt.short_side(size) or opt.original_side(source, reading.reader)
-    net = runtime.estimator(flow)
+    net = runtime.flow_estimator(flow)
     if isinstance(flow, RegisteredName) and out.is_dir():
         former = runtime.estimator(TOY_MODEL)  # the default of earlier releases, whose fits must resume
         if is_fitted_with(out, former):

@@ -224,17 +224,23 @@ def verify(
     offline: Offline = False,
     as_json: Json = False,
     device: Annotated[str, Option(help="cpu, cuda, cuda:1 or mps.")] = "cpu",
+    motion: Annotated[
+        bool, Option("--motion", help="Also check on the sample clip that the dynamics predict motion.")
+    ] = False,
 ) -> None:
     """Check that a checkpoint is intact and runs correctly here.
 
     Checks the checksum, the keys, that the weights are finite, several frame sizes, and the reference outputs.
 
     Examples:
-      midway-hub verify midway_pico
+      midway-hub verify midway_dinov2_v2
+      midway-hub verify midway_vits --motion
     """
     from midway_hub.checkpoints.verify import verify as run_checks
 
-    checks = run_checks(name, revision=revision, cache_dir=cache_dir, local_files_only=offline, device=device)
+    checks = run_checks(
+        name, revision=revision, cache_dir=cache_dir, local_files_only=offline, device=device, motion=motion
+    )
     if as_json:
         console.print_json([asdict(check) for check in checks])
     else:
@@ -261,6 +267,7 @@ def export(
     ] = False,
     offline: Offline = False,
     as_json: Json = False,
+    classes: opt.ClassNames = None,
 ) -> None:
     """Export a model to ONNX, OpenVINO or torch.export.
 
@@ -279,9 +286,14 @@ def export(
     if format not in (None, format_of(path)):
         raise ValueError(f"{path} has the extension of {format_of(path)}, but --format is {format}; change one")
     sides = None if size is None else opt.size_of(size, "--size must be HEIGHTxWIDTH in pixels, such as 480x640")
+    selection = opt.classes_of(classes)
+    if selection is not None and part != "segmentation":
+        raise ValueError(f"--classes applies only to --part segmentation, got --part {part}")
     from midway_hub.export.writing import export_part
 
     net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
+    if selection is not None:
+        net._select_classes(selection)
     with console.step_bars() as bars:
         facts = export_part(net, path, part=part, size=sides, int8=int8, source=model, progress=bars)
     show({"model": model, **facts}, as_json=as_json)
@@ -291,20 +303,23 @@ def publish(
     organisation: Annotated[str, Argument(help="The organisation or user on the Hugging Face Hub.")],
     private: Annotated[bool, Option("--private", help="Make new repositories private.")] = False,
     as_json: Json = False,
+    skip_superseded: Annotated[
+        bool, Option("--skip-superseded", help="Leave out the toys and the predecessors.")
+    ] = False,
 ) -> None:
     """Upload this project's checkpoints to the Hub (for maintainers).
 
-    Each goes to ORGANISATION/NAME with its card, and so do the authors' checkpoints that `midway-hub train complete`
-    has completed here. Repositories that are up to date get no commit. Log in first with `hf auth login`, or set
-    HF_TOKEN.
+    Each goes to ORGANISATION/NAME with its card. So do the authors' checkpoints, converted to safetensors and with
+    their credit, and those that `midway-hub train complete` has completed here. Repositories that are up to date get
+    no commit. Log in first with `hf auth login`, or set HF_TOKEN.
 
     Examples:
-      midway-hub publish my-org
+      midway-hub publish my-org --skip-superseded
     """
     from midway_hub.checkpoints.publishing import publish as publish_all
 
     publications = []
-    for publication in publish_all(organisation, private=private or None):
+    for publication in publish_all(organisation, private=private or None, superseded=not skip_superseded):
         publications.append(asdict(publication))
         if not as_json:
             console.say(f"{publication.repo_id}: {'uploaded' if publication.changed else 'up to date'}")

@@ -3,6 +3,7 @@
 import atexit
 import gc
 import os
+import sys
 from collections.abc import Callable
 from copy import copy
 from typing import Annotated, Any, cast
@@ -126,5 +127,11 @@ def main() -> None:
     """Run the command line."""
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # read by torch, which then asks Linux for large pages
     gc.set_threshold(100_000)  # imports make a million objects that stay
-    atexit.register(gc.freeze)  # else the collector searches all that torch imported once more, for a second
+    atexit.register(_skip_last_collection)
     console.run(app)
+
+
+def _skip_last_collection() -> None:
+    """Keep the collector from searching all that torch imported once more at exit, which takes a second."""
+    if "triton" not in sys.modules:  # which would report its uncollected objects as leaks
+        gc.freeze()

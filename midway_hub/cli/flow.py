@@ -136,6 +136,7 @@ def flow(
     from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import RECORD, Source, find_flow_sources
+    from midway_hub.models.default_heads import name_with_default_heads
     from midway_hub.visualization.flow import FlowStyle
 
     # Decide what is read and written.
@@ -196,8 +197,8 @@ def flow(
         default = runtime.load_matching(recorded["network_sha256"], candidates)
     elif model is None and not (to_folder or runtime.compiled) and runtime.dtype == "float32":
         default = name, get_estimator(None, runtime.device)[0]  # the head alone; a folder records the whole checkpoint
-    name, net = default or (name, runtime.estimator(name))
-    nets = {name: net, **{other: runtime.estimator(other) for other in others}}
+    name, net = default or (name, runtime.flow_estimator(name))
+    nets = {name: net, **{other: runtime.flow_estimator(other) for other in others}}
     for each, estimator in nets.items():
         if runtime.compiled and hasattr(estimator, "flow_head") and not estimator.flow_head.layers:
             console.warning(f"--compile has no effect on the flow of {each}, which runs neither encoder nor dynamics")
@@ -228,7 +229,7 @@ def flow(
                 facts = Comparison(nets, options).write_video(video, out, largest=max_flow, progress=bars)
 
     compared = None if as_json else facts.pop("compared", None)
-    show({"model": name, **facts}, as_json=as_json)
+    show({"model": name_with_default_heads(net, name), **facts}, as_json=as_json)
     if compared:
         rows = [[estimator, *map(str, figures.values())] for estimator, figures in compared.items()]
         console.table("Comparison", COMPARISON_HEADER, rows)

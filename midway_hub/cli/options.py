@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -96,6 +97,15 @@ def _checked_shard(text: str | None) -> str | None:
 ANY_ENCODER = "Also an external encoder: dinov2_small, timm:NAME or transformers:ID."
 Name = Annotated[str, Argument(autocompletion=complete_name, help=f"Checkpoint: {CHECKPOINT}.")]
 Model = Annotated[str, model_option()]
+ClassNames = Annotated[
+    str | None,
+    Option(
+        "--classes",
+        help="'all' for every class of the head, or classes and groups such as road,car,animal; the rest is 'other'.",
+        metavar="NAMES",
+        show_default="the head's groups",
+    ),
+]
 BestModel = Annotated[str | None, model_option(default=DEFAULT_CHECKPOINT)]
 BestEncoder = Annotated[str | None, model_option(ANY_ENCODER, default=DEFAULT_CHECKPOINT)]
 Device = Annotated[str | None, Option(help="cpu, cuda, cuda:1 or mps.", show_default="the fastest available")]
@@ -158,7 +168,9 @@ SlideText = Annotated[
 ]
 
 Json = Annotated[bool, Option("--json", help="Print the result as JSON.")]
-Legend = Annotated[bool, Option("--legend/--no-legend", help="Draw a colour legend.", rich_help_panel=OUTPUT_PANEL)]
+Legend = Annotated[
+    bool, Option("--legend/--no-legend", help="Draw a legend, and the names of classes.", rich_help_panel=OUTPUT_PANEL)
+]
 Overwrite = Annotated[
     bool,
     Option("--overwrite", help="Replace results that were made with other options.", rich_help_panel=OUTPUT_PANEL),
@@ -182,11 +194,15 @@ class Runtime:
         """Load a checkpoint, or another optical flow estimator."""
         return load_estimator(name, **vars(self))
 
-    def load_or_default(self, name: str | None, *, fallback: str) -> tuple[str, Any]:
-        """Return the name and network of a checkpoint; for None, the best model, or offline `fallback`."""
+    def flow_estimator(self, name: str) -> Any:
+        """Do as `estimator`; a checkpoint without a flow head gets its default one."""
+        return with_flow_head(self.estimator(name))
+
+    def load_or_default(self, name: str | None, *, fallback: str, default: str = DEFAULT_CHECKPOINT) -> tuple[str, Any]:
+        """Return the name and network of a checkpoint; for None, `default`, or offline `fallback`."""
         if name is not None:
             return name, self.load(name)
-        return _load(None, fallback=fallback, **vars(self))
+        return _load(None, default=default, fallback=fallback, **vars(self))
 
     def load_matching(self, digest: str, candidates: Iterable[str]) -> tuple[str, Any] | None:
         """Return the name and network of the first candidate whose weights have a digest, without any download."""
@@ -286,6 +302,16 @@ def slide_of(text: str) -> tuple[int, int] | Literal["default"] | None:
     return size_of(text, "--slide must be SIDExSTRIDE in pixels, such as 512x341, or 'whole'")
 
 
+def classes_of(text: str | None) -> Literal["all"] | tuple[str, ...] | None:
+    """Parse the value of --classes. A name that contains a comma is quoted, as in a CSV file."""
+    from midway_hub.models.heads.class_sets import ALL, checked_selection
+
+    if text in (None, ALL):
+        return checked_selection(text)
+    rows = csv.reader(str(text).splitlines(), skipinitialspace=True)
+    return checked_selection([name.strip() for row in rows for name in row if name.strip()])
+
+
 def size_of(text: str, wanted: str) -> tuple[int, int]:
     """Parse two integers separated by `x` or a comma; `wanted` begins the error message."""
     sides = text.lower().replace("x", ",").split(",")
@@ -350,6 +376,13 @@ def load_estimator(name: str, *, device: str | None, offline: bool, **precision:
     if is_peer(name):
         return get_estimator(name, device, offline=offline)[0]
     return load_network(name, device=device, offline=offline, **precision)
+
+
+def with_flow_head(estimator: Any) -> Any:
+    """Return a checkpoint with its default flow head if it needs one, and any other estimator as it is."""
+    from midway_hub.models.default_heads import with_default_head
+
+    return with_default_head(estimator, "flow", warn=console.warning)
 
 
 def fetched(inputs: list[str]) -> list[str]:

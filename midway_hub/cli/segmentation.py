@@ -11,7 +11,15 @@ from midway_hub._utils import console
 from midway_hub._utils.console import PROTOCOL_PANEL, SEGMENTER_PANEL
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, MOTION_SEGMENTER, TOY_MODEL, get_entry, list_models
+from midway_hub.registry import (
+    DEFAULT_CHECKPOINT,
+    FLOW_MODEL,
+    MOTION_SEGMENTER,
+    SEGMENTATION_MODEL,
+    TOY_MODEL,
+    get_entry,
+    list_models,
+)
 
 CLASSES_PANEL = "Your own classes"
 
@@ -27,7 +35,7 @@ def segment(
             default="segmentation.png, segmentation.mp4 or segmentation/",
         ),
     ] = None,
-    model: opt.BestEncoder = None,
+    model: Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=SEGMENTATION_MODEL)] = None,
     examples: Annotated[
         Path | None,
         Option(
@@ -75,10 +83,11 @@ def segment(
     legend: opt.Legend = True,
     overwrite: opt.Overwrite = False,
     size: Annotated[
-        str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {DEFAULT_CHECKPOINT} and --examples")
+        str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {SEGMENTATION_MODEL} and --examples")
     ] = None,
     batch: opt.Batch = None,
     shard: opt.Shard = None,
+    classes: opt.ClassNames = None,
     *,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
@@ -86,18 +95,21 @@ def segment(
 ) -> None:
     """Label every pixel of images and videos with its class.
 
-    The default model predicts the 27 groups of COCO-Stuff, such as person, vehicle and sky. With a folder as output,
-    run the command again to resume. Without --model, it continues with the model that the folder was started with.
+    The default model predicts the 27 groups of COCO-Stuff, such as person, vehicle and sky. --classes chooses among
+    its 133 finer classes, such as car, dog and road. With a folder as output, run the command again to resume. Without
+    --model, it continues with the model that the folder was started with.
 
     Examples:
       midway-hub segment street.jpg
+      midway-hub segment street.jpg --classes all
+      midway-hub segment clip.mp4 --classes road,car,animal
       midway-hub segment clip.mp4 -o overlay.mp4 --labels labels/
       midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
       midway-hub segment other.mp4 --head my_head
     """
     from midway_hub.inference.jobs.segmentation import run_segmentation_job
     from midway_hub.inference.labels import SegmentOptions
-    from midway_hub.inference.loading import check_head_options, with_head
+    from midway_hub.inference.loading import check_head_options, prepared_for, segmentation_default, with_head
     from midway_hub.inference.segmentation import write_segmentation
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_sources
@@ -105,7 +117,9 @@ def segment(
     from midway_hub.visualization.labels import LabelStyle
 
     check_head_options(head=head, examples=examples, save_head=save_head)
-    options = SegmentOptions(opt.size_value(size), opt.slide_of(slide), keyframes, batch=batch)
+    options = SegmentOptions(
+        opt.size_value(size), opt.slide_of(slide), keyframes, batch=batch, classes=opt.classes_of(classes)
+    )
     reading = frames.reading()
     look = LabelStyle(opacity=opacity, legend=legend, beside=side_by_side)
 
@@ -130,10 +144,12 @@ def segment(
     resumes = model is None and examples is None and head is None and to_folder and not overwrite
     eager = replace(runtime, compiled=False)  # compiled below, together with the new head
     resumed = _load_recorded(eager, out) if resumes else None
-    name, net = resumed or eager.load_or_default(model, fallback=TOY_MODEL)
+    default = segmentation_default(head=head, examples=examples)
+    name, net = resumed or eager.load_or_default(model, fallback=TOY_MODEL, default=default)
     with console.download_lines(), console.step_bars(enabled=examples is not None) as bars:
         fitting: dict[str, Any] = {"examples": examples, "save_head": save_head, "progress": partial(bars, "examples")}
         net = with_head(net, head=head, offline=runtime.offline, **fitting)
+        net, name = prepared_for("segmentation", net, name)
     used = {"model": name}
     if head or examples:
         used["head"] = head or str(save_head or f"fitted to {examples}")
@@ -159,7 +175,7 @@ def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None
     if digest is None:
         return None
     candidates = [name for name in list_models(task="segmentation") if get_entry(name).bundled]
-    return runtime.load_matching(digest, candidates)
+    return runtime.load_matching(digest, dict.fromkeys([SEGMENTATION_MODEL, *candidates]))
 
 
 def propagate(
@@ -357,12 +373,13 @@ def segment_motion(
     """
     from midway_hub.inference.moving import MovingOptions, get_motion_model, write_moving_objects
     from midway_hub.media.clip import VideoClip
+    from midway_hub.models.default_heads import name_with_default_heads
 
     options = MovingOptions(steps, lr, seed, opt.size_value(size), keyframes, method, batch=batch)
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
         with console.download_lines():
             net, name = get_motion_model(model, options, **vars(runtime), warn=console.warning)
-        estimator = opt.load_estimator(flow, device=runtime.device, offline=runtime.offline)
+        estimator = opt.with_flow_head(opt.load_estimator(flow, device=runtime.device, offline=runtime.offline))
         with console.step_bars() as bars:
             facts = write_moving_objects(net, estimator, clip, out, options, bars)
-    show({"model": name, "flow_model": flow, **facts}, as_json=as_json)
+    show({"model": name, "flow_model": name_with_default_heads(estimator, flow), **facts}, as_json=as_json)

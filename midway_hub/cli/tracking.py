@@ -128,6 +128,7 @@ def track(
       midway-hub track clip.mp4 --grid 20 --tracks tracks.csv
       midway-hub track clip.mp4 --mask dog.png --query-frame 30 --backward
     """
+    from midway_hub.inference.loading import prepared_for
     from midway_hub.inference.tracking import TrackingOptions, predict
     from midway_hub.inference.writers import write_tracks
     from midway_hub.media.clip import VideoClip
@@ -174,6 +175,8 @@ def track(
     if runtime.dtype in opt.BEST:
         runtime = replace(runtime, dtype=opt.best_dtype(runtime.device, task="flow"))
     name, net = runtime.load_or_default(model, fallback=FLOW_MODEL)
+    if tracker.method == "flow":
+        net, name = prepared_for("flow", net, name, warn=console.warning)
     encoder = None if features is None else runtime.load(features)
     options = TrackingOptions(queries, grid, mask, query_frame, backward, opt.size_value(size), tracker, encoder, batch)
     with VideoClip.open(source, frames.reading()) as clip, console.step_bars() as bars:

@@ -136,7 +136,7 @@ def export_part(
         mean=tuple(numbers.mean),
         std=tuple(numbers.std),
         size=size,
-        classes=tuple(net.segmentation_head.config.classes) if part == "segmentation" else (),
+        classes=net.segmentation_head.config.class_set().names if part == "segmentation" else (),
         origins=tuple(map(asdict, merged(net.origins, [encoder_origin(encoder)] if encoder else []))),
     )
     files = [out, out.with_suffix(".bin")] if form == "openvino" else [out]

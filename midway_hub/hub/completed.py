@@ -1,4 +1,4 @@
-"""Where the authors' checkpoints are kept once the command `complete` has given them heads."""
+"""This project's organisation on the Hub, and where the authors' checkpoints are kept once they have heads."""
 
 import os
 import shutil
@@ -8,7 +8,8 @@ from midway_hub.hub.weight_files import own_cache
 from midway_hub.media.files import whole_folder
 from midway_hub.registry import UnknownModelError, suggest
 
-ORGANISATION = ""  # this project's on the Hub, once it has one; the variable MIDWAY_HUB_ORGANISATION replaces it
+ORGANISATION = ""  # `make configure` sets it; the variable MIDWAY_HUB_ORGANISATION replaces it, even if that is empty
+HEAD_FOLDER = "segmentation_head"  # in the repository of a completed checkpoint: that head alone, a small download
 TRIAL = "overrides.json"  # in a completed checkpoint whose training was changed; `publish` refuses it
 
 
@@ -17,16 +18,22 @@ def completed_folder(name: str, cache_dir: str | os.PathLike[str] | None = None)
     return own_cache(cache_dir) / "completed" / name
 
 
+def own_repository(name: str) -> str | None:
+    """Return this project's Hub repository for a checkpoint; None if no organisation is set."""
+    organisation = os.environ.get("MIDWAY_HUB_ORGANISATION", ORGANISATION)
+    return f"{organisation}/{name}" if organisation else None
+
+
 def completed_repository(name: str) -> str:
     """Return the Hub repository that such a name is loaded from if there is no local folder.
 
     Raises:
         UnknownModelError: No organisation is set. Whoever owned a placeholder account would choose the weights.
     """
-    organisation = os.environ.get("MIDWAY_HUB_ORGANISATION") or ORGANISATION
-    if not organisation:
+    repository = own_repository(name)
+    if repository is None:
         raise UnknownModelError(f"{name} has not been made on this machine. {suggest(name)}")
-    return f"{organisation}/{name}"
+    return repository
 
 
 def install_completed(name: str, checkpoint: Path) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import shutil
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
@@ -12,8 +13,10 @@ from huggingface_hub import HfFileMetadata, get_hf_file_metadata, hf_hub_url
 from huggingface_hub.utils import WeakFileLock
 
 from midway_hub._utils.plugins import REINSTALL
+from midway_hub.hub.completed import own_repository
 from midway_hub.hub.connection import (
     CorruptWeightsError,
+    WeightsAccessError,
     WeightsError,
     WeightsNotFoundError,
     WeightsUnavailableError,
@@ -36,7 +39,7 @@ from midway_hub.hub.weight_files import (
     write_note,
 )
 from midway_hub.media.files import remove_partials
-from midway_hub.registry import RegistryEntry, bundled_folder, of_repository
+from midway_hub.registry import COMPLETED, RegistryEntry, bundled_folder, of_repository
 
 logger = logging.getLogger("midway_hub")
 
@@ -99,15 +102,18 @@ class Published:
 
     An entry without a pinned revision is trusted on first use: the cache records the first commit that it resolves, so
     later commits to the repository do not change what the name refers to. A revision in `repository` overrides both.
+
+    The authors' checkpoints come from their *mirror*, the converted copy in this project's organisation, if one is set.
+    Their own repository serves where the mirror fails, where a revision is given, and where it has filled this cache.
     """
 
-    def __init__(self, entry: RegistryEntry, repository: Repository) -> None:
+    def __init__(self, entry: RegistryEntry, repository: Repository, *, pins: str = "commits") -> None:
         self.entry = entry
         self.root = repository.root
         self.overridden = repository.revision is not None
 
         # The commit that this cache resolved on first use, if it was for the same file
-        self._pin_path = self.root / "commits" / f"{entry.name}.json"
+        self._pin_path = self.root / pins / f"{entry.name}.json"
         pin = read_note(self._pin_path)
         self._pin = pin if pin.get("repo_id") == entry.repo_id and pin.get("filename") == entry.filename else {}
 
@@ -116,8 +122,33 @@ class Published:
         self._filename = str(entry.filename)
         self._sha256 = entry.sha256 if not self.overridden or revision == entry.revision else None
 
+        self._mirror = None
+        mirror_id = own_repository(entry.name) if entry.name in COMPLETED.values() else None
+        if mirror_id is not None and is_pickle(self._filename) and not self.overridden:
+            mirrored = replace(entry, repo_id=mirror_id, filename=WEIGHTS, revision=None, sha256=None)
+            self._mirror = Published(mirrored, repository, pins="mirror_commits")
+
     def open(self, converter: Converter) -> Resolved:
         """Fetch and verify the weights, and return their location."""
+        if self._mirror is None or self._has_conversion():
+            return self._open_own(converter)
+        try:
+            return self._mirror.open(converter)
+        except CorruptWeightsError:
+            raise
+        except WeightsError as error:
+            logger.info("%s is loaded from %s instead of its mirror: %s", self.entry.name, self.entry.repo_id, error)
+            try:
+                return self._open_own(converter)
+            except WeightsError as own_error:
+                raise type(own_error)(f"{own_error} Its mirror could not be loaded either: {error}") from own_error
+
+    def _has_conversion(self) -> bool:
+        is_current = self.repository.is_commit and not self.repository.force_download
+        return is_current and self._conversion_folder(str(self.repository.revision)).is_dir()
+
+    def _open_own(self, converter: Converter) -> Resolved:
+        """Do as `open` with the entry's own repository."""
         # Prefer an earlier conversion, then published safetensors, and convert only if there are neither.
         trusts_cache = self.repository.is_commit and not self.repository.force_download
         ready = self._already_converted(str(self.repository.revision)) if trusts_cache else None
@@ -155,7 +186,11 @@ class Published:
 
     def open_heads(self, converter: Converter) -> Path | None:
         """Fetch the pretraining heads, if any. For a converted checkpoint, they are extracted once from the `.pth`."""
-        weights = self.open(converter)
+        if self._mirror is not None and not self._has_conversion():
+            with suppress(WeightsNotFoundError, WeightsAccessError, WeightsUnavailableError):
+                return self._mirror.open_heads(converter)
+
+        weights = self._open_own(converter)
         folder = weights.directory
         repository = replace(self.repository, revision=weights.commit)
         if not weights.converted:

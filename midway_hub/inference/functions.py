@@ -21,11 +21,22 @@ from midway_hub.inference.collecting import Stack, reporter, with_progress
 from midway_hub.inference.inputs import SingleImage, is_one_pair, open_clip, open_pairs
 from midway_hub.inference.keywords import StrPath
 from midway_hub.inference.labels import SegmentOptions, Slide
-from midway_hub.inference.loading import Device, Dtype, Model, check_head_options, get_estimator, get_model, with_head
+from midway_hub.inference.loading import (
+    Device,
+    Dtype,
+    Model,
+    check_head_options,
+    get_estimator,
+    get_model,
+    prepared_for,
+    segmentation_default,
+    with_head,
+)
 from midway_hub.inference.results import ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, of_one_clip
 from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading
 from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.heads.flow import Tile
 from midway_hub.processing.validation import need_finite
 from midway_hub.registry import FLOW_MODEL
@@ -152,6 +163,7 @@ def segment(
     source: Any,
     *,
     model: Model = None,
+    classes: ClassSelection = None,
     size: Size = None,
     examples: StrPath | None = None,
     save_head: StrPath | None = None,
@@ -178,8 +190,10 @@ def segment(
     Args:
         source: An image or a clip. The images of a list or a folder may differ in size; those of a folder are taken in
             the natural order of their names.
-        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v2`, with COCO-Stuff's
-            27 groups; if its encoder cannot be downloaded, `midway_pico` with a warning.
+        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v3`; if its encoder
+            cannot be downloaded, `midway_pico` with a warning.
+        classes: `"all"` for the 133 classes of COCO's panoptic task, or a list of classes and groups, after which comes
+            `"other"`; see `MidwayNetwork.segment`. Default: COCO-Stuff's 27 groups, or another head's own classes.
         size: Short side of the network's input in pixels, or `"original"`; default: at most 432 for the default model.
         examples: A folder of labelled images or an annotation tool's export, as for `fit_examples`. A head for its
             classes is fitted on the model's encoder, and used instead of the model's own.
@@ -200,19 +214,23 @@ def segment(
     Examples:
         >>> mh.segment("street.jpg").mask("vehicle").mean()
         0.18
+        >>> mh.segment("street.jpg", classes=["road", "car", "animal"]).names
+        {0: 'road', 1: 'car', 2: 'animal', 3: 'other'}
     """
     from midway_hub.inference import segmentation
 
-    options = SegmentOptions(size, slide, keyframes, confidence, batch)
+    options = SegmentOptions(size, slide, keyframes, confidence, batch, classes)
     check_head_options(head=head, examples=examples, save_head=save_head)
     clip = open_clip(
         source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream, collection=True
     )
-    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    default = segmentation_default(head=head, examples=examples)
+    net, name = get_model(model, device, dtype=dtype, offline=offline, default=default)
     is_ours = net is not model  # the caller may change their own network between calls
     net = with_head(
         net, head=head, examples=examples, save_head=save_head, offline=offline, verbose=bool(progress), keep=is_ours
     )
+    net, name = prepared_for("segmentation", net, name, offline=offline if offline or is_ours else None)
 
     results = _named(_reported(segmentation.predict(net, clip, options), clip, "segment", progress), name)
     return results if stream else _collected(results, clip, single=isinstance(clip, SingleImage))
@@ -315,6 +333,8 @@ def track(
         raise ValueError("track needs a video or several frames, got one image")
     loading: dict[str, Any] = {"device": device, "dtype": dtype, "offline": offline, "task": "flow"}
     net, name = get_model(model, fallback=FLOW_MODEL, **loading)
+    if method == "flow":
+        net, name = prepared_for("flow", net, name)
     encoder = None if features is None else get_model(features, **loading)[0]
 
     options = tracking.TrackingOptions(points, grid, mask, query_frame, backward, size, tracker, encoder, batch)

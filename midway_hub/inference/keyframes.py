@@ -119,6 +119,7 @@ class Segmenter:
 
     def __init__(self, net: MidwayNetwork, options: SegmentOptions, batcher: Batcher) -> None:
         net.require_segmentation_head()
+        self.classes = net.segmentation_head.config.class_set(options.classes)
         self._net = net
         self._options = options
         self._batcher = batcher

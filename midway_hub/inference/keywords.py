@@ -14,6 +14,7 @@ from midway_hub.inference.labels import Slide
 from midway_hub.inference.loading import Device, Dtype, Model
 from midway_hub.inference.sizes import Size
 from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.heads.flow import Tile
 from midway_hub.tracking.point_options import Method, WhenLost
 from midway_hub.tracking.propagation_protocols import FeatureSource
@@ -52,6 +53,7 @@ class Flow(Common, total=False):
 
 
 class Segment(Network, total=False):
+    classes: ClassSelection
     examples: StrPath | None
     save_head: StrPath | None
     head: StrPath | None

@@ -18,11 +18,12 @@ import midway_hub
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.finding import files_below
 from midway_hub.models.cache import ModelCache, warn_caller
+from midway_hub.models.default_heads import name_with_default_heads, with_default_head
 from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
 from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.models.precision import best_precision, checked_precision
-from midway_hub.registry import FLOW_MODEL, TOY_MODEL, get_entry, is_name
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, SEGMENTATION_MODEL, TOY_MODEL, get_entry, is_name
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -46,6 +47,7 @@ def get_model(
     dtype: Dtype = None,
     offline: bool = False,
     task: str | None = None,
+    default: str = DEFAULT_CHECKPOINT,
     fallback: str = TOY_MODEL,
     warn: Callable[[str], None] = warn_caller,
     keep: bool = True,
@@ -59,6 +61,7 @@ def get_model(
         dtype: The precision, or `"best"`; default: float32, or that of a loaded network.
         offline: Use cached files only.
         task: As for `best_precision`.
+        default: The checkpoint that None stands for.
         fallback: The checkpoint to use while the default cannot be downloaded.
         warn: Called with a message if `fallback` is used; default: issues a `FallbackWarning`.
         keep: Share the network with later calls. Otherwise it is loaded anew, and the caller may change it.
@@ -80,7 +83,7 @@ def get_model(
     device = choose_device(device)
     options: dict[str, Any] = {"dtype": _precision(dtype, device, task), "local_files_only": offline}
     if model is None:
-        return networks.get_default(device, fallback, warn, **options)
+        return networks.get_default(device, fallback, warn, default, **options)
     if isinstance(model, str) and is_name(model):
         return networks.get(model, device, **options), get_entry(model).name
     name = os.path.expanduser(model)  # noqa: PTH111  # a Path would drop the ./ of ./name
@@ -96,12 +99,27 @@ def get_estimator(
     is_baseline = is_peer(model) if isinstance(model, str) else hasattr(model, "settings")
     if not is_baseline:
         named = cast(Model, FLOW_MODEL if model is None else model)
-        return get_model(named, device, dtype=dtype, offline=offline, task="flow")
+        net, name = get_model(named, device, dtype=dtype, offline=offline, task="flow")
+        return prepared_for("flow", net, name)
     if dtype not in (None, "float32", torch.float32):
         raise ValueError(f"dtype={dtype!r} applies only to Midway checkpoints, not to baselines; leave it out")
     if isinstance(model, str):
         return _load_peer(model, choose_device(device), offline), model
     return cast(FlowPeer, model), cast(FlowPeer, model).name
+
+
+def prepared_for(task: str, net: MidwayNetwork, name: str, **options: Any) -> tuple[MidwayNetwork, str]:
+    """Return a network with its default head for a task if it needs one, and the name that results give it.
+
+    The `options` and the errors are those of `with_default_head`.
+    """
+    view = with_default_head(net, task, **options)
+    return view, name if view is net else name_with_default_heads(view, name)
+
+
+def segmentation_default(*, head: object, examples: object) -> str:
+    """Return the default checkpoint of `segment`. A user's head stays on the network that its results recorded."""
+    return SEGMENTATION_MODEL if head is None and examples is None else DEFAULT_CHECKPOINT
 
 
 def with_head(
@@ -152,7 +170,7 @@ def model_name(net: Estimator) -> str:
         return net.name
     if net.load_report is None:
         return "built in memory"
-    return net.load_report.name + FINETUNED if net._is_finetuned() else net.load_report.name
+    return name_with_default_heads(net, net.load_report.name + (FINETUNED if net._is_finetuned() else ""))
 
 
 def _without_peft(model: Any) -> Any:

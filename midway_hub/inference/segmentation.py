@@ -17,6 +17,7 @@ from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.writers import Facts, write_label_image, write_label_video
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.sources import Source
+from midway_hub.models.heads.class_sets import ClassSet
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.labels import Classes, LabelStyle
 
@@ -27,7 +28,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
     segmenter = Segmenter(net, options, batcher)
     labellings = batcher.map_clip(segmenter, segmenter.checked(clip))
-    return _results(net, model_name(net), with_workers(labellings, clip, net.device, [net]))
+    return _results(segmenter.classes, model_name(net), with_workers(labellings, clip, net.device, [net]))
 
 
 def predict_clips(
@@ -40,14 +41,13 @@ def predict_clips(
     compute = partial(map_with_workers, segmenter, net.device, [net])
     with closing(batcher.map_clips(compute, map(segmenter.checked, clips))) as segmented:
         for labellings in segmented:
-            yield _results(net, name, labellings)
+            yield _results(segmenter.classes, name, labellings)
 
 
 def _results(
-    net: MidwayNetwork, name: str, labellings: Iterable[tuple[Frame, Labelling]]
+    class_set: ClassSet, name: str, labellings: Iterable[tuple[Frame, Labelling]]
 ) -> Iterator[SegmentationResult]:
-    head = net.segmentation_head.config
-    classes = Classes(head.classes, head.palette)
+    classes = Classes(class_set.names, class_set.palette)
     for frame, (labels, confidence) in labellings:
         yield SegmentationResult(
             labels=labels, confidence=confidence, model=name, _head=classes, _source=frame, _has_time_axis=False

@@ -12,6 +12,7 @@ from midway_hub._utils.parallel import is_observed
 from midway_hub.inference.flow import FlowInput, restore_flow
 from midway_hub.inference.labels import restore_labels
 from midway_hub.inference.sizes import check_size
+from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Features, Motion
@@ -167,7 +168,10 @@ class MotionStream:
     ) -> None:
         if net.training:
             raise ValueError("the network is in training mode, where results are random; call net.eval() first")
+        if flow:
+            net = with_default_head(net, "flow")
         if segmentation:
+            net = with_default_head(net, "segmentation")
             net.require_segmentation_head()
         self.net = net
         self.processor = processor or net.image_processor.with_short_side(None)

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 
 from midway_hub.inference.inputs import read_frame
-from midway_hub.inference.loading import Device, Dtype, Model, get_model
+from midway_hub.inference.loading import Device, Dtype, Model, get_model, prepared_for
 from midway_hub.inference.results import SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.media.clip import size_of
@@ -51,6 +51,8 @@ class PointTracker(BasePointTracker):
         bgr: bool = False,
     ) -> None:
         net, self._model = get_model(model, device, dtype=dtype, offline=offline, task="flow", fallback=FLOW_MODEL)
+        if method == "flow":
+            net, self._model = prepared_for("flow", net, self._model)
         self._options = TrackOptions(method=method, when_lost=when_lost, keyframes=keyframes).for_network(net)
         super().__init__(make_backend(net, self._options, short_side(size)))
         self._bgr = bgr

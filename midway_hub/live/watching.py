@@ -16,6 +16,7 @@ from torch import Tensor
 from midway_hub._utils.device_lock import device_lock
 from midway_hub.live.sources import FrameSource, TimedFrame
 from midway_hub.media.clip import as_pixels
+from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.frames import Network
 from midway_hub.models.network import MidwayNetwork
@@ -74,6 +75,8 @@ class Watcher:
         method: LiveMethod | None = None,
         size: int = SHORT_SIDE,
     ) -> None:
+        if method == "flow":
+            estimator = with_default_head(estimator, "flow")
         self.net = estimator if isinstance(estimator, MidwayNetwork) else None
         self.has_flow = self.net is None or self.net.has_flow_head
         self.name = name

@@ -26,19 +26,19 @@ __getattr__ = moved_names(__name__)
 
 
 def best_or_fallback(
-    load: Callable[[str], MidwayNetwork], fallback: str, warn: Callable[[str], None]
+    load: Callable[[str], MidwayNetwork], fallback: str, warn: Callable[[str], None], best: str = DEFAULT_CHECKPOINT
 ) -> tuple[MidwayNetwork, str]:
     """Call `load` with the name of the best model, or with `fallback` if that cannot be downloaded."""
     try:
-        return load(DEFAULT_CHECKPOINT), DEFAULT_CHECKPOINT
+        return load(best), best
     except CorruptWeightsError:
         raise
     except WeightsError:
-        logger.debug("%s could not be loaded", DEFAULT_CHECKPOINT, exc_info=True)
+        logger.debug("%s could not be loaded", best, exc_info=True)
     warn(
-        f"The encoder of {DEFAULT_CHECKPOINT} could not be downloaded, so {fallback} is used instead; its features and "
+        f"The encoder of {best} could not be downloaded, so {fallback} is used instead; its features and "
         "classes come from synthetic scenes. With network access, run "
-        f"`midway-hub download {DEFAULT_CHECKPOINT}` once."
+        f"`midway-hub download {best}` once."
     )
     return load(fallback), fallback
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping
 from dataclasses import replace
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Self
 
 import torch
@@ -14,6 +15,7 @@ from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.config import MidwayConfig, PairDecoderConfig
 from midway_hub.models.compilation import compile_blocks
+from midway_hub.models.default_heads import default_head_name, owner_of
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
@@ -21,8 +23,9 @@ from midway_hub.models.encoders.frozen import AnyEncoder, UnloadedEncoder, confi
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.frames import EncodedFrame, Frames, Network
-from midway_hub.models.head_hint import head_hint
+from midway_hub.models.head_hint import default_head_hint, head_hint
 from midway_hub.models.heads.base import TASKS, Head, head_class
+from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
 from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.heads.segmentation import SegmentationHead
 from midway_hub.models.pair_decoder import PairDecoder
@@ -44,6 +47,7 @@ class MidwayBase(MidwayPreTrainedModel):
     flow_head: FlowHead
     segmentation_head: SegmentationHead
     kept_teacher = False  # whether `unfreeze_encoder` has replaced the student with the teacher
+    _default_heads: Mapping[str, str] = MappingProxyType({})  # that a view adds, by task; see `with_default_head`
 
     if TYPE_CHECKING:  # at run time, transformers would take the annotation for `config_class`
         config: MidwayConfig
@@ -82,16 +86,16 @@ class MidwayBase(MidwayPreTrainedModel):
 
     @property
     def has_flow_head(self) -> bool:
-        """Whether `flow` works on this checkpoint."""
+        """Whether a flow head is part of this network. Without one, `flow` may still have a default head."""
         return hasattr(self, "flow_head")
 
     @property
     def has_segmentation_head(self) -> bool:
-        """Whether `segment` works on this checkpoint."""
+        """Whether a segmentation head is part of this network. Without one, `segment` may still have a default head."""
         return hasattr(self, "segmentation_head")
 
     def require_flow_head(self) -> None:
-        """Check for a flow head before any frame is read.
+        """Check that a flow head is part of this network, as training, evaluation and export need it to be.
 
         Raises:
             MissingHeadError: The head is missing; the message says how to get one.
@@ -99,7 +103,7 @@ class MidwayBase(MidwayPreTrainedModel):
         self._require_head("flow")
 
     def require_segmentation_head(self) -> None:
-        """Check for a segmentation head before any frame is read.
+        """Check that a segmentation head is part of this network, as training, evaluation and export need it to be.
 
         Raises:
             MissingHeadError: The head is missing; the message says how to get one.
@@ -149,6 +153,15 @@ class MidwayBase(MidwayPreTrainedModel):
         self._require_head(task)
         delattr(self, f"{task}_head")
         self.config = self.config.with_head(task, None)
+
+    def _select_classes(self, classes: ClassSelection) -> None:
+        """Make some classes the default of `segment`, and so those of exports and of transformers' pipeline."""
+        self.require_segmentation_head()
+        head = self.segmentation_head
+        head.config = replace(head.config, selection=checked_selection(classes))
+        normalisation = self.config.head_normalisation
+        self.config = self.config.with_head("segmentation", head.config)
+        self.config.head_normalisation = normalisation
 
     # Encoders
 
@@ -339,11 +352,11 @@ class MidwayBase(MidwayPreTrainedModel):
         """Check a user's frames, and wrap them unless they are encoded already."""
         if not isinstance(frames, EncodedFrame):
             return EncodedFrame(self, self._checked(frames, name, any_size=any_size))
-        if frames.net is not self:
+        if owner_of(frames.net) is not owner_of(self):
             raise ValueError(f"{name} comes from encode_frame() of another network; pass the pixel tensor instead")
         if not any_size:
             check_size(*frames.size, name=name, multiple=self.config.patch_size)
-        return frames
+        return frames.for_network(self)
 
     def _require_dynamics(self) -> Dynamics:
         if not self.config.dynamics:
@@ -352,5 +365,7 @@ class MidwayBase(MidwayPreTrainedModel):
         return self.dynamics
 
     def _require_head(self, task: str) -> None:
+        if (default := default_head_name(self, task)) is not None:
+            raise MissingHeadError(f"this checkpoint has no {task} head of its own. {default_head_hint(default)}")
         if not hasattr(self, f"{task}_head"):
             raise MissingHeadError(f"this checkpoint has no {task} head. {head_hint(task, self.load_report)}")

@@ -50,7 +50,12 @@ class ModelCache:
             return self._networks[key]
 
     def get_default(
-        self, device: torch.device, fallback: str, warn: Callable[[str], None], **options: Any
+        self,
+        device: torch.device,
+        fallback: str,
+        warn: Callable[[str], None],
+        default: str = DEFAULT_CHECKPOINT,
+        **options: Any,
     ) -> tuple[MidwayNetwork, str]:
         """Return the default network and its name; as long as it cannot be downloaded, warn and return `fallback`."""
         from midway_hub.hub.connection import WeightsError
@@ -58,7 +63,7 @@ class ModelCache:
 
         def load(name: str) -> MidwayNetwork:
             started = time.monotonic()
-            offline = options.get("local_files_only") or (name == DEFAULT_CHECKPOINT and started < self._retry_at)
+            offline = options.get("local_files_only") or (name == default and started < self._retry_at)
             try:
                 return self.get(name, device, **{**options, "local_files_only": offline})
             except WeightsError:
@@ -66,7 +71,7 @@ class ModelCache:
                     self._retry_at = time.monotonic() + RETRY_AFTER
                 raise
 
-        net, name = best_or_fallback(load, fallback, warn)
+        net, name = best_or_fallback(load, fallback, warn, default)
         return net, get_entry(name).name
 
 

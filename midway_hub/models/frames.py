@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -103,6 +104,15 @@ class EncodedFrame:
         if network == "teacher" and not self.net.config.has_one_encoder:
             return {layer: values.detach() if values.requires_grad else values for layer, values in tokens.items()}
         return tokens
+
+    def for_network(self, net: Any) -> EncodedFrame:
+        """Return this frame for a view of its network, which has the same encoders; they share what is cached."""
+        if net is self.net:
+            return self
+        frame = copy.copy(self)
+        frame.net = net
+        frame._padded = {}
+        return frame
 
     def with_pixels(self, pixels: Tensor) -> EncodedFrame:
         """Return this frame if it wraps the same `pixels`, otherwise a new frame that needs its own encoder pass."""

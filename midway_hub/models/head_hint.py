@@ -6,6 +6,14 @@ from midway_hub import registry
 from midway_hub.models.load_report import LoadReport
 
 
+def default_head_hint(name: str) -> str:
+    """Say how to make a checkpoint's default head a part of the network."""
+    hint = f'To train, export or save its default head, attach it: from_pretrained(..., heads=["{name}"]).'
+    if name in registry.COMPLETED:
+        return f"{hint} Or load {name}, which `{registry.COMPLETE_COMMAND} {registry.COMPLETED[name]}` makes."
+    return f"{hint} For a command, save that network with save_pretrained(FOLDER), and pass the folder."
+
+
 def head_hint(task: str, report: LoadReport | None) -> str:
     """Say what to type to get a head that a network lacks; `report` says where the network came from."""
     names = registry.list_models(task=task)

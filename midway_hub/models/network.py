@@ -9,9 +9,11 @@ from torch import Tensor
 
 from midway_hub.config import normalise_layers
 from midway_hub.models.base import MissingHeadError
+from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.flow_inference import FlowEstimator, FlowStream, check_options
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network
 from midway_hub.models.heads.base import TASKS, patch_map
+from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.segmentation_inference import segment_frame
@@ -31,6 +33,9 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
     `student` encodes source frames, `teacher` (its moving average) target frames and plain features. A finetuned
     network, or one with an external encoder, has only `student`. Frames are normalised, as `image_processor` returns
     them. The result of `encode_frame` can be passed in their place, so that several calls share one encoder pass.
+
+    The authors' checkpoints have no heads. Their `flow` and `segment` use default heads, which are frozen and are not
+    part of the module; see docs/checkpoints.md.
 
     Args:
         config: The architecture. Weights are random, except those of the published encoder that `config.encoder`
@@ -66,8 +71,9 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             elif name == "motion":
                 needed.update(self._dynamics_layers())
             elif name in TASKS:
-                self._require_head(name)
-                needed.update(self.heads[name].layers)
+                net = with_default_head(self, name)
+                net._require_head(name)
+                needed.update(net.heads[name].layers)
             else:
                 raise ValueError(f"heads must be chosen from features, motion, {', '.join(TASKS)}, got {name!r}")
         return EncodedFrame(self, self._checked(images, "images", any_size=True).clone(), sorted(needed))
@@ -240,11 +246,12 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             MissingHeadError: The network has no flow head; the message says how to get one.
             ValueError: The frames are invalid or differ in shape, an option is unsupported, or the flow is not finite.
         """
-        self.check_flow_options(initial=initial)
-        source = self._frame(source, "source", any_size=True)
-        target = self._frame(target, "target", any_size=True)
+        net = with_default_head(self, "flow")
+        net.check_flow_options(initial=initial)
+        source = net._frame(source, "source", any_size=True)
+        target = net._frame(target, "target", any_size=True)
         check_pair(source.pixels, target.pixels)
-        return FlowEstimator(self, tile=tile, overlap=overlap, updates=updates, both=both)(source, target, initial)
+        return FlowEstimator(net, tile=tile, overlap=overlap, updates=updates, both=both)(source, target, initial)
 
     def flow_stream(
         self,
@@ -270,7 +277,8 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             MissingHeadError: The network has no flow head.
             ValueError: An option is invalid or unsupported.
         """
-        estimator = FlowEstimator(self, tile=tile, overlap=overlap, updates=updates, both=both)
+        net = with_default_head(self, "flow")
+        estimator = FlowEstimator(net, tile=tile, overlap=overlap, updates=updates, both=both)
         return FlowStream(estimator, warm_start=warm_start, encode=encode)
 
     def flow_of_clip(self, frames: Iterable[Frames], **options: Any) -> Iterator[FlowOutput]:
@@ -307,28 +315,38 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             MissingHeadError: The network has no flow head.
             ValueError: An option is invalid or unsupported.
         """
-        self.require_flow_head()
-        check_options(self.flow_head, tile=tile, overlap=overlap, updates=updates, initial=initial)
+        net = with_default_head(self, "flow")
+        net.require_flow_head()
+        check_options(net.flow_head, tile=tile, overlap=overlap, updates=updates, initial=initial)
 
     def segment(
-        self, images: Frames, *, slide: tuple[int, int] | Literal["default"] | None = "default"
+        self,
+        images: Frames,
+        *,
+        slide: tuple[int, int] | Literal["default"] | None = "default",
+        classes: ClassSelection = None,
     ) -> SegmentationOutput:
         """Classify every pixel.
 
         Args:
             images: (B, 3, H, W), any H and W.
             slide: Side and step of a sliding window in pixels, or None for whole frames; default: the head's.
+            classes: `"all"` for every class of the head, or a list of classes and groups, after which comes `"other"`.
+                A name that is both means the group, and a class that is listed beside its group is taken out of it.
+                Default: the head's groups if it has any, unless the network was loaded with `classes`.
 
         Returns:
             Logits and labels at the size of the images, with the names and colours of the classes.
 
         Raises:
             MissingHeadError: The network has no segmentation head; the message says how to get one.
-            ValueError: The images or `slide` are invalid, or the logits are not finite.
+            ValueError: The images, `slide` or `classes` are invalid, or the logits are not finite.
         """
-        self.require_segmentation_head()
-        frame = self._frame(images, "images", any_size=True)
-        return segment_frame(frame, self.segmentation_head.config.slide if slide == "default" else slide)
+        net = with_default_head(self, "segmentation")
+        net.require_segmentation_head()
+        config = net.segmentation_head.config
+        frame = net._frame(images, "images", any_size=True)
+        return segment_frame(frame, config.slide if slide == "default" else slide, config.class_set(classes))
 
     def _dynamics_layers(self) -> tuple[int, ...]:
         self._require_dynamics()

@@ -25,6 +25,7 @@ from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.published import PRECISIONS
 from midway_hub.models.global_state import quiet_loading, without_bars
+from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.models.load_report import LoadReport
 from midway_hub.models.module import MidwayModule, default_processor
@@ -63,6 +64,7 @@ class MidwayPreTrainedModel(MidwayModule):
     load_report: LoadReport | None = None
     origins: tuple[Origin, ...] = ()
     _loaded_samples: Mapping[str, Tensor] = MappingProxyType({})  # of the weights as they were loaded, by submodule
+    _download_options: Mapping[str, Any] = MappingProxyType({})  # for default heads, which are loaded on first use
 
     def _is_finetuned(self) -> bool:
         """Return whether a sample of the weights differs from the loaded ones by more than their precision."""
@@ -81,6 +83,7 @@ class MidwayPreTrainedModel(MidwayModule):
         pretrained_model_name_or_path: str | Path,
         *model_args: Any,
         heads: Sequence[str | os.PathLike[str] | HeadSource] = (),
+        classes: ClassSelection = None,
         revision: str | None = None,
         cache_dir: str | Path | None = None,
         local_files_only: bool = False,
@@ -98,6 +101,7 @@ class MidwayPreTrainedModel(MidwayModule):
                 accepted: a short name such as `dinov2_small`, `timm:NAME` or `transformers:ID`.
             heads: Heads to attach, in order: names or folders as for `attach_head`, or a `HeadSource`, which also
                 chooses the task and overrides settings.
+            classes: The default of `classes` in `segment`. Exports and transformers' pipeline give these classes.
             revision: Branch, tag or commit of the Hub repo.
             cache_dir: Where downloads are kept; default: the Hugging Face cache.
             local_files_only: Use only local and cached files.
@@ -170,6 +174,8 @@ class MidwayPreTrainedModel(MidwayModule):
         # Attach heads while the weights that they are compared with are on the CPU.
         for head in sources:
             resolved = model._attach(head, resolve_part(head.name, **access), resolved)
+        if classes is not None:
+            model._with_heads()._select_classes(classes)
         if device is not None:
             model = model.to(device)
         if precision == "int8":
@@ -190,6 +196,8 @@ class MidwayPreTrainedModel(MidwayModule):
             kind=resolved.kind,
             name=resolved.location or resolved.name,
         )
+        if cache_dir is not None or local_files_only:
+            model._download_options = {"cache_dir": cache_dir, "local_files_only": local_files_only}
         return cast("Self", (model, info)) if output_loading_info else model
 
     @classmethod

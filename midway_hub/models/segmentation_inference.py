@@ -5,6 +5,7 @@ from torch import Tensor
 
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.base import patch_map
+from midway_hub.models.heads.class_sets import ClassSet
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.windows import predict_in_windows, stepped_windows
 from midway_hub.outputs import SegmentationOutput
@@ -25,42 +26,45 @@ def head_features(frame: EncodedFrame) -> tuple[Tensor, ...]:
     return tuple(patch_map(backward[level], frame.grid) for level in levels)
 
 
-def head_logits(frame: EncodedFrame) -> Tensor:
+def head_logits(frame: EncodedFrame, classes: ClassSet | None = None) -> Tensor:
     """Return logits (B, K, h', w') at the head's resolution, for a frame whose sides are multiples of the patch."""
-    return frame.net.segmentation_head(head_features(frame), frame.net.head_pixels("segmentation", frame.pixels))
+    inputs = head_features(frame), frame.net.head_pixels("segmentation", frame.pixels)
+    head = frame.net.segmentation_head
+    if classes in (None, head.config.class_set()):
+        return head(*inputs)  # a plugin's own `forward` may take no classes
+    return head(*inputs, classes)
 
 
-def segment_frame(frame: EncodedFrame, slide: tuple[int, int] | None) -> SegmentationOutput:
+def segment_frame(frame: EncodedFrame, slide: tuple[int, int] | None, classes: ClassSet) -> SegmentationOutput:
     """Segment a frame of any size; see `MidwayNetwork.segment`. Logits are fp32, and averaged where windows overlap."""
     side, step = (max(frame.size), 1) if slide is None else _checked_slide(slide)
     if side >= max(frame.size):
-        logits = _pixel_logits(frame)
+        logits = _pixel_logits(frame, classes)
     else:
         window = (min(side, frame.size[0]), min(side, frame.size[1]))
         offsets = stepped_windows(frame.size, window, (min(step, window[0]), min(step, window[1])))
 
         def predict(pixels: Tensor) -> Tensor:
-            return _pixel_logits(EncodedFrame(frame.net, pixels))
+            return _pixel_logits(EncodedFrame(frame.net, pixels), classes)
 
         logits = predict_in_windows(predict, [frame.pixels], offsets, window, at_once=FRAMES_AT_ONCE)
 
     need_finite(logits, "the segmentation")  # argmax would hide it
-    config = frame.net.segmentation_head.config
     return SegmentationOutput(
-        logits=logits, labels=logits.max(dim=1).indices, classes=config.classes, palette=config.palette
+        logits=logits, labels=logits.max(dim=1).indices, classes=classes.names, palette=classes.palette
     )
 
 
-def _pixel_logits(frame: EncodedFrame) -> Tensor:
+def _pixel_logits(frame: EncodedFrame, classes: ClassSet) -> Tensor:
     """Pad a frame or scale it down, as the head asks; classify it; and return logits (B, K, H, W) at its size."""
     height, width = frame.size
     rows, columns = frame.net.segmentation_head.patch_grid(frame.size)
     size = (rows * frame.net.config.patch_size, columns * frame.net.config.patch_size)
     if size[0] >= height and size[1] >= width:
-        logits = head_logits(frame.padded(size))
+        logits = head_logits(frame.padded(size), classes)
         return F.interpolate(logits.float(), size=size, mode="bilinear")[..., :height, :width]
 
-    logits = head_logits(frame.with_pixels(resized(frame.pixels, size)))
+    logits = head_logits(frame.with_pixels(resized(frame.pixels, size)), classes)
     return F.interpolate(logits.float(), size=frame.size, mode="bilinear")
 
 

@@ -42,6 +42,7 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
             MissingHeadError: The checkpoint has no segmentation head.
             ValueError: The images are invalid, or the labels have another size.
         """
+        self.require_segmentation_head()  # `config.id2label` does not name the classes of a default head
         blocks = self._hidden_blocks(output_hidden_states, output_attentions)
         hidden_states = self.encode(pixel_values, layers=blocks, output_format="tokens").layers if blocks else None
         logits = self.segment(pixel_values).logits

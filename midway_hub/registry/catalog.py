@@ -5,7 +5,7 @@ from typing import Any
 
 from midway_hub.registry.entries import HeadSource, RegistryEntry, compose
 from midway_hub.registry.lookup import ENTRIES
-from midway_hub.registry.names import ALL_PAIRS_HEAD, FLOW_HEAD, MOTION_MODEL, SEGMENTATION_HEAD, TASKS
+from midway_hub.registry.names import ALL_PAIRS_HEAD, FLOW_HEAD, MOTION_MODEL, PANOPTIC_HEAD, SEGMENTATION_HEAD, TASKS
 
 _AUTHORS_REPO = "agentic-learning-ai-lab/Midway-Network"
 
@@ -58,6 +58,7 @@ _STORED = (
         datasets=("bdd100k",),
         parameters={"encoder": 21_665_664, "dynamics": 36_600_000},
         torch_hub="midway_vits",
+        default_heads={"flow": ALL_PAIRS_HEAD, "segmentation": "midway_vits_seg"},
     ),
     _released(
         name="midway_vitb_bdd100k",
@@ -67,6 +68,7 @@ _STORED = (
         datasets=("bdd100k",),
         parameters={"encoder": 85_798_656, "dynamics (motion width 192)": 129_722_304},
         torch_hub="midway_vitb",
+        default_heads={"flow": ALL_PAIRS_HEAD, "segmentation": "midway_vitb_seg"},
     ),
     _released(
         name="midway_vits_wtvenice",
@@ -76,6 +78,7 @@ _STORED = (
         datasets=("walking-tours-venice",),
         parameters={"encoder": 21_665_664, "dynamics": 36_600_000},
         torch_hub="midway_vits_wt",
+        default_heads={"flow": ALL_PAIRS_HEAD, "segmentation": "midway_vits_wt_seg"},
     ),
     _pico(
         name="midway_pico",
@@ -168,6 +171,13 @@ _STORED = (
         sha256="ce106295d4af65e19748dfe79372597ab0c2db180a5c62f2c85f19c8fa6978d0",
         parameters={"segmentation head": 224_539},
     ),
+    _head(
+        name=PANOPTIC_HEAD,
+        summary="A segmentation head for COCO's 133 classes and their 27 groups on DINOv2-small; inside the package.",
+        task=("segmentation",),
+        sha256="951cb64e978cd5b53b01b62305fa7d8067d583c08b9be3417c37048a72f87658",
+        parameters={"segmentation head": 333_189},
+    ),
 )
 ENTRIES.update({entry.name: entry for entry in _STORED})
 
@@ -206,6 +216,12 @@ _COMPOSED = (
         "The authors' ViT-S/16 (BDD100K) with the pixel-only flow head of `midway_pico_flow_v2`.",
         base="midway_vits_bdd100k",
         heads=[ALL_PAIRS_HEAD],
+    ),
+    compose(
+        "midway_dinov2_v3",
+        "Features, motion latents, flow, and segmentation of real video into 133 classes; fetches DINOv2-small.",
+        base="midway_dinov2_v2",
+        heads=[PANOPTIC_HEAD],
     ),
 )
 ENTRIES.update({entry.name: entry for entry in _COMPOSED})

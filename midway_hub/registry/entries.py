@@ -122,6 +122,7 @@ class RegistryEntry:
         head_only: Whether it is a head alone, as `save_head` writes it, for `attach_head` and `compose`.
         base: Of a composition: the checkpoint that gives encoder, dynamics and the other heads.
         heads: Of a composition: the heads that are attached to `base`, each with its task.
+        default_heads: By task, the name of a head that answers for a missing one, without being part of the network.
     """
 
     name: str
@@ -151,6 +152,7 @@ class RegistryEntry:
     head_only: bool = False
     base: str | None = None
     heads: tuple[HeadSource, ...] = ()
+    default_heads: Mapping[str, str] = field(default_factory=dict)
 
 
 def register_checkpoint(entry: RegistryEntry) -> RegistryEntry:
@@ -226,5 +228,6 @@ def compose(name: str, summary: str, *, base: str, heads: Sequence[str | HeadSou
         reported=(),
         base=base,
         heads=tuple(sources.values()),
+        default_heads={task: head for task, head in network.default_heads.items() if task not in sources},
     )
     return replace(composed, **fields)

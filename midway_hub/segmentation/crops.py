@@ -32,9 +32,14 @@ class LabelledFeatures:
     features: np.ndarray
     labels: np.ndarray
 
-    def crop(self, generator: np.random.Generator) -> LabelledFeatures:
-        """Return `CROP` x `CROP` patches around a random labelled cell, so that sparse labels are found too."""
+    def crop(self, generator: np.random.Generator, *, by_class: bool = False) -> LabelledFeatures:
+        """Return `CROP` x `CROP` patches around a random labelled cell, so that sparse labels are found too.
+
+        With `by_class`, every class of the image is equally likely to be that cell's, however small it is.
+        """
         labelled = np.flatnonzero(self.labels != IGNORE)
+        if by_class and len(labelled):
+            labelled = np.flatnonzero(self.labels == generator.choice(np.unique(self.labels.flat[labelled])))
         cell = generator.choice(labelled) if len(labelled) else 0
         patch = np.array(np.unravel_index(cell, self.labels.shape)) // CELLS
         top, left = (patch - generator.integers(CROP, size=2)).clip(0, np.array(self.features.shape[:2]) - CROP)

@@ -14,11 +14,14 @@ from midway_hub.media.labels import LINE, Palette, are_of_worlds, class_legend, 
 from midway_hub.models.heads import IGNORE
 from midway_hub.tracking.propagation_protocols import object_legend_names, object_palette
 from midway_hub.visualization.names import drawable_names
+from midway_hub.visualization.region_names import RegionNamer
 
 LISTED = 16  # classes that a legend or a result lists at most
 MIN_FONT_SIZE = 10  # pixels
 LINES_PER_FRAME = 36  # the short side of a frame divided by the font size
 AREA_DECAY = 0.9  # per frame, of the areas by which a video's legend chooses its classes
+LISTED_FRAMES = 5  # a class stays in a video's legend for this many frames after it was last seen
+NAME_SCALE = 1.2  # font size of the names on regions, relative to the legend's
 MOVING_COLOUR = (255, 64, 64)
 MOVING_OPACITY = 0.45
 OUTLINE_COLOUR = (255, 255, 255)
@@ -33,6 +36,7 @@ class Classes:
 
     first_listed: ClassVar[int] = 0  # lower labels are left out of the legend
     digits: ClassVar[int] = 6  # of the frame number in the name of a label map
+    names_regions: ClassVar[bool] = True  # whether names are also written on large regions
 
     @property
     def names(self) -> dict[int, str]:
@@ -56,6 +60,7 @@ class Objects(Classes):
 
     first_listed = 1
     digits = 5
+    names_regions = False
 
     @classmethod
     def of(
@@ -101,7 +106,7 @@ class LabelStyle:
 
     Attributes:
         opacity: Opacity of the class colours over the frame, 0 to 1.
-        legend: List the largest classes in a corner.
+        legend: List the largest classes in a corner, and write their names on large regions.
         beside: Show the frame to the left of the overlay.
     """
 
@@ -140,23 +145,33 @@ class LabelPainter:
     def __init__(self, look: LabelStyle) -> None:
         self._look = look
         self._areas = np.zeros(256)
+        self._frames_absent = np.full(256, np.inf)
+        self._namer = RegionNamer()
         self._names: dict[tuple[str, ...], list[str]] = {}  # so that a video warns of missing fonts once
 
     def draw(self, frame: np.ndarray, labels: np.ndarray, classes: Classes) -> Image.Image:
         """Draw the labels (H, W) uint8 of the next frame (H, W, 3) uint8."""
-        self._areas = AREA_DECAY * self._areas + np.bincount(labels.ravel(), minlength=len(self._areas))
-        present = [label for label in range(classes.first_listed, len(classes.classes)) if self._areas[label] >= 1]
+        areas = np.bincount(labels.ravel(), minlength=len(self._areas))
+        self._areas = AREA_DECAY * self._areas + areas
+        self._frames_absent = np.where(areas > 0, 0, self._frames_absent + 1)
+        listable = range(classes.first_listed, len(classes.classes))
+        present = [label for label in listable if self._frames_absent[label] <= LISTED_FRAMES]
 
         font_size, lines = legend_layout(labels.shape)
         room = max(1, lines - are_of_worlds(classes.classes))  # such a legend has a heading
         listed = sorted(sorted(present, key=lambda label: -self._areas[label])[:room])
-        legend = None
-        if listed and self._look.legend:
-            key = tuple(classes.classes)
-            if key not in self._names:
-                self._names[key] = drawable_names(key)
-            legend = class_legend(self._names[key], classes.palette, listed, font_size=font_size)
-        return self._look.compose(frame, classes.overlay(frame, labels, self._look.opacity), legend)
+        overlay = classes.overlay(frame, labels, self._look.opacity)
+        if not listed or not self._look.legend:
+            return self._look.compose(frame, overlay, None)
+
+        key = tuple(classes.classes)
+        if key not in self._names:
+            self._names[key] = drawable_names(key)
+        legend = class_legend(self._names[key], classes.palette, listed, font_size=font_size)
+        if classes.names_regions:
+            corner = (overlay.width - legend.width, overlay.height - legend.height, overlay.width, overlay.height)
+            self._namer.draw(overlay, labels, self._names[key], font_size=round(NAME_SCALE * font_size), avoid=[corner])
+        return self._look.compose(frame, overlay, legend)
 
 
 def legend_layout(shape: Sequence[int]) -> tuple[int, int]:

@@ -14,7 +14,7 @@ from midway_hub.checkpoints.publishing import hub_card, publish
 from midway_hub.hub import resolve
 from midway_hub.hub.completed import TRIAL, completed_folder
 from midway_hub.hub.weight_files import GOLDEN
-from midway_hub.registry import config_of, get_entry, list_models, own_models
+from midway_hub.registry import COMPLETED, PREDECESSORS, TOYS, config_of, get_entry, list_models, own_models
 
 
 def serve_encoders(hub):
@@ -38,6 +38,8 @@ def test_card_loads_its_repository(name):
     assert ModelCard(card).data.license == "apache-2.0"
     assert f'MidwayNetwork.from_pretrained("org/{name}")' in card
     assert f'AutoModel.from_pretrained("org/{name}")' in card
+    assert card.index("pip install git+https://github.com/") < card.index("```python")
+    assert "path/to" not in card
     assert all("://" in target for target in re.findall(r"]\(([^)]*)\)", card))
 
 
@@ -74,6 +76,18 @@ def test_publish(hub, process):
         assert hub.repos[f"org/{name}"].files()[GOLDEN] == (resolve(name).directory / GOLDEN).read_bytes(), name
     checks = process.call("command", "verify", "org/midway_pico_flow")["value"]
     assert {check["name"]: check["passed"] for check in checks}["golden outputs"]
+
+
+@pytest.mark.whole
+def test_superseded_checkpoints_can_be_left_out(hub, process):
+    process.call("command", "publish", "org", "--skip-superseded")
+    published = {repo_id.removeprefix("org/") for repo_id in hub.repos}
+    assert published == set(own_models()) - {*PREDECESSORS, *TOYS}
+    for repo in hub.repos.values():
+        assert set(re.findall(r"]\(http[^)]*/org/(midway_\w+)\)", repo.files()["README.md"].decode())) <= {
+            *published,
+            *COMPLETED.values(),
+        }
 
 
 def test_trial_is_refused_before_any_upload(tmp_path, monkeypatch):

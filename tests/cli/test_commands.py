@@ -11,7 +11,7 @@ from commands import run_cli
 from PIL import Image
 from safetensors.numpy import load_file
 
-from midway_hub import list_models
+from midway_hub import __version__, list_models
 from midway_hub.media.samples import sample_clip
 
 SAMPLE = str(sample_clip())
@@ -73,7 +73,7 @@ def test_help_all_names_every_command():
 
 
 def test_version():
-    assert cli("--version").stdout.strip() == "0.2.0"
+    assert cli("--version").stdout.strip() == __version__
 
 
 def test_list_gives_every_registered_name():
@@ -176,7 +176,7 @@ def test_wrong_options_are_refused_in_words(tmp_path, picture, options, message)
 
 def test_doctor_examines_this_installation():
     found = json.loads(cli("doctor", "--json").stdout)
-    assert found["versions"]["midway-hub"] == "0.2.0"
+    assert found["versions"]["midway-hub"] == __version__
     assert found["versions"]["torch"]
     assert found["would_use"]["reader_for_the_sample_clip"] in found["readers"]
     assert found["cache"]["writable"] in (True, False)

@@ -6,12 +6,16 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from doc_pages import DOCS, blocks_of, commands_of
 from flow_trees import make_tree
 from PIL import Image
 from safetensors.torch import load_file
 from training_runs import command, without_plots
 from video_clips import write_clip
+
+from midway_hub import MidwayNetwork
+from midway_hub.training.runs.chain import read_chain, reproduce
 
 RUN = "steps=2 epochs=null data.workers=0 engine.accelerator=cpu engine.devices=1 engine.precision=fp32"
 SMALL = {
@@ -51,6 +55,8 @@ def test_walkthrough(tmp_path, monkeypatch, hub, process):
     write_datasets(Path("data"))
     blocks = blocks_of(DOCS / "paper.md")
     for words in [words for block in blocks if block.language == "bash" for words in commands_of(block.code)]:
+        if words[3] == "reproduce":  # tested below
+            continue
         assert words[:3] == ["python", "-m", "midway_hub.training"]
         name = " ".join(words[3:5]) if words[3] == "evaluate" else words[3]
         with without_plots():
@@ -70,3 +76,53 @@ def test_walkthrough(tmp_path, monkeypatch, hub, process):
     files = hub.repos["you/midway_vits_flow"].files()
     assert b'from_pretrained("you/midway_vits_flow")' in files["README.md"]
     assert files["model.safetensors"] == Path("runs/flow/export/model.safetensors").read_bytes()
+
+
+def test_reproduce_names_the_cost_and_every_missing_dataset(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data/bdd100k/videos/train").mkdir(parents=True)
+    code, out, err = command("reproduce", "midway_vits_bdd100k")
+    assert code == 1
+    assert "66 hours" in " ".join(out.split())
+    assert all(f"{name}=data" in err for name in ("bdd100k", "sintel", "things", "chairs", "tartanair"))
+    assert "videos=" not in err
+    assert not Path("runs").exists()
+
+
+def test_smoke_scale_refuses_datasets(tmp_path):
+    with pytest.raises(ValueError, match="sintel=here"):
+        reproduce(read_chain("midway_vits"), tmp_path, scale="smoke", overrides=["sintel=here"])
+
+
+def assert_has_the_papers_heads(folder):
+    net = MidwayNetwork.from_pretrained(folder / "export")
+    assert (net.flow_head.config.kind, net.segmentation_head.config.name) == ("dpt", "linear")
+    assert net.flow(*torch.randn(2, 1, 3, 32, 32)).flow.shape == (1, 2, 32, 32)
+
+    # Flow is that of its own stage, and the paper's segmentation reads the pretrained encoder
+    pretrain, segmentation, flow, final = (
+        load_file(folder / stage / "export/model.safetensors") for stage in ("pretrain", "segmentation", "flow", ".")
+    )
+    assert segmentation["student.pos_embed"].equal(pretrain["teacher.pos_embed"])
+    assert all(final[key].equal(value) for key, value in flow.items())
+    return net
+
+
+@pytest.mark.whole
+def test_reproduce_at_smoke_scale(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with without_plots():
+        code, _, err = command("reproduce", "midway_vits", "--scale", "smoke")
+    assert code == 0, err
+    assert_has_the_papers_heads(Path("runs/midway_vits"))
+
+
+@pytest.mark.slow
+def test_reproduce_reads_the_datasets(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_datasets(Path("data"))
+    chain = read_chain("midway_vits")
+    stages = tuple(stage.model_copy(update={"overrides": tuple(SMALL[stage.kind].split())}) for stage in chain.stages)
+    with without_plots():
+        reproduce(chain.model_copy(update={"stages": stages}), Path("out"))
+    assert "road" in assert_has_the_papers_heads(Path("out")).segmentation_head.config.classes

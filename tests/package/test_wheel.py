@@ -17,6 +17,7 @@ from locations import ROOT
 from PIL import Image
 
 from midway_hub import open_video, sample_clip
+from midway_hub._utils.plugins import REPOSITORY
 from midway_hub.training.data.manifests.fingerprints import fingerprint, timeline
 from midway_hub.training.recipes import list_recipes
 
@@ -99,7 +100,7 @@ def test_installed_package_runs_the_readme(source, wheel, tmp_path):
     (tmp_path / "repository").mkdir()
     shutil.copy(ROOT / "hubconf.py", tmp_path / "repository")
     code = "\n".join(python_blocks(ROOT / "README.md"))
-    code = code.replace('"org/midway", "midway_dinov2_v2"', '"repository", "midway_dinov2_v2", source="local"')
+    code = code.replace(f'"{REPOSITORY}", "midway_dinov2_v3"', '"repository", "midway_dinov2_v3", source="local"')
     assert run(site, tmp_path, f"{code}\nprint(mh.__file__)", offline=False).splitlines()[-1].startswith(str(site))
 
 
@@ -113,7 +114,7 @@ from midway_hub.training.data.manifests import prepare
 manifests.FOLDER = pathlib.Path("served")
 manifests.SOURCES = dict.fromkeys(manifests.SOURCES, ["{url}/{{name}}.jpg"]) | {{"github": ["{url}/{{path}}"]}}
 prepare.LABEL_MAPS_URL = "{url}/maps.zip"
-for name in ("midway_pico_flow_v2", "midway_dinov2_v2", "midway_dino_s16"):
+for name in ("midway_pico_flow_v2", "midway_dinov2_v2", "midway_dinov2_v3", "midway_dino_s16"):
     assert not app(["prepare-data", name], standalone_mode=False)
     assert not app(["reproduce", name, "--scale", "smoke"], standalone_mode=False)
     made, released = (midway_hub.MidwayNetwork.from_pretrained(source) for source in (f"runs/{{name}}/export", name))
@@ -138,7 +139,7 @@ def write_sources(folder: Path) -> None:
     shutil.make_archive(folder / "maps", "zip", folder / "maps")
     shutil.copy(sample_clip(), folder / "clip.mp4")
 
-    for name in ("coco_stuff", "coco_things", "coco_held_out", "photographs"):
+    for name in ("coco_stuff", "coco_things", "coco_held_out", "coco133", "coco133_things", "photographs"):
         source = "open_images" if name == "photographs" else "coco"
         rows = [f"{number}\t{source}\tCC-BY-2.0\t{fingerprint(frames[[number]])}\n" for number in range(2)]
         (folder / f"{name}.tsv").write_text("".join(["name\tsource\tlicence\tfingerprint\n", *rows]))

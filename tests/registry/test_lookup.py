@@ -27,6 +27,7 @@ NAMES = [
     "midway_dinov2",
     "midway_vits_flow",
     "midway_vits_flow_v2",
+    "midway_dinov2_v3",
 ]
 
 
@@ -52,6 +53,7 @@ def test_a_task_selects_names_that_can_do_it() -> None:
         "midway_dinov2_v2",
         "midway_dino_s16",
         "midway_dinov2",
+        "midway_dinov2_v3",
     ]
     assert list_models("*vit*", task="flow") == ["midway_vits_flow", "midway_vits_flow_v2"]
 
@@ -97,6 +99,9 @@ def test_bundled_weights_and_their_golden_outputs_never_change_under_a_name() ->
     released = {
         "affine_flow_head/model.safetensors": "22ec8dc395ce8a2e2310122aa56afdce62a142c9002482f55efa973bf7f17ec8",
         "all_pairs_flow_head/model.safetensors": "581328fa98d13b1258241860e096bb5410fa7d7867b8f729183ebfa30f0fd1d4",
+        "coco133_segmentation_head/model.safetensors": (
+            "951cb64e978cd5b53b01b62305fa7d8067d583c08b9be3417c37048a72f87658"
+        ),
         "coco_segmentation_head/model.safetensors": "ce106295d4af65e19748dfe79372597ab0c2db180a5c62f2c85f19c8fa6978d0",
         "midway_dino_s16/golden.safetensors": "e94356f7314684c9f764111147a5b9eb5f6d0cd7a75806075ab004726a7cceec",
         "midway_dino_s16/model.safetensors": "ef949c797a9c1b722bd4097d3a78c214c8029fd8b801b95cf30766b0f58bd4a3",
@@ -105,6 +110,7 @@ def test_bundled_weights_and_their_golden_outputs_never_change_under_a_name() ->
         "midway_dinov2_small/model.safetensors": "122578ca0b7de2e686e92377290eabe443b72103c92ce5eba5ff828ae3e65400",
         "midway_dinov2_v2/golden.safetensors": "363a630d7ab9541d43e21680dbce3c4b3e22aafbfb9577b3ad0abc81ffee8b98",
         "midway_dinov2_v2/model.safetensors": "e2b329e3d610d6d3ed72cf53b7ee0f5ae3942944eea44142e857deeef8e48f87",
+        "midway_dinov2_v3/golden.safetensors": "f72f26defa7cb8b5cf41d0f95cd9dacc467da69afc3590223e194fa60dc2b4d1",
         "midway_pico/golden.safetensors": "9d9d0bc2a303d030236a0e6052aefe89f3713046d8054e72a8698b7a90652345",
         "midway_pico/model.safetensors": "5cda3da58a8a616a09184df3ecc167ee843b334e9b1fe741273e31ee735614fa",
         "midway_pico_fast/golden.safetensors": "874fe331a0af7ac9737d311aa55c54ec42f9c6886b0e17f9a3a18c08203a4a5a",

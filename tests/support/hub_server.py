@@ -125,6 +125,7 @@ class _Handler(BaseHTTPRequestHandler):
                 self._tree,
             ),
             ("POST", r"/api/(?:models|datasets)/(?P<repo>[^/]+/[^/]+)/paths-info/(?P<rev>.+)", self._tree),
+            ("GET", r"/api/whoami-v2", lambda: self._may_write() and self._json({"name": USER, "type": "user"})),
             ("POST", r"/api/repos/create", self._create),
             ("POST", r"/api/validate-yaml", lambda: self._json({"errors": [], "warnings": []})),
             ("POST", r"/api/(?:models|datasets)/(?P<repo>[^/]+/[^/]+)/branch/(?P<branch>.+)", self._branch),

@@ -154,7 +154,11 @@ def prepare_data(
     if not inputs:
         console.say(f"{name} lists no data to prepare.")
 
-    failed = prepare_manifests([path.parts[0] for path in inputs.values()], out, coco)
+    paths = list(inputs.values())
+    if chain.replaces is not None:  # programs read the folders that earlier releases prepared for this name
+        console.say(f"This also gets the data of {chain.replaces}, which {name} does not train on.")
+        paths += [each.prepared for each in read_chain(chain.replaces).inputs.values() if each.prepared is not None]
+    failed = prepare_manifests([path.parts[0] for path in paths], out, coco)
 
     scale = "cpu" if "cpu" in chain.scales() else None
     arguments = [f"{key}={out / path}" for key, path in inputs.items()]

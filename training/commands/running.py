@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 app = typer.Typer()
 more = typer.Typer()  # the commands that --help lists last
 
-MAX_MISSING_IMAGES = 10  # of about 500; `complete` trains without a few that are no longer at their source
+MAX_MISSING_IMAGES = 10  # of about 700; `complete` trains without a few that are no longer at their source
 
 START_HERE = (
     ("Check the installation (CPU, minutes)", "pretrain smoke"),
@@ -204,7 +204,7 @@ def resume(run_dir: RunDir, overrides: Overrides = None) -> None:
 @command(more, panel="More")
 @exit_on_signal()
 def reproduce(
-    name: Annotated[str, typer.Argument(help="Checkpoint to train, e.g. midway_pico, or a YAML file of kind chain.")],
+    name: Annotated[str, typer.Argument(help="Checkpoint to train, e.g. midway_vits, or a YAML file of kind chain.")],
     overrides: Overrides = None,
     out: Annotated[Path | None, typer.Option("--out", "-o", help="Output folder. Default: runs/NAME.")] = None,
     scale: Annotated[
@@ -217,14 +217,18 @@ def reproduce(
     that was made with other settings or data is refused. Overrides apply to every stage that trains. NAME=PATH says
     where the data are: `recipes --show NAME` lists the stages and their inputs, and `prepare-data NAME` gets the data.
 
-    Examples: reproduce midway_pico --scale cpu
+    Examples: reproduce midway_vits --scale smoke
+
+    reproduce midway_pico --scale cpu
 
     reproduce midway_dinov2_v2 --scale cpu videos=clips images=coco/images/train2017 labels=coco/annotations/train2017
     """
     from midway_hub.training.runs import chain as chains
 
-    chain = chains.read_chain(name)
     folder = out or Path("runs") / Path(name).stem
+    chain = chains.chain_for(chains.read_chain(name), folder, overrides or ())
+    if chain.cost and scale is None:
+        console.say(chain.cost)
 
     made = chains.reproduce(
         chain, folder, scale=scale, overrides=overrides or (), progress=partial(_report_stage, folder)
@@ -248,11 +252,12 @@ def complete(
 ) -> None:
     """Add heads for segmentation and optical flow to a checkpoint, on a CPU.
 
-    Downloads about 750 MB of COCO, trains a head for COCO-Stuff's 27 groups on the frozen encoder, and adds the flow
-    head of midway_pico_flow_v2 unless the checkpoint has one. The result is one checkpoint with a model card. If
-    interrupted, run the same command to resume. Most of the images allow only non-commercial use.
+    Downloads about 800 MB of COCO, trains a head for its 133 classes and their 27 groups on the frozen encoder, and
+    adds the flow head of midway_pico_flow_v2 unless the checkpoint has one. The result is one checkpoint with a model
+    card. If interrupted, run the same command to resume.
 
-    The authors' checkpoints then also load by a name such as midway_vits_seg.
+    `segment` then works for the authors' checkpoints, which also load with both heads by a name such as
+    midway_vits_seg.
 
     Examples: complete midway_vits
 
@@ -270,8 +275,13 @@ def complete(
     if not completion.started:
         given = {override.partition("=")[0] for override in overrides or ()}
         manifests = [str(entry.prepared) for key, entry in completion.chain.inputs.items() if key not in given]
-        if (missing := prepare_manifests(manifests, data, coco)) > MAX_MISSING_IMAGES:
-            raise OSError(f"{missing} images could not be prepared; run the command again, or pass --coco FOLDER")
+        try:
+            if (missing := prepare_manifests(manifests, data, coco)) > MAX_MISSING_IMAGES:
+                raise OSError(f"{missing} images could not be prepared; run the command again, or pass --coco FOLDER")
+        except OSError as error:
+            if not completion.use_earlier_data(data):
+                raise
+            console.warning(f"Training a head for only the 27 groups, on the images that are in {data}: {error}")
 
     made = completion.run(data, partial(_report_stage, folder))
     if made is None:  # not the first process

@@ -17,6 +17,7 @@ from midway_hub.media.drawing import PAPER, strip
 from midway_hub.media.files import some_of
 from midway_hub.media.labels import Palette, class_legend, overlay_labels
 from midway_hub.models.heads import IGNORE
+from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.network import MissingHeadError
 from midway_hub.training.data.segmentation.datasets import LabelledImage, SegmentationDataset
 from midway_hub.training.evaluation.loop import (
@@ -246,7 +247,7 @@ def evaluate_segmentation(
     head = network.segmentation_head.config
     classes = dataset.classes
     window = head.slide if slide == "default" else slide
-    differing_names = check_classes(head.classes, classes, name=dataset.name)
+    differing_names = check_classes(head.class_set(_selection(network, dataset)).names, classes, name=dataset.name)
     if differing_names:
         logger.warning("these class names differ and are assumed to mean the same: %s", "; ".join(differing_names))
     settings = {
@@ -259,7 +260,7 @@ def evaluate_segmentation(
     }
 
     def measure(name: str, sample: LabelledImage, draw: bool) -> tuple[dict[str, Any], Image.Image | None]:
-        labels = predict_labels(network, sample, pipeline, slide=window)
+        labels = predict_labels(network, sample, pipeline, slide=window, classes=_selection(network, dataset))
         meter = SegmentationMeter(classes)
         meter.update(labels, sample.labels, name=sample.name)
         height, width = sample.labels.shape
@@ -291,6 +292,7 @@ def predict_labels(
     pipeline: SegmentationPipeline | None = None,
     *,
     slide: tuple[int, int] | None,
+    classes: ClassSelection = None,
 ) -> np.ndarray:
     """Segment one image as `evaluate_segmentation` does.
 
@@ -302,9 +304,14 @@ def predict_labels(
         from midway_hub.training.data.segmentation.pipeline import resize_for_test
 
         image = resize_for_test(image, pipeline)
-    logits = network.segment(*inputs_of(network, image), slide=slide).logits
+    logits = network.segment(*inputs_of(network, image), slide=slide, classes=classes).logits
     logits = F.interpolate(logits, size=sample.labels.shape, mode="bilinear", align_corners=False)
     return logits[0].argmax(dim=0).cpu().numpy()
+
+
+def _selection(network: MidwayNetwork, dataset: SegmentationDataset) -> ClassSelection:
+    """Return the value of `classes=` that fits a dataset: a head with groups is scored on these or on all classes."""
+    return "all" if len(dataset.classes) == len(network.segmentation_head.config.fine_classes) else None
 
 
 def segmentation_probe(dataset: SegmentationDataset, limit: int | None = None) -> HeadProbe:
@@ -320,10 +327,11 @@ def segmentation_probe(dataset: SegmentationDataset, limit: int | None = None) -
 
     @torch.no_grad()
     def measure(network: MidwayNetwork) -> dict[str, float]:
-        check_classes(network.segmentation_head.config.classes, dataset.classes, name=dataset.name)
+        classes = _selection(network, dataset)
+        check_classes(network.segmentation_head.config.class_set(classes).names, dataset.classes, name=dataset.name)
         meter = SegmentationMeter(dataset.classes)
         for sample in map(dataset.__getitem__, indices):
-            labels = network.segment(*inputs_of(network, sample.image)).labels[0].cpu().numpy()
+            labels = network.segment(*inputs_of(network, sample.image), classes=classes).labels[0].cpu().numpy()
             meter.update(labels, sample.labels, name=sample.name)
         scores = meter.result()
         return {f"segmentation/{name}": getattr(scores, name) for name in ("miou", "accuracy", "class_accuracy")}

@@ -1,31 +1,32 @@
 # What the command `complete` runs. It sets start.weights, and the head's layers for the encoder's depth.
 kind: chain
 description: a pretrained network, unchanged, with heads for segmentation and optical flow
+replaces: complete_groups
 dtype: float32
 attach_to_start: true
 heads: [all_pairs_flow_head]
 inputs:
-  stuff:
-    description: images/ and labels/ of COCO-Stuff
-    default: data/coco_stuff
-    prepared: coco_stuff
-  things:
-    description: images/ and labels/ of COCO, in which only things are labelled
-    default: data/coco_things
-    prepared: coco_things
-  held_out:
-    description: other images/ and labels/ of COCO-Stuff, which are only scored
-    default: data/coco_held_out
-    prepared: coco_held_out
+  labelled:
+    description: images/ and labels/ with the 133 classes of COCO's panoptic task
+    default: data/coco133
+    prepared: coco133
+  partly_labelled:
+    description: other such images/ and labels/, in which only things are labelled
+    default: data/coco133_things
+    prepared: coco133_things
+  scored:
+    description: other such images/ and labels/, which are only scored
+    default: data/coco133_held_out
+    prepared: coco133_held_out
 stages:
   - name: segmentation
     kind: segmentation
-    recipe: segmentation_frozen
-    inputs: {stuff: data.root, things: data.cache.partial, held_out: evaluation.root}
+    recipe: segmentation_frozen_133
+    inputs: {labelled: data.root, partly_labelled: data.cache.partial, scored: evaluation.root}
 notes: |
-  The segmentation head predicts COCO-Stuff's 27 groups. `evaluation/segmentation/miou` below is its score on the held-out images.
+  The segmentation head predicts the 133 classes of COCO's panoptic task. It answers with COCO-Stuff's 27 groups of them, unless `classes=` asks for others. `evaluation/segmentation/miou` below is its score for the 133 classes on held-out images.
 
   Unless the network had a flow head, it gets that of `midway_pico_flow_v2`. This head reads pixels only, so its scores are that checkpoint's, and say nothing about this encoder: on 15 DAVIS videos, 0.76, 0.57 and 0.71 times the error of OpenCV's DIS at 1, 4 and 8 frames apart. Neither head is the paper's.
 
-  The added heads are Apache-2.0. Both were trained on COCO images with Creative Commons 2.0 licences. **Of the 454 that `prepare-data` gets for training, 309 allow only non-commercial use, and 157 forbid derivatives.**
+  The added heads are Apache-2.0. The 695 COCO images that `prepare-data` gets for the segmentation head are under CC-BY-2.0 or CC-BY-SA-2.0, or have no known restrictions. **Of the 300 COCO images behind the flow head, 205 allow only non-commercial use.**
   The labels are by the annotators of COCO (Lin et al., 2014) and COCO-Stuff (Caesar et al., 2018), under CC-BY-4.0.

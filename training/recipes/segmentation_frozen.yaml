@@ -1,4 +1,4 @@
-# The segmentation head that `complete` trains. `prepare-data complete` gets its data.
+# The segmentation head of midway_dino_s16 and of the chain `complete_groups`. `prepare-data complete_groups` gets its data.
 kind: segmentation
 base: segmentation_coco
 description: a head for COCO-Stuff's 27 groups on any frozen encoder, scored on held-out images; minutes on a CPU

@@ -5,6 +5,7 @@ A chain is pretraining, then heads, each stage from the one before it.
 
 from __future__ import annotations
 
+import logging
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
@@ -19,13 +20,13 @@ from midway_hub.checkpoints.verify import save_golden
 from midway_hub.config import MidwayConfig
 from midway_hub.media.files import need_empty, write_json
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import HEAD_TASKS, get_entry
+from midway_hub.registry import HEAD_TASKS, get_entry, is_name
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError, overridden
 from midway_hub.training.data.manifests import list_manifests
 from midway_hub.training.data.mixed_clips import MixedClipsConfig
 from midway_hub.training.engine.processes import is_first_process, on_first_process, processes_wanted
-from midway_hub.training.engine.run_directory import RunDirectoryNotSharedError
+from midway_hub.training.engine.run_directory import CONFIG, RunDirectoryNotSharedError, checkpoint_steps, stored_config
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
 from midway_hub.training.recipes.configuration import validate
@@ -40,6 +41,8 @@ FINAL = "export"
 EXPORT_RECORD = "export.json"  # the settings that `export` was made with
 PREPARED_DATA = Path("data")  # the default output of `prepare-data`
 CLIPS = "clips"  # the kind of a stage that makes data
+
+logger = logging.getLogger("midway_hub")
 
 
 class InitConfig(Settings):
@@ -110,12 +113,19 @@ class Input(Settings):
     """The data of the bundled weights, as a path in the output of `prepare-data`: the name of a manifest, and
     optionally a folder in it."""
 
+    contains: tuple[Path, ...] = ()
+    """Folders that must be in it. Name them where another input is inside this one, and so makes it exist."""
+
     @field_validator("prepared")
     @classmethod
     def _manifest_exists(cls, value: Path | None) -> Path | None:
         if value is not None and not set(value.parts[:1]) & set(list_manifests()):
             raise ValueError(f"prepared must start with one of {', '.join(list_manifests())}")
         return value
+
+    def is_at(self, path: Path) -> bool:
+        """Return whether a path exists, with the folders that this input must contain."""
+        return path.exists() and all((path / folder).exists() for folder in self.contains)
 
     def default_path(self) -> Path | None:
         """Return `default` if it exists, and otherwise what `prepare-data` has written, if anything."""
@@ -191,6 +201,15 @@ class Chain(Settings):
     license: str | None = None
     """SPDX name of the weights' licence."""
 
+    cost: str = ""
+    """The time and hardware that the full chain takes, which is said before it starts."""
+
+    synthetic_scales: tuple[str, ...] = ()
+    """Scales whose overrides replace the datasets by synthetic scenes, so that the inputs are not read."""
+
+    replaces: str | None = None
+    """The chain that had this name in an earlier release; see `chain_for`."""
+
     @model_validator(mode="after")
     def _check_stage_references(self) -> Chain:
         trained: list[str] = []
@@ -220,6 +239,14 @@ class Chain(Settings):
     def scales(self) -> list[str]:
         return sorted({scale for stage in self.stages for scale in stage.scales})
 
+    def without_inputs(self) -> Chain:
+        """Return the chain with stages that read only the output of other stages."""
+        stages = []
+        for stage in self.stages:
+            inputs = {name: key for name, key in stage.inputs.items() if name not in self.inputs}
+            stages.append(stage.model_copy(update={"inputs": inputs}))
+        return self.model_copy(update={"stages": tuple(stages), "inputs": {}})
+
     def without_added_stages(self) -> Chain:
         """Return the chain as the earlier release ran it: later stages read what the added ones would have read."""
         added = {stage.name: stage for stage in self.stages if stage.added}
@@ -243,7 +270,30 @@ def read_chain(name: str) -> Chain:
     Raises:
         ConfigError, ValueError: There is no such chain, or it is invalid.
     """
+    if is_name(name) and not Path(name).is_file() and get_entry(name).torch_hub in list_recipes("chain"):
+        name = get_entry(name).torch_hub  # such as midway_vits for midway_vits_bdd100k
     return validate(Chain, read_recipe(name, kind="chain"), "the chain cannot be run")
+
+
+def chain_for(chain: Chain, out: Path, arguments: Sequence[str]) -> Chain:
+    """Return a chain, or the one that it replaces if a folder was started with that, or if the arguments are for it.
+
+    Arguments are for the earlier chain if they name its inputs, or set the keys that take them: such data have its
+    format.
+    """
+    if chain.replaces is None:
+        return chain
+    earlier = read_chain(chain.replaces)
+    first = earlier.stages[0]
+    if (out / first.name / CONFIG).is_file() or checkpoint_steps(out / first.name):
+        return earlier if stored_config(out / first.name).get("recipe") == first.recipe else chain
+
+    keys = {argument.partition("=")[0] for argument in arguments}
+    earlier_keys = {*earlier.inputs, *(key for stage in earlier.stages for key in stage.inputs.values())}
+    if given := sorted(keys & (earlier_keys - chain.inputs.keys())):
+        logger.info("%s= selects the chain %s: %s", given[0], earlier.recipe, earlier.description)
+        return earlier
+    return chain
 
 
 def command_line(recipe: str, scale: str | None, arguments: Sequence[str]) -> str:
@@ -290,6 +340,10 @@ def reproduce(
         raise ValueError(
             f"unknown scale {scale!r}; omit --scale, or choose from: {', '.join(chain.scales()) or 'none'}"
         )
+    if scale in chain.synthetic_scales:
+        if given := [argument for argument in overrides if argument.partition("=")[0] in chain.inputs]:
+            raise ValueError(f"--scale {scale} trains on synthetic scenes, and reads no datasets; remove {given[0]}")
+        chain = chain.without_inputs()
     existing = [stage for stage in chain.stages if (out / stage.name).is_dir()]
     if existing and not any(stage.added for stage in existing):
         chain = chain.without_added_stages()
@@ -402,7 +456,7 @@ def _stage_folders(
 def _check_inputs(chain: Chain, stages: Sequence[Stage], paths: Mapping[str, Path]) -> None:
     """Raise one FileNotFoundError that lists all missing inputs of `stages`."""
     needed = {name for stage in stages for name in stage.inputs}
-    missing = [name for name, path in paths.items() if name in needed and not path.exists()]
+    missing = [name for name, path in paths.items() if name in needed and not chain.inputs[name].is_at(path)]
     if not missing:
         return
     lines = [f"  {name}={paths[name]}: {chain.inputs[name].description}" for name in missing]

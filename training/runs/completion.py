@@ -17,7 +17,7 @@ from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.report.record import without_folder
-from midway_hub.training.runs.chain import Stage, read_chain, reproduce
+from midway_hub.training.runs.chain import Stage, chain_for, read_chain, reproduce
 
 CONVERTED = "converted"  # subfolder for the conversion of a .pth file
 SOURCE = "source.json"  # checksums of the weights that the folder was started with
@@ -68,13 +68,25 @@ class Completion:
         depth = MidwayConfig.from_pretrained(resolved.directory).depth
         layers = sorted({round(MIDDLE_LAYER * depth) - 1, depth - 1})
         self._start = [f"start.weights={weights}", f"task.head.layers={layers}"]
+        chain = chain_for(read_chain("complete"), out, overrides)
         licence = hub.origin_of(weights).licence
-        self.chain = read_chain("complete").model_copy(update={"license": licence and licence.lower()})
+        self.chain = chain.model_copy(update={"license": licence and licence.lower()})
 
     @property
     def started(self) -> bool:
         """Whether training has begun, after which its data must not change."""
         return (self._out / self.chain.stages[0].name / "data.json").is_file()
+
+    def use_earlier_data(self, data: Path) -> bool:
+        """Switch to the chain of earlier releases if a folder has the data that they prepared; return whether so."""
+        given = {override.partition("=")[0] for override in self._overrides}
+        if self.chain.replaces is None or given & self.chain.inputs.keys():
+            return False
+        earlier = read_chain(self.chain.replaces)
+        if not all((data / str(entry.prepared)).is_dir() for entry in earlier.inputs.values()):
+            return False
+        self.chain = earlier.model_copy(update={"license": self.chain.license})
+        return True
 
     def run(self, data: Path, progress: Callable[[Stage, str], None]) -> Path | None:
         """Train and export, or resume; `data` is the output of `prepare-data`. See `reproduce` for the rest."""

@@ -405,8 +405,8 @@ def match_weights(
 
     reads_dynamics = "dynamics" in head.config.requires
     reset_with_dynamics = {"dynamics", which} if reads_dynamics else {"dynamics"}
-    old_classes = list((pretrained.config.segmentation_head or {}).get("classes", ()))
-    new_classes = list((network.config.segmentation_head or {}).get("classes", ()))
+    old_classes = _trained_classes(pretrained)
+    new_classes = _trained_classes(network)
 
     fresh = {}
     for name, tensor in new_state.items():
@@ -423,6 +423,10 @@ def match_weights(
 
     kept = tuple(name for name in new_state if name not in fresh)
     return WeightMatch(kept=kept, fresh=fresh, copied=copied)
+
+
+def _trained_classes(network: MidwayNetwork) -> tuple[str, ...]:
+    return network.segmentation_head.config.trained_classes.names if network.has_segmentation_head else ()
 
 
 def meta_network(config: MidwayConfig) -> MidwayNetwork:

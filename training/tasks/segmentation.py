@@ -11,16 +11,18 @@ from torch import Tensor, nn
 from midway_hub import MidwayNetwork
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads import IGNORE
-from midway_hub.models.heads.segmentation import AuxiliaryHead, SegmentationHeadConfig
+from midway_hub.models.heads.segmentation import OPTIONAL_KEYS, AuxiliaryHead, SegmentationHeadConfig
 from midway_hub.models.segmentation_inference import head_features
 from midway_hub.segmentation.crops import crop_loss
 from midway_hub.training.configuration.settings import Settings
+from midway_hub.training.data.segmentation import coco_panoptic
+from midway_hub.training.data.segmentation.classes import COCO_PANOPTIC, COCO_STUFF
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 
 # Keys that `task.head` must not set, each with the explanation for the error
-DATASET_KEYS = dict.fromkeys(("classes", "palette"), "the classes come from the dataset")
+DATASET_KEYS = dict.fromkeys(("classes", "palette", *OPTIONAL_KEYS), "the classes come from the dataset")
 
 
 def _check_head(**keywords: Any) -> None:
@@ -85,7 +87,7 @@ class SegmentationNetwork(TaskNetwork):
         self.first_unlisted = first_unlisted
         self.settings = settings
 
-        num_classes = len(model.segmentation_head.config.classes)
+        num_classes = len(model.segmentation_head.config.trained_classes.names)
         has_auxiliary = model.segmentation_head.has_auxiliary_loss and settings.auxiliary.weight > 0
         self.auxiliary = (
             AuxiliaryHead(model.config.embed_dim, num_classes, settings.auxiliary.channels) if has_auxiliary else None
@@ -113,7 +115,7 @@ class SegmentationNetwork(TaskNetwork):
 
         # Cached features skip the encoder; the layers are concatenated along the channels
         if "features" in batch:
-            logits = head(batch["features"].float().chunk(len(head.config.layers), dim=1))
+            logits = head.decode(head.pyramid(batch["features"].float().chunk(len(head.config.layers), dim=1)))
             return StepOutput({"segmentation": crop_loss(logits, labels, batch["weights"], self.first_unlisted)})
 
         # `segmentation_features` would wait for the device to check the values; the engine catches a non-finite loss
@@ -166,10 +168,17 @@ class SegmentationTask(Task):
 def head_config(
     settings: SegmentationSettings, classes: Sequence[str], palette: Sequence[Sequence[int]]
 ) -> SegmentationHeadConfig:
-    """Return the head's configuration, with the dataset's classes and palette."""
-    return SegmentationHeadConfig.of(
-        {**settings.head, "classes": tuple(classes), "palette": tuple(map(tuple, palette))}
-    )
+    """Return the head's configuration, with the dataset's classes and palette; COCO's 133 come with their groups."""
+    keywords: dict[str, Any] = {"classes": tuple(classes), "palette": tuple(map(tuple, palette))}
+    if keywords["classes"] == COCO_PANOPTIC.names:
+        keywords = {
+            "classes": COCO_STUFF.names,
+            "palette": COCO_STUFF.palette,
+            "fine_classes": keywords["classes"],
+            "fine_palette": keywords["palette"],
+            "fine_groups": coco_panoptic.GROUPS,
+        }
+    return SegmentationHeadConfig.of({**settings.head, **keywords})
 
 
 def _resize_to_labels(logits: Tensor, labels: Tensor) -> Tensor:

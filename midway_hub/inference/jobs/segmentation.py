@@ -106,6 +106,7 @@ def run_segmentation_job(
         MissingHeadError: The network has no segmentation head.
     """
     net.require_segmentation_head()
+    net.segmentation_head.config.class_set(options.classes)  # before the folder records them
     keyframes = options.keyframes
     if keyframes is None and not overwrite and (begun := recorded_request(Path(out), RECORD)):
         keyframes = begun.get("keyframes", 1)
@@ -166,6 +167,8 @@ class LabelJob:
         }
         if self.options.keyframes != 1:  # earlier releases have no such key
             request["keyframes"] = self.options.keyframes
+        if self.options.classes is not None:
+            request["classes"] = self.options.classes
         return as_json(request)
 
     @property

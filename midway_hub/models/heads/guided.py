@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import register_head
+from midway_hub.models.heads.class_sets import ClassSet
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
 from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, several
 
@@ -56,9 +57,12 @@ class GuidedHead(SegmentationHead):
         return (joint,) if frames is None else (joint, frames)
 
     def decode(self, maps: Sequence[Tensor]) -> Tensor:
+        return self.decode_merged(maps, self.config.trained_classes)
+
+    def decode_merged(self, maps: Sequence[Tensor], classes: ClassSet) -> Tensor:
         features, *frames = maps
         logits = self.classifier(features.flatten(2).transpose(1, 2).flatten(0, 1))
-        logits = logits.unflatten(0, (features.shape[0], *features.shape[2:])).permute(0, 3, 1, 2)
+        logits = classes.merge(logits.unflatten(0, (features.shape[0], *features.shape[2:])).permute(0, 3, 1, 2))
         if not frames or not self.config.dilations:
             return logits
         return refine(logits.float(), frames[0].float(), self.config.dilations)
@@ -69,11 +73,12 @@ class PatchClassifier(nn.Module):
 
     def __init__(self, width: int, config: GuidedHeadConfig) -> None:
         super().__init__()
+        count = len(config.trained_classes.names)
         self.norm = nn.BatchNorm1d(width, affine=False)
-        self.linear = nn.Linear(width, len(config.classes))
+        self.linear = nn.Linear(width, count)
         self.hidden = nn.Linear(width, config.hidden_dim)
         self.dropout = nn.Dropout(config.dropout)
-        self.output = nn.Linear(config.hidden_dim, len(config.classes), bias=False)
+        self.output = nn.Linear(config.hidden_dim, count, bias=False)
 
     def forward(self, features: Tensor) -> Tensor:
         features = self.norm(features)

@@ -17,7 +17,8 @@ class LinearHead(SegmentationHead):
     def __init__(self, config: SegmentationHeadConfig, network: FeatureInfo) -> None:
         super().__init__(config, network)
         width = network.embed_dim * len(config.layers)
-        self.decoder = LinearReadout(width, len(config.classes), batch_norm=config.batch_norm, dropout=config.dropout)
+        count = len(config.trained_classes.names)
+        self.decoder = LinearReadout(width, count, batch_norm=config.batch_norm, dropout=config.dropout)
 
     def decode(self, maps: Sequence[Tensor]) -> Tensor:
         return self.decoder(maps)

@@ -2,21 +2,36 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from midway_hub import registry
 from midway_hub.config import normalise_layers
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.base import Head, HeadConfig, head_class, head_config
+from midway_hub.models.heads.class_sets import (
+    ALL,
+    ClassSelection,
+    ClassSet,
+    UnknownClassError,
+    checked_selection,
+    listed_classes,
+)
 from midway_hub.models.layers.initialisation import SelfInitialising
 from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, is_number, one_of, several
 
 MOST_SCALES = 64  # of UperNet's pyramid pooling
 SHOWN_CLASSES = 8  # class names in a summary
+OPTIONAL_KEYS = ("fine_classes", "fine_palette", "fine_groups", "selection")  # stored only where they are set
+
+
+def _are_class_names(value: Any) -> bool:
+    are_strings = isinstance(value, tuple) and all(isinstance(name, str) for name in value)
+    return are_strings and 2 <= len(set(value)) == len(value) <= IGNORE
 
 
 @dataclass(frozen=True)
@@ -37,17 +52,25 @@ class SegmentationHeadConfig(HeadConfig):
     # after ViT-Adapter), or `none`.
     neck: str = "pyramid"
     slide: tuple[int, int] | None = None  # side of the window and step between windows in pixels; None: whole frames
+    # A head may be trained on finer classes than `classes`, which are then its groups.
+    fine_classes: tuple[str, ...] = field(default=(), kw_only=True)  # their names, in the order of the head's outputs
+    fine_palette: tuple[tuple[int, int, int], ...] = field(default=(), kw_only=True)  # their colours
+    fine_groups: tuple[int, ...] = field(default=(), kw_only=True)  # for each, the index of its group in `classes`
+    selection: str | tuple[str, ...] | None = field(default=None, kw_only=True)  # the default of `classes=`
 
     rules: ClassVar[Mapping[str, Rule]] = {
-        "classes": (
-            f"2 to {IGNORE} distinct names",
-            lambda value: (
-                isinstance(value, tuple)
-                and all(isinstance(name, str) for name in value)
-                and 2 <= len(set(value)) == len(value) <= IGNORE
-            ),
-        ),
+        "classes": (f"2 to {IGNORE} distinct names", _are_class_names),
         "palette": several(None, several(3, between(0, 255))),
+        "fine_classes": (
+            f"2 to {IGNORE} distinct names, or none",
+            lambda value: value == () or _are_class_names(value),
+        ),
+        "fine_palette": several(None, several(3, between(0, 255))),
+        "fine_groups": several(None, between(0, IGNORE - 1)),
+        "selection": (
+            f"{ALL!r}, a list of names, or None",
+            lambda value: value in (None, ALL) or (isinstance(value, tuple) and all(type(n) is str for n in value)),
+        ),
         "features": one_of("encoder", "backward"),
         "layers": several(None, between(-LARGEST, LARGEST)),
         "dropout": ("at least 0 and below 1", lambda value: is_number(value) and 0 <= value < 1),
@@ -68,7 +91,61 @@ class SegmentationHeadConfig(HeadConfig):
                 f"a segmentation head supports 1 to {LARGEST} layers and at most {MOST_SCALES} pool_scales, got "
                 f"{len(self.layers)} and {len(self.pool_scales)}"
             )
+        if not len(self.fine_classes) == len(self.fine_palette) == len(self.fine_groups):
+            raise ValueError(
+                f"{len(self.fine_classes)} fine_classes need as many colours and groups, got {len(self.fine_palette)} "
+                f"and {len(self.fine_groups)}"
+            )
+        if self.fine_classes and set(self.fine_groups) != set(range(len(self.classes))):
+            raise ValueError(
+                f"fine_groups must use each index from 0 to {len(self.classes) - 1} of classes, got "
+                f"{sorted(set(self.fine_groups))}"
+            )
+        self.class_set()
         self._head_class().check_config(self)
+
+    def to_dict(self) -> dict[str, Any]:
+        # Files and recorded requests of other heads stay those that earlier releases wrote, and can read.
+        return {key: value for key, value in super().to_dict().items() if value or key not in OPTIONAL_KEYS}
+
+    @property
+    def trained_classes(self) -> ClassSet:
+        """The classes that the head's last layer predicts."""
+        return ClassSet.unmerged(self.fine_classes or self.classes, self.fine_palette or self.palette)
+
+    def class_set(self, classes: ClassSelection = None) -> ClassSet:
+        """Return the classes that a value of `classes=` stands for; see `MidwayNetwork.segment`.
+
+        Raises:
+            TypeError: It is not a string or a list of strings.
+            ValueError: A name is unknown or repeated, the list is empty, or the head has only COCO-Stuff's groups and
+                is asked for all classes.
+        """
+        selection = checked_selection(self.selection if classes is None else classes)
+        trained = self.trained_classes
+        groups = ClassSet(self.classes, self.palette, self.fine_groups or trained.labels)
+        if selection is None:
+            return groups
+        if selection == ALL:
+            if advice := self._advice_on_fine_classes():
+                raise ValueError(f"classes={ALL!r} needs a head with finer classes than its groups. {advice}")
+            return trained
+        try:
+            return listed_classes(selection, trained, groups)
+        except UnknownClassError as error:
+            raise UnknownClassError(f"{error} {self._advice_on_fine_classes()}".strip()) from None
+
+    def _advice_on_fine_classes(self) -> str:
+        """Say where COCO's classes are, if this head has only their groups; otherwise return an empty string."""
+        if self.fine_classes:
+            return ""
+        groups = registry.config_of(registry.get_entry(registry.SEGMENTATION_HEAD))["segmentation_head"]["classes"]
+        if list(self.classes) != groups:
+            return ""
+        return (
+            f"This head has only the {len(groups)} groups of COCO-Stuff. For 133 classes, use the checkpoint "
+            f"{registry.SEGMENTATION_MODEL}, or train a head with `{registry.COMPLETE_COMMAND} CHECKPOINT`."
+        )
 
     @classmethod
     def of(cls, values: Any) -> Any:
@@ -90,7 +167,10 @@ class SegmentationHeadConfig(HeadConfig):
 
     def describe(self) -> str:
         more = ", ..." if len(self.classes) > SHOWN_CLASSES else ""
-        return f"{self.name}, {len(self.classes)} classes: {', '.join(self.classes[:SHOWN_CLASSES])}{more}"
+        count = f"{len(self.classes)} classes"
+        if self.fine_classes:
+            count = f"{len(self.fine_classes)} classes in {len(self.classes)} groups"
+        return f"{self.name}, {count}: {', '.join(self.classes[:SHOWN_CLASSES])}{more}"
 
     def check_network(self, network: FeatureInfo) -> None:
         if self.features == "encoder":
@@ -168,25 +248,32 @@ class SegmentationHead(KaimingInitialised, Head):
         rows = min(max(1, round(scale * height)), self.max_patches)
         return rows, min(max(1, round(scale * width)), self.max_patches // rows)
 
-    def forward(self, features: Sequence[Tensor], frames: Tensor | None = None) -> Tensor:
+    def forward(
+        self, features: Sequence[Tensor], frames: Tensor | None = None, classes: ClassSet | None = None
+    ) -> Tensor:
         """Classify every cell.
 
         Args:
             features: One map (B, D, h, w) per entry of `config.layers`.
             frames: (B, 3, H, W), normalised, for heads that also read pixels.
+            classes: From `config.class_set`; default: its default.
 
         Returns:
             Logits (B, K, h', w') at the head's resolution.
         """
-        return self.decode(self.pyramid(features, frames))
+        return self.decode_merged(self.pyramid(features, frames), classes or self.config.class_set())
 
     def pyramid(self, features: Sequence[Tensor], frames: Tensor | None = None) -> tuple[Tensor, ...]:
         """Return the maps that `decode` reads; without a neck, the features."""
         return tuple(features)
 
     def decode(self, maps: Sequence[Tensor]) -> Tensor:
-        """Return the logits (B, K, h', w') for the result of `pyramid`."""
+        """Return the logits (B, K, h', w') of `config.trained_classes` for the result of `pyramid`."""
         raise NotImplementedError
+
+    def decode_merged(self, maps: Sequence[Tensor], classes: ClassSet) -> Tensor:
+        """Do as `decode` for a set of classes. A head that upsamples its logits should merge them first."""
+        return classes.merge(self.decode(maps))
 
 
 class Classifier(nn.Conv2d):

@@ -35,7 +35,7 @@ class UperNet(SegmentationHead):
         self.neck = NECKS[config.neck](network.embed_dim)
         self.decoder = build_upernet(
             network.embed_dim,
-            len(config.classes),
+            len(config.trained_classes.names),
             channels=config.channels,
             pool_scales=config.pool_scales,
             dropout=config.dropout,

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
+from midway_hub.hub.completed import HEAD_FOLDER, own_repository
 from midway_hub.hub.connection import WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError
 from midway_hub.hub.local_files import checked_heads, open_local
 from midway_hub.hub.registered import Bundled, Composed, Published, Registered
@@ -137,6 +140,19 @@ def resolve_part(
         variant=variant,
     )
     return resolved.hashed(root)
+
+
+def resolve_published_head(name: str, **access: Any) -> Resolved | None:
+    """Fetch the segmentation head of one of `COMPLETED` from this project's organisation; None if none is set.
+
+    The keywords and the errors are those of `resolve`.
+    """
+    repository = own_repository(name)
+    if repository is None:
+        return None
+    with suppress(WeightsNotFoundError):
+        return resolve_part(repository, subfolder=HEAD_FOLDER, **access)
+    return resolve_part(repository, **access)  # earlier releases published only the whole checkpoint
 
 
 def _open_registered(location: Registered) -> Resolved:

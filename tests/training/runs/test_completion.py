@@ -10,7 +10,7 @@ from authors_checkpoint import build_authors_checkpoint, build_dino_stand_in
 from huggingface_hub import ModelCard, constants
 from locations import ROOT
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net, make_tiny_net
 from training_runs import command
 from transformers import AutoConfig, AutoImageProcessor, AutoModel
 
@@ -20,7 +20,7 @@ from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.registry import get_entry
 from midway_hub.training.data import manifests
 from midway_hub.training.runs import completion
-from midway_hub.training.runs.chain import read_chain
+from midway_hub.training.runs.chain import chain_for, read_chain
 
 pytestmark = pytest.mark.whole
 
@@ -36,7 +36,8 @@ def _coco(tmp_path, monkeypatch):
     monkeypatch.setattr(manifests, "FOLDER", tmp_path)
     for folder in ("images", "annotations"):
         Path(f"coco/{folder}/train2017").mkdir(parents=True)
-    for name, frame in zip(("coco_stuff", "coco_things", "coco_held_out"), FRAMES, strict=True):
+    names = ("coco_stuff", "coco_things", "coco_held_out", "coco133", "coco133_things", "coco133_held_out")
+    for name, frame in zip(names, (*FRAMES, *FRAMES), strict=True):
         Path(f"{name}.tsv").write_text(f"name\tsource\tlicence\n{name}\tcoco\tCC-BY-2.0\n")
         Image.fromarray(frame).save(f"coco/images/train2017/{name}.jpg")
         Image.fromarray(156 * np.tri(50, 70, dtype=np.uint8)).save(f"coco/annotations/train2017/{name}.png")
@@ -78,6 +79,8 @@ def test_authors_checkpoint(tmp_path, monkeypatch):
 
     np.testing.assert_allclose(mh.flow(FRAMES, model=name).flow, mh.flow(FRAMES).flow, atol=1e-4)
     assert mh.segment(FRAMES, model=name).labels.shape == (3, 50, 70)
+    assert len(mh.segment(FRAMES[0], model=name).names) == 27
+    assert len(mh.segment(FRAMES[0], model=name, classes="all").names) == 133
     assert mh.track(FRAMES, [(9, 9)], model=name, size=48).tracks.shape == (3, 1, 2)
     assert mh.propagate(FRAMES, np.tri(50, 70) > 0, model=name, size=48).labels.shape == (3, 50, 70)
 
@@ -99,6 +102,49 @@ def test_own_checkpoint():
     code, _, err = complete("mine")
     assert code == 1
     assert "sha256" in err
+
+
+def test_folder_of_the_earlier_chain_finishes_as_it_began(monkeypatch):
+    make_minimal_net().save_pretrained("mine")
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(completion, "read_chain", lambda name: read_chain("complete_groups"))
+        assert complete("mine")[0] == 0
+    for folder in ("out/export", "out/segmentation/export"):
+        shutil.rmtree(folder)
+
+    code, _, err = complete("mine")
+    assert code == 0, err
+    config = mh.MidwayNetwork.from_pretrained("out/export").segmentation_head.config
+    assert (len(config.classes), config.fine_classes) == (27, ())
+    assert not Path("data/coco133").exists()
+
+
+def test_data_of_an_earlier_release_serve_without_a_network(monkeypatch, closed):
+    make_minimal_net().save_pretrained("mine")
+    assert command("prepare-data", "complete", "--coco", "coco")[0] == 0
+    for folder in Path("data").glob("coco133*"):
+        shutil.rmtree(folder)
+
+    monkeypatch.setitem(manifests.SOURCES, "coco", (f"{closed}/{{name}}.jpg",))
+    monkeypatch.setattr("midway_hub.training.commands.running.MAX_MISSING_IMAGES", 0)
+    code, _, err = command("complete", "mine", "-o", "out", *SHORT)
+    assert code == 0, err
+    assert "27" in err
+    assert mh.MidwayNetwork.from_pretrained("out/export").segmentation_head.config.fine_classes == ()
+
+
+@pytest.mark.parametrize(
+    ("argument", "recipe"),
+    [
+        ("stuff=mine", "complete_groups"),
+        ("held_out=mine", "complete_groups"),
+        ("data.root=mine", "complete_groups"),
+        ("labelled=mine", "complete"),
+        ("steps=2", "complete"),
+    ],
+)
+def test_earlier_inputs_select_the_earlier_chain(argument, recipe):
+    assert chain_for(read_chain("complete"), Path("out"), [argument]).recipe == recipe
 
 
 def test_stand_in_has_timms_features():

@@ -155,6 +155,7 @@ class MidwayFlow(_FlowEstimator):
 
     def __init__(self, name: str, *, updates: int | None = None, device: torch.device | str = "cpu") -> None:
         self.network = MidwayNetwork.from_pretrained(name, device=device).requires_grad_(False)
+        self.network.require_flow_head()
         self.network.check_flow_options(updates=updates)
         self.updates = updates
         self.device = self.network.device

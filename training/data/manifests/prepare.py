@@ -180,7 +180,7 @@ def _label_values(manifest: str) -> np.ndarray:
     values = np.arange(256, dtype=np.uint8)
     if manifest.startswith("coco133"):
         values[:] = UNLABELLED
-        for label, merged in enumerate(CLASSES.values()):
+        for label, (_, merged) in enumerate(CLASSES.values()):
             values[[*merged]] = label
     if manifest.endswith("_things"):
         values[FIRST_STUFF:] = UNLABELLED

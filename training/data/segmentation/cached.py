@@ -47,6 +47,10 @@ class CacheSettings(Settings):
     unlisted_weight: float = Field(0.5, ge=0)
     """Factor of the loss weight of those other pixels."""
 
+    by_class: float = Field(0.0, ge=0, le=1)
+    """Share of the crops that lie around a random class of their image, instead of around a random pixel. Small objects
+    are then seen more often."""
+
 
 @dataclass(frozen=True)
 class _View:
@@ -106,7 +110,8 @@ class CachedExamples:
 
     def example(self, index: int, generator: np.random.Generator) -> dict[str, np.ndarray]:
         """Return a random crop of a view: `features` (D, h, w), and `labels` and loss `weights`, both (4h, 4w)."""
-        crop = self._encoded[index].crop(generator)
+        by_class = self._settings.by_class > 0 and generator.random() < self._settings.by_class
+        crop = self._encoded[index].crop(generator, by_class=by_class)
         return {
             "features": crop.features.transpose(2, 0, 1),
             "labels": crop.labels,

@@ -14,7 +14,7 @@ from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import cityscapes
 from midway_hub.segmentation.labels.cityscapes import LAST_LABEL_ID
 from midway_hub.training.configuration.settings import did_you_mean
-from midway_hub.training.data.segmentation import coco_stuff
+from midway_hub.training.data.segmentation import coco_panoptic, coco_stuff
 from midway_hub.training.data.synthetic.settings import CLASSES, PALETTE
 
 Colour = tuple[int, int, int]
@@ -95,12 +95,14 @@ fence #404080, car #400080, pedestrian #404000, bicyclist #0080c0
 """)
 
 COCO_STUFF = ClassList.parsed(", ".join(f"{name} #{colour}" for name, (colour, _) in coco_stuff.GROUPS.items()))
+COCO_PANOPTIC = ClassList.parsed(", ".join(f"{name} #{colour}" for name, (colour, _) in coco_panoptic.CLASSES.items()))
 
 CLASS_LISTS: dict[str, ClassList] = {
     "ade20k": ADE20K,
     "bdd100k": CITYSCAPES,
     "camvid": CAMVID,
     "cityscapes": CITYSCAPES,
+    "coco_panoptic": COCO_PANOPTIC,
     "coco_stuff": COCO_STUFF,
     "world": ClassList(CLASSES, PALETTE),
 }
