@@ -17,8 +17,13 @@ BIN := $(VENV)/bin
 INSTALL ?= $(BIN)/python -m pip install --quiet --disable-pip-version-check
 DEMO := $(VENV)/.demo
 READY := $(VENV)/.ready
+# For releases: an environment with only the tools that build and upload, and one with only the wheel.
+TOOLS := .venv-tools
+WHEEL := .venv-wheel
+MKDOCS = NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
 .PHONY: demo test test-all test-lowest bench docs lint wheel clean
+.PHONY: configure check-release dist test-dist test-authors publish-checkpoints publish-package publish-site
 
 # What midway_hub itself needs; then what its developers need besides, of which little is ever imported.
 $(DEMO): pyproject.toml
@@ -51,15 +56,51 @@ bench: $(READY)  ## speed beside peers, into benchmarks/results/machines; AGAINS
 	$(BIN)/python benchmarks/speed/everything.py $(if $(AGAINST),--against $(AGAINST))
 
 docs: $(READY)  ## the site, in site/: open site/index.html
-	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict -f docs/site/mkdocs.yml
+	$(MKDOCS) build --quiet --strict -f docs/site/mkdocs.yml
 
 lint: $(READY)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 
-wheel: $(READY)  ## dist/midway_hub-*.whl
-	$(BIN)/python -m build --wheel
+# Releases: docs/releasing.md
+
+$(TOOLS)/.ready:
+	$(PYTHON) -m venv $(TOOLS)
+	$(TOOLS)/bin/python -m pip install --quiet --disable-pip-version-check build twine
+	touch $@
+
+configure:  ## REPOSITORY=OWNER/NAME ORGANISATION=NAME: write these into the code and the manual
+	$(PYTHON) .ci/release.py configure '$(REPOSITORY)' '$(ORGANISATION)'
+
+check-release:  ## TAG=vX.Y.Z: say what is not ready for that release
+	$(PYTHON) .ci/release.py check '$(TAG)'
+
+dist: $(TOOLS)/.ready  ## dist/: the sdist, and the wheel that is built from it
+	rm -rf dist
+	$(TOOLS)/bin/python -m build
+	$(TOOLS)/bin/twine check --strict dist/*
+
+wheel: dist
+
+test-dist:  ## the portable tests, on the wheel of dist/ in a new environment
+	$(PYTHON) -m venv --clear $(WHEEL)
+	$(WHEEL)/bin/python -m pip install --quiet --disable-pip-version-check "$$(ls dist/*.whl)[train,peers,export]" pytest
+	$(WHEEL)/bin/pytest -q -m portable -o pythonpath=tests/support \
+	  tests/package/test_portable.py tests/package/test_doc_snippets.py
+
+test-authors: $(DEMO)  ## download the authors' own files, and check that they load and predict motion
+	for name in midway_vits midway_vitb midway_vits_wt; do \
+	  MIDWAY_HUB_ORGANISATION= $(BIN)/midway-hub verify $$name --motion || exit 1; done
+
+publish-checkpoints: $(READY)  ## needs HF_TOKEN; COCO=FOLDER names a local copy of COCO
+	$(BIN)/python .ci/release.py publish-checkpoints -- $(if $(COCO),--coco '$(COCO)')
+
+publish-package: $(TOOLS)/.ready  ## needs TWINE_PASSWORD
+	$(TOOLS)/bin/twine upload --non-interactive --username __token__ dist/*
+
+publish-site: $(READY)  ## push the site to the branch gh-pages of origin
+	$(MKDOCS) gh-deploy --force --strict -f docs/site/mkdocs.yml
 
 clean:
 	rm -rf build dist site *.egg-info midway-demo .mypy_cache .pytest_cache .ruff_cache

@@ -1,5 +1,7 @@
-"""Finds the packages, also in a checkout without symbolic links; everything else is in pyproject.toml."""
+"""Finds the packages, and gives the README absolute links for PyPI; everything else is in pyproject.toml."""
 
+import re
+import tomllib
 from pathlib import Path
 
 from setuptools import find_namespace_packages, setup
@@ -13,4 +15,14 @@ for name in ("training", "model_cards"):
         packages += [f"midway_hub.{package}" for package in find_namespace_packages(include=[name, f"{name}.*"])]
         package_dir[f"midway_hub.{name}"] = name
 
-setup(packages=packages, package_dir=package_dir)
+repository = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]["urls"]["Repository"]
+readme = Path("README.md").read_text(encoding="utf-8")
+readme = re.sub(r"(!\[[^]]*]\()(?!https?:)", rf"\1{repository}/raw/HEAD/", readme)
+readme = re.sub(r"]\((?!https?:|#)", f"]({repository}/blob/HEAD/", readme)
+
+setup(
+    packages=packages,
+    package_dir=package_dir,
+    long_description=readme,
+    long_description_content_type="text/markdown",
+)

@@ -6,6 +6,9 @@ on:
   schedule: [{cron: "17 3 * * 1"}]  # Mondays
   workflow_dispatch:
 permissions: {contents: read}
+env:
+  PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu  # torch without CUDA
+  UV_TORCH_BACKEND: cpu
 jobs:
   test:
     strategy:

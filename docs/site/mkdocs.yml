@@ -79,6 +79,7 @@ nav:
       - Architecture: docs/architecture.md
       - Extending: docs/extending.md
       - Contributing: CONTRIBUTING.md
+      - Releasing: docs/releasing.md
       - Security: SECURITY.md
       - Changelog: CHANGELOG.md
   - Reference: []

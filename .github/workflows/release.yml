@@ -1,0 +1,57 @@
+# A release, for a tag such as v0.3.0. Every step is a target of the Makefile; see docs/releasing.md.
+name: release
+on:
+  push: {tags: ["v*"]}
+permissions: {contents: read}
+concurrency: release
+env:
+  PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu  # torch without CUDA
+  PYTHON: python
+jobs:
+  build:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.13"}
+      - run: make check-release TAG="$GITHUB_REF_NAME"
+      - run: make dist
+      - run: make test-dist
+      - uses: actions/upload-artifact@v4
+        with: {name: dist, path: dist}
+  checkpoints:  # before the package, whose first users load them
+    needs: build
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.13"}
+      - run: make test-authors
+      - run: make publish-checkpoints
+        env:
+          HF_TOKEN: ${{ secrets.HF_TOKEN }}
+  package:
+    needs: checkpoints
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.13"}
+      - uses: actions/download-artifact@v4
+        with: {name: dist, path: dist}
+      - run: make publish-package
+        env:
+          TWINE_PASSWORD: ${{ secrets.PYPI_TOKEN }}
+  site:
+    needs: package
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    permissions: {contents: write}  # for the branch gh-pages
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.13"}
+      - run: make publish-site
