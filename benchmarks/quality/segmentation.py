@@ -4,7 +4,7 @@
 
 ROOT contains coco/train, coco/val, camvid/train and camvid/val, each with images/ and labels/. COCO's labels are
 COCO-Stuff's; CamVid's are 0 to 10, and 11 is void. The probe is one linear layer on the last block of the same
-encoder, upsampled bilinearly. It is fitted to the same images as the head beside it, except COCO's things-only ones.
+encoder, upsampled bilinearly. It is fitted to coco/train, or to the same frames of CamVid as the head beside it.
 """
 
 import argparse
@@ -28,7 +28,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.media.labels import class_legend, most_common, overlay_labels
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.windows import round_up
-from midway_hub.registry import DEFAULT_CHECKPOINT
+from midway_hub.registry import SEGMENTATION_MODEL
 from midway_hub.segmentation import fit_examples
 from midway_hub.training.data.segmentation import LabelledImage, build_segmentation_dataset
 from midway_hub.training.data.segmentation.classes import CAMVID, COCO_STUFF
@@ -44,6 +44,16 @@ PICTURES = 20
 
 def pixels_of(net: MidwayNetwork, image: np.ndarray) -> Tensor:
     return net.image_processor.normalisation(torch.tensor(image).permute(2, 0, 1)[None] / 255)
+
+
+def encoder_input(net: MidwayNetwork, image: np.ndarray) -> tuple[Tensor, tuple[int, int]]:
+    """Pad an image or scale it down as `net.segment` does; also return the size to upsample its logits to."""
+    height, width = image.shape[:2]
+    rows, columns = (net.patch_size * side for side in net.segmentation_head.patch_grid((height, width)))
+    pixels = pixels_of(net, image)
+    if rows >= height and columns >= width:
+        return F.pad(pixels, (0, columns - width, 0, rows - height), mode="replicate"), (rows, columns)
+    return F.interpolate(pixels, (rows, columns), mode="bilinear", antialias=True), (height, width)
 
 
 def progress(items: Sequence, description: str) -> Sequence:
@@ -116,19 +126,13 @@ def measure(
     meters = {name: [SegmentationMeter(head.config.classes) for _ in range(2)] for name, (head, _, _) in tasks.items()}
     for sample in progress(samples, ", ".join(tasks)):
         height, width = sample.labels.shape
-        size = tuple(net.patch_size * side for side in net.segmentation_head.patch_grid((height, width)))
-        pixels = pixels_of(net, sample.image)
-        padded = size[0] >= height and size[1] >= width
-        if padded:
-            pixels = F.pad(pixels, (0, size[1] - width, 0, size[0] - height), mode="replicate")
-        else:
-            pixels = F.interpolate(pixels, size, mode="bilinear", antialias=True)
+        pixels, size = encoder_input(net, sample.image)
         frame = net.encode_frame(pixels, heads=["segmentation"])
 
         for name, (head, probe, table) in tasks.items():
             features = net.encode(frame, layers=head.layers)
             for meter, logits in zip(meters[name], (probe(features.last), head(features.layers, pixels)), strict=True):
-                logits = F.interpolate(logits, size if padded else (height, width), mode="bilinear")
+                logits = F.interpolate(logits, size, mode="bilinear")
                 meter.update(logits[0, :, :height, :width].max(0).indices.numpy(), table[sample.labels])
     return {name: (occurring_miou(probe), occurring_miou(head)) for name, (probe, head) in meters.items()}
 
@@ -166,7 +170,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("root", type=Path)
     parser.add_argument(
-        "--model", "-m", default=DEFAULT_CHECKPOINT, help="a checkpoint with a head for COCO-Stuff's groups"
+        "--model", "-m", default=SEGMENTATION_MODEL, help="a checkpoint with a head for COCO-Stuff's groups"
     )
     parser.add_argument("--every", type=int, default=1, help="measure every n-th frame of CamVid")
     parser.add_argument("--pictures", type=Path, help=f"folder for the first {PICTURES} segmented images of COCO")
