@@ -89,9 +89,11 @@ test-dist:  ## the portable tests, on the wheel of dist/ in a new environment
 	$(WHEEL)/bin/pytest -q -m portable -o pythonpath=tests/support \
 	  tests/package/test_portable.py tests/package/test_doc_snippets.py
 
+# In a cache of its own: publishing would prefer these conversions to weights that are released already.
 test-authors: $(DEMO)  ## download the authors' own files, and check that they load and predict motion
 	for name in midway_vits midway_vitb midway_vits_wt; do \
-	  MIDWAY_HUB_ORGANISATION= $(BIN)/midway-hub verify $$name --motion || exit 1; done
+	  MIDWAY_HUB_ORGANISATION= $(BIN)/midway-hub verify $$name --motion --cache-dir build/authors || exit 1; \
+	  rm -rf build/authors; done
 
 publish-checkpoints: $(READY)  ## needs HF_TOKEN; COCO=FOLDER names a local copy of COCO
 	$(BIN)/python .ci/release.py publish-checkpoints -- $(if $(COCO),--coco '$(COCO)')

@@ -54,7 +54,7 @@ draw_flow() {
 
 draw_segmentation() {
   excerpt 188 189 walk 2  # at the original size, the legend has no room for all classes
-  midway-hub segment walk.mp4 --side-by-side -o segmentation.mp4
+  midway-hub segment walk.mp4 --classes all --side-by-side -o segmentation.mp4
   keep segmentation.mp4
 }
 
