@@ -15,7 +15,7 @@ from midway_hub.inference.object_files import ObjectFile
 from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
-from midway_hub.models.default_heads import default_head_name
+from midway_hub.models.head_hint import default_head_name
 from midway_hub.registry import list_models
 from midway_hub.visualization.names import drawable_names
 

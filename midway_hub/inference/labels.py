@@ -13,7 +13,7 @@ from midway_hub._utils.batching import check_batch, download
 from midway_hub._utils.parallel import interruptible
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import size_of
-from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
+from midway_hub.models.heads.class_sets import ClassSelection, as_keyword, checked_selection
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
@@ -75,7 +75,7 @@ def segment_batch(
     side = _input_side(net, size_of(frames), options.size)
     inputs = net.image_processor.with_short_side(side, multiple=1)(frames)  # the network pads
     with interruptible():
-        output = net.segment(inputs["pixel_values"], slide=options.slide, classes=options.classes)
+        output = net.segment(inputs["pixel_values"], slide=options.slide, **as_keyword(options.classes))
 
     probabilities = output.logits.float().softmax(1) if options.confidence else None
     return restore_labellings(output.labels, probabilities, net, inputs.geometry), output, inputs.geometry

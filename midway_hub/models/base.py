@@ -15,15 +15,14 @@ from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.config import MidwayConfig, PairDecoderConfig
 from midway_hub.models.compilation import compile_blocks
-from midway_hub.models.default_heads import default_head_name, owner_of
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
 from midway_hub.models.encoders.frozen import AnyEncoder, UnloadedEncoder, config_for_encoder, published_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.frames import EncodedFrame, Frames, Network
-from midway_hub.models.head_hint import default_head_hint, head_hint
+from midway_hub.models.frames import EncodedFrame, Frames, Network, owner_of
+from midway_hub.models.head_hint import default_head_hint, default_head_name, head_hint
 from midway_hub.models.heads.base import TASKS, Head, head_class
 from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
 from midway_hub.models.heads.flow import FlowHead

@@ -17,6 +17,8 @@ import torch
 
 from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
+from midway_hub.models.frames import owner_of
+from midway_hub.models.head_hint import default_head_name
 
 if TYPE_CHECKING:
     from midway_hub.hub.resolved import Resolved
@@ -88,23 +90,9 @@ def with_default_head(net: N, task: str, *, offline: bool | None = None, warn: C
     return cast(N, view)
 
 
-def default_head_name(net: Any, task: str) -> str | None:
-    """Return the name of the head that `with_default_head` would add; None if it would add none."""
-    report = getattr(net, "load_report", None)
-    if report is None or report.kind != "registry name" or hasattr(net, f"{task}_head"):
-        return None
-    entry = registry.lookup.ENTRIES.get(report.name)
-    return None if entry is None else entry.default_heads.get(task)
-
-
 def name_with_default_heads(net: Any, name: str) -> str:
     """Return what results call a network of some name: a view also names the heads that it adds."""
     return " + ".join([name, *getattr(net, "_default_heads", {}).values()])
-
-
-def owner_of(net: Any) -> Any:
-    """Return the network that a view was made of; any other network itself."""
-    return vars(net).get("_owner", net)
 
 
 def _view(net: MidwayBase) -> MidwayBase:

@@ -127,5 +127,10 @@ class EncodedFrame:
         return self._padded[size]
 
 
+def owner_of(net: Any) -> Any:
+    """Return the network that a view of `with_default_head` was made of; any other network itself."""
+    return vars(net).get("_owner", net)
+
+
 Frames = Tensor | EncodedFrame
 """Normalised frames (B, 3, H, W), or the result of `MidwayNetwork.encode_frame`."""

@@ -1,9 +1,20 @@
-"""The advice in the error for a missing head."""
+"""What stands in for a missing head, and the advice in the error for one."""
 
 import shlex
+from typing import Any
 
 from midway_hub import registry
 from midway_hub.models.load_report import LoadReport
+from midway_hub.registry.lookup import ENTRIES
+
+
+def default_head_name(net: Any, task: str) -> str | None:
+    """Return the name of the head that `with_default_head` would add; None if it would add none."""
+    report = getattr(net, "load_report", None)
+    if report is None or report.kind != "registry name" or hasattr(net, f"{task}_head"):
+        return None
+    entry = ENTRIES.get(report.name)
+    return None if entry is None else entry.default_heads.get(task)
 
 
 def default_head_hint(name: str) -> str:

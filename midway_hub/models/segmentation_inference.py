@@ -35,8 +35,11 @@ def head_logits(frame: EncodedFrame, classes: ClassSet | None = None) -> Tensor:
     return head(*inputs, classes)
 
 
-def segment_frame(frame: EncodedFrame, slide: tuple[int, int] | None, classes: ClassSet) -> SegmentationOutput:
+def segment_frame(
+    frame: EncodedFrame, slide: tuple[int, int] | None, classes: ClassSet | None = None
+) -> SegmentationOutput:
     """Segment a frame of any size; see `MidwayNetwork.segment`. Logits are fp32, and averaged where windows overlap."""
+    classes = classes or frame.net.segmentation_head.config.class_set()
     side, step = (max(frame.size), 1) if slide is None else _checked_slide(slide)
     if side >= max(frame.size):
         logits = _pixel_logits(frame, classes)

@@ -61,7 +61,7 @@ def test_everyday_options_come_first(command, option):
 
 def test_recommended_checkpoints_come_first():
     names = re.findall(r"(?m)^\W+(midway_\w+)", cli("list").stdout)
-    assert (names[0], names[-1]) == ("midway_dinov2_v2", "midway_pico_untrained")
+    assert (names[0], names[-1]) == ("midway_dinov2_v3", "midway_pico_untrained")
     assert sorted(names) == sorted(list_models())
 
 

@@ -13,7 +13,14 @@ from midway_hub import MidwayNetwork
 from midway_hub.cli import app
 from midway_hub.hub import resolve
 from midway_hub.hub.connection import WeightsError
-from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, TOY_MODEL, RegisteredName, offline_flow_models
+from midway_hub.registry import (
+    DEFAULT_CHECKPOINT,
+    FLOW_MODEL,
+    SEGMENTATION_MODEL,
+    TOY_MODEL,
+    RegisteredName,
+    offline_flow_models,
+)
 
 OTHERS = [name for name in offline_flow_models() if name != FLOW_MODEL]
 
@@ -43,7 +50,7 @@ def requested(tmp_path, monkeypatch):
 
     def load_offline(name, **options):
         names.append(name)
-        if name == DEFAULT_CHECKPOINT:
+        if name in (DEFAULT_CHECKPOINT, SEGMENTATION_MODEL):
             raise WeightsError("no connection")
         return load(name, **options)
 
@@ -69,7 +76,7 @@ def run(line):
 )
 def test_the_best_model_is_the_default_and_offline_the_former_one(requested, line, fallback, out):
     facts, notes = run(line)
-    assert requested[:2] == [DEFAULT_CHECKPOINT, fallback]
+    assert requested[:2] == [SEGMENTATION_MODEL if line.startswith("segment ") else DEFAULT_CHECKPOINT, fallback]
     assert (facts["model"], facts["out"]) == (fallback, out)
     assert Path(out).is_file()
     assert fallback in notes

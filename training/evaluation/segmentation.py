@@ -17,7 +17,7 @@ from midway_hub.media.drawing import PAPER, strip
 from midway_hub.media.files import some_of
 from midway_hub.media.labels import Palette, class_legend, overlay_labels
 from midway_hub.models.heads import IGNORE
-from midway_hub.models.heads.class_sets import ClassSelection
+from midway_hub.models.heads.class_sets import ClassSelection, as_keyword
 from midway_hub.models.network import MissingHeadError
 from midway_hub.training.data.segmentation.datasets import LabelledImage, SegmentationDataset
 from midway_hub.training.evaluation.loop import (
@@ -304,7 +304,7 @@ def predict_labels(
         from midway_hub.training.data.segmentation.pipeline import resize_for_test
 
         image = resize_for_test(image, pipeline)
-    logits = network.segment(*inputs_of(network, image), slide=slide, classes=classes).logits
+    logits = network.segment(*inputs_of(network, image), slide=slide, **as_keyword(classes)).logits
     logits = F.interpolate(logits, size=sample.labels.shape, mode="bilinear", align_corners=False)
     return logits[0].argmax(dim=0).cpu().numpy()
 
@@ -331,7 +331,7 @@ def segmentation_probe(dataset: SegmentationDataset, limit: int | None = None) -
         check_classes(network.segmentation_head.config.class_set(classes).names, dataset.classes, name=dataset.name)
         meter = SegmentationMeter(dataset.classes)
         for sample in map(dataset.__getitem__, indices):
-            labels = network.segment(*inputs_of(network, sample.image), classes=classes).labels[0].cpu().numpy()
+            labels = network.segment(*inputs_of(network, sample.image), **as_keyword(classes)).labels[0].cpu().numpy()
             meter.update(labels, sample.labels, name=sample.name)
         scores = meter.result()
         return {f"segmentation/{name}": getattr(scores, name) for name in ("miou", "accuracy", "class_accuracy")}

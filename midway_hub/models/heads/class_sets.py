@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 import torch
 from torch import Tensor
@@ -78,6 +78,11 @@ def checked_selection(classes: object) -> Literal["all"] | tuple[str, ...] | Non
     if repeated := [name for name in dict.fromkeys(names) if names.count(name) > 1]:
         raise ValueError(f"classes has {', '.join(map(repr, repeated))} more than once; name each class once")
     return names
+
+
+def as_keyword(classes: ClassSelection) -> dict[str, Any]:
+    """Return `classes` as keywords of `segment`. The default is left out, since a subclass's method may lack it."""
+    return {} if classes is None else {"classes": classes}
 
 
 def listed_classes(names: Sequence[str], classes: ClassSet, groups: ClassSet) -> ClassSet:

@@ -247,7 +247,7 @@ class Seen:
 def slide_over(images, slide, predict):
     """Segment with `predict` in place of encoder and head."""
     net = make_tiny_net(segmentation_head=LINEAR)
-    with mock.patch("midway_hub.models.segmentation_inference.head_logits", lambda frame: predict(frame.pixels)):
+    with mock.patch("midway_hub.models.segmentation_inference.head_logits", lambda frame, _: predict(frame.pixels)):
         return segment_frame(EncodedFrame(net, images), slide)
 
 

@@ -116,7 +116,8 @@ def test_bundled_chain_loads_at_every_scale(name, tmp_path):
     chain = read_chain(name)
     inputs = dict.fromkeys(chain.inputs, tmp_path)
     for scale in (None, *chain.scales()):
-        assert len(_stage_folders(chain, tmp_path, scale, inputs, ())) == len(chain.stages)
+        paths = {} if scale in chain.synthetic_scales else inputs
+        assert len(_stage_folders(chain, tmp_path, scale, paths, ())) == len(chain.stages)
 
 
 @pytest.mark.parametrize("name", ["midway_dinov2", "midway_pico_flow", "midway_pico_flow_v2"])

@@ -178,6 +178,7 @@ def test_manifests_match_the_cards():
         "photographs": 700,
         "coco133": 620,
         "coco133_things": 75,
+        "coco133_held_out": 45,
     }
     assert all(urls_of(row) and row["fingerprint"] for each in rows.values() for row in each)
     assert all(row["timeline"] and "/HEAD/" not in row["path"] for row in rows["clips"])
