@@ -114,7 +114,7 @@ def test_pipeline(options, label, street):
 def test_export(tmp_path):
     from midway_hub.export.runtime import load
 
-    options = ("--part", "segmentation", "--size", "56x56", "--classes", "road,animal")
+    options = ("--part", "segmentation", "--size", "70x70", "--classes", "road,animal")
     ran = run_cli("export", SEGMENTATION_MODEL, "-o", tmp_path / "head.onnx", *options)
     assert ran.exit_code == 0, ran.output
     assert tuple(load(tmp_path / "head.onnx").about.classes) == ("road", "animal", "other")
