@@ -85,7 +85,7 @@ wheel: dist
 
 test-dist:  ## the portable tests, on the wheel of dist/ in a new environment
 	$(PYTHON) -m venv --clear $(WHEEL)
-	$(WHEEL)/bin/python -m pip install --quiet --disable-pip-version-check "$$(ls dist/*.whl)[train,peers,export]" pytest
+	$(WHEEL)/bin/python -m pip install --quiet --disable-pip-version-check "$$(ls dist/*.whl)[train,peers,export,parquet]" pytest
 	$(WHEEL)/bin/pytest -q -m portable -o pythonpath=tests/support \
 	  tests/package/test_portable.py tests/package/test_doc_snippets.py
 

@@ -32,7 +32,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: {python-version: "3.11"}
-      - run: pip install ".[train,peers,export]" pytest
+      - run: pip install ".[train,peers,export,parquet]" pytest
       - run: pytest -m portable -o pythonpath=tests/support tests/package/test_portable.py tests/package/test_doc_snippets.py
   all:  # the slow tests too, with the newest dependencies
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
