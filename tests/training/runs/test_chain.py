@@ -120,6 +120,12 @@ def test_bundled_chain_loads_at_every_scale(name, tmp_path):
         assert len(_stage_folders(chain, tmp_path, scale, paths, ())) == len(chain.stages)
 
 
+def test_papers_stages_use_the_same_processes(tmp_path):
+    chain = read_chain("midway_vits")
+    folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), ())
+    assert [folder.training.engine.devices for folder in folders.values()] == [2, 2, 2, 2]
+
+
 @pytest.mark.parametrize("name", ["midway_dinov2", "midway_pico_flow", "midway_pico_flow_v2"])
 def test_flow_head_starts_from_random_weights(name, tmp_path):
     chain = read_chain(name)

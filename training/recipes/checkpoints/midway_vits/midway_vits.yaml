@@ -40,6 +40,7 @@ stages:
     kind: segmentation
     recipe: paper/segmentation_bdd_linear_vits
     start: pretrain
+    overrides: &two_gpus [engine.devices=2]   # as in pretraining, since all stages share the processes
     inputs: {bdd100k: data.root}
     scales: &segmentation_scales
       smoke:
@@ -50,6 +51,7 @@ stages:
     kind: flow
     recipe: paper/flow_vits
     start: pretrain
+    overrides: *two_gpus
     inputs: {sintel: data.roots.sintel, things: data.roots.things, chairs: data.roots.chairs, tartanair: data.roots.tartanair}
     scales:
       smoke:
@@ -62,5 +64,6 @@ stages:
     kind: segmentation
     recipe: paper/segmentation_bdd_linear_vits
     start: flow
+    overrides: *two_gpus
     inputs: {bdd100k: data.root}
     scales: *segmentation_scales
