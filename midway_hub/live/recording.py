@@ -5,6 +5,7 @@ import pickle
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any
@@ -51,14 +52,36 @@ def tinted(frame: np.ndarray, flow: np.ndarray | None, largest: float) -> Image.
 
     Args:
         frame: (H, W, 3) uint8.
-        flow: (h, w, 2) at any resolution, in pixels of the frame; None leaves the frame unchanged.
+        flow: (h, w, 2) from the previous frame, at any resolution, in pixels of the frame; None leaves the frame
+            unchanged.
         largest: Displacement in pixels at which colours saturate.
     """
     image = Image.fromarray(frame)
     if flow is None:
         return image
-    colours = flow_picture(flow, largest=largest).resize(image.size, Image.Resampling.BILINEAR)
-    return ImageChops.multiply(image, colours)
+    colours = flow_picture(_at_destinations(flow, image.size), largest=largest)
+    return ImageChops.multiply(image, colours.resize(image.size, Image.Resampling.BILINEAR))
+
+
+def _at_destinations(flow: np.ndarray, size: tuple[int, int]) -> np.ndarray:
+    """Move each vector of flow (h, w, 2) to where it ends, in a frame of a width and height.
+
+    The median is taken for the background's motion. It fills uncovered regions, and gives way where vectors collide.
+    """
+    height, width = flow.shape[:2]
+    vectors = np.nan_to_num(flow).reshape(-1, 2)
+    background = np.median(vectors, axis=0)
+    order = np.argsort(np.abs(vectors - background).sum(axis=1))
+    rows, columns = np.divmod(order, width)
+    x = np.floor(columns + vectors[order, 0] * width / size[0]).astype(int)
+    y = np.floor(rows + vectors[order, 1] * height / size[1]).astype(int)
+
+    # Each vector covers the four cells around its end, so that a growing object gets no holes.
+    ranks = np.full((height, width), -1)
+    for down, across in product((0, 1), repeat=2):
+        inside = (y + down >= 0) & (y + down < height) & (x + across >= 0) & (x + across < width)
+        np.maximum.at(ranks, (y[inside] + down, x[inside] + across), np.flatnonzero(inside))
+    return np.where(ranks[..., None] >= 0, vectors[order[ranks]], background)
 
 
 def aligned(steps: Sequence[Watched], ids: Sequence[int]) -> list[TrackedFrame]:

@@ -196,6 +196,19 @@ def test_static_regions_are_not_tinted():
     assert changed[:, 80:].mean() > 50 > changed[:, :56].max()
 
 
+@pytest.mark.parametrize("pan", [0, -8])
+def test_tint_lies_where_the_subject_arrives(pan):
+    white = np.full((96, 128, 3), 255, np.uint8)
+    flow = np.full((48, 64, 2), (pan, 0), np.float32)
+    flow[16:32, 8:24] = 0, 24  # the pixels 32 to 64 move down to 56 to 88
+    image = np.asarray(tinted(white, flow, 24))
+    subject, background = (
+        np.asarray(tinted(white, np.full_like(flow, each), 24))[0, 0] for each in (flow[16, 8], flow[0, 0])
+    )
+    assert (image[60:84, 20:44] == subject).all()
+    assert (image[34:52, 20:44] == background).all()
+
+
 def test_colour_scale_shrinks_after_fast_motion():
     scale = RecentScale()
     assert scale.of([np.full((2, 2, 2), 30.0)]) == 50
