@@ -12,6 +12,7 @@ import re
 import signal
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
@@ -26,16 +27,15 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.markdown import Markdown
 from rich.markup import escape
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, ProgressColumn, Task, TextColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, ProgressColumn, Task, TaskID, TextColumn
 from rich.progress import TimeElapsedColumn as Elapsed
-from rich.progress import TimeRemainingColumn as Remaining
 from rich.table import Table
 from rich.text import Text
 from typer.core import TyperCommand
 
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub._utils.plugins import explained, load_plugins
-from midway_hub._utils.progress import speed, told, watched_downloads
+from midway_hub._utils.progress import Pace, duration, speed, told, watched_downloads
 
 if TYPE_CHECKING:
     from midway_hub import inference
@@ -317,7 +317,7 @@ def step_bars(*, enabled: bool = True) -> Iterator[Callable[..., None]]:
         def update(what: str, done: int, total: int, detail: str = "") -> None:
             if what not in tasks:
                 tasks[what] = bars.add_task(what, total=total or None)
-            bars.update(tasks[what], completed=done, total=total or None)
+            _advance(bars, tasks[what], what, done, total)
 
         yield update
 
@@ -331,8 +331,8 @@ def extraction_bars(*, enabled: bool = True) -> Iterator[Callable[[inference.Pro
         def update(event: inference.Progress) -> None:
             name, files = Path(event.source.name).name, event.file - (event.state == "working")
             if bars:
-                bars.update(tasks[0], total=event.files, completed=files)
-                bars.update(tasks[1], description=name, total=event.total or None, completed=event.done)
+                _advance(bars, tasks[0], "files", files, event.files)
+                _advance(bars, tasks[1], name, event.done, event.total)
             elif event.files > 1:
                 tell("files", files, event.files, f"{name}: {event.done} of {event.total}")
             else:
@@ -366,17 +366,38 @@ def _bars(enabled: bool) -> Iterator[Progress | None]:
         MofNCompleteColumn(),
         _Speed(),
         Elapsed(),
-        Remaining(),
+        _Remaining(),
     )
     with Progress(*columns, console=ERR) as progress:
         yield progress
 
 
+def _advance(bars: Progress, task_id: TaskID, what: str, done: int, total: int) -> None:
+    """Update a bar and its `Pace`, since rich's own estimate is wrong for results that come in batches."""
+    task = next(task for task in bars.tasks if task.id == task_id)
+    pace = task.fields.get("pace")
+    if pace is None or what != task.description or done < task.completed:
+        pace = Pace(done, time.monotonic())
+    pace.update(done, time.monotonic())
+    bars.update(task_id, description=what, completed=done, total=total or None, pace=pace)
+
+
+def _rate(task: Task) -> float | None:
+    pace: Pace | None = task.fields.get("pace")
+    return None if pace is None else pace.rate(time.monotonic())
+
+
 class _Speed(ProgressColumn):
     def render(self, task: Task) -> Text:
         """Return steps per second, or seconds per step."""
-        rate = task.finished_speed or task.speed
+        rate = _rate(task)
         return Text(speed(rate) if rate else "")
+
+
+class _Remaining(ProgressColumn):
+    def render(self, task: Task) -> Text:
+        rate = _rate(task)
+        return Text(f"{duration(task.remaining / rate)} left" if rate and task.remaining else "", "progress.remaining")
 
 
 def _line(text: str) -> None:

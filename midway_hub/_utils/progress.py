@@ -9,6 +9,7 @@ from contextvars import ContextVar
 MB = 10**6
 FIRST, LONGEST = 2.0, 60.0
 """Seconds until the first line, and the longest interval; in between, the elapsed time doubles from line to line."""
+MAX_BATCH = 64  # a longer burst of results is taken for a steady stream
 
 Progress = Callable[[str, int, int], None]
 """Called with the name of a step, how much of it is done, and its total (0: unknown)."""
@@ -18,6 +19,41 @@ def no_progress(what: str, done: int, total: int) -> None:
     """Report nothing."""
 
 
+class Pace:
+    """Estimates the speed of a step whose results may come in batches, each in a burst after a long wait.
+
+    In the middle of a burst, more has been computed than reported, and in the middle of a wait, less has been reported
+    than computed. So the speed is measured only up to the end of the last burst.
+    """
+
+    def __init__(self, done: int, now: float) -> None:
+        self._first = self._last = self._settled = (done, now)
+
+    def update(self, done: int, now: float) -> None:
+        """Record how much is done at a time in seconds."""
+        last_done = self._last[0]
+        if done == last_done:
+            return
+        if self._has_burst_ended(now):
+            self._settled = self._last
+        self._last = (done, now)
+
+        # A report of several items at once is a whole batch.
+        if done != last_done + 1 or done - self._settled[0] > MAX_BATCH:
+            self._settled = self._last
+
+    def rate(self, now: float) -> float | None:
+        """Return the items per second, or None before the first burst has ended."""
+        done, end = self._last if self._has_burst_ended(now) else self._settled
+        first, start = self._first
+        return (done - first) / (end - start) if done > first and end > start else None
+
+    def _has_burst_ended(self, now: float) -> bool:
+        """Return whether the last report is at least half of an average item ago."""
+        (first, start), (done, end) = self._first, self._last
+        return done > first and now - end >= (end - start) / (done - first) / 2
+
+
 class Lines:
     """Reports the progress of a job to `tell`, a line at a time, at growing intervals."""
 
@@ -25,7 +61,7 @@ class Lines:
         self._tell, self._clock = tell, clock
         self._start = clock()
         self._due = self._start + FIRST
-        self._step: tuple[str, int, float] | None = None  # its name, and how much was done at which time
+        self._step: tuple[str, Pace] | None = None  # its name and its speed
         self._done, self._total, self._detail, self._told = 0, 0, "", False
         self._lock = threading.RLock()
 
@@ -33,7 +69,8 @@ class Lines:
         """Record how much of a step is done, of a total (0: unknown), and write a line if one is due."""
         with self._lock:
             if self._step is None or self._step[0] != what:
-                self._step = (what, done, self._clock())
+                self._step = (what, Pace(done, self._clock()))
+            self._step[1].update(done, self._clock())
             self._done, self._total, self._detail = done, total, detail
             self.tick()
 
@@ -56,13 +93,13 @@ class Lines:
 
     def _say(self, state: str = "{} elapsed") -> None:
         assert self._step is not None
-        (what, first, since), now = self._step, self._clock()
+        (what, pace), now = self._step, self._clock()
         parts = [f"{what}: {self._done}" + (f" of {self._total}" if self._total else "")]
-        made, seconds = self._done - first, now - since
-        if made > 0 and seconds > 0 and self._done != self._total:
-            parts.append(speed(made / seconds))
+        rate = pace.rate(now)
+        if rate and self._done != self._total:
+            parts.append(speed(rate))
             if self._total:
-                parts.append(f"{duration((self._total - self._done) * seconds / made)} left")
+                parts.append(f"{duration((self._total - self._done) / rate)} left")
         detail = f" ({self._detail})" if self._detail else ""
         self.postpone()
         self._told = True

@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from midway_hub._utils import console
-from midway_hub._utils.progress import LONGEST, Lines, download_watcher, duration, speed, told, watched_downloads
+from midway_hub._utils.progress import LONGEST, Lines, Pace, download_watcher, duration, speed, told, watched_downloads
 from midway_hub.inference import Progress
 from midway_hub.media.sources import Source
 from midway_hub.training.engine.protocol import RunLength
@@ -62,6 +62,28 @@ def test_a_line_says_how_much_of_how_much_how_fast_and_how_long_still(clock, sai
     clock.now += 10
     lines.update("frames", 50, 400, "clip.mp4")
     assert said[-1] == "frames: 50 of 400, 5/s, 1:10 left (clip.mp4), 0:10 elapsed"
+
+
+@pytest.mark.parametrize("batch", [1, 8, 32])
+def test_pace_allows_for_batches(batch):
+    pace, now, rates = Pace(0, 0.0), 0.0, []
+    for first in range(0, 4 * batch, batch):
+        rates.append(pace.rate(now + batch * 0.9))  # while the batch is computed, at a second per item
+        now += batch
+        for done in range(first + 1, first + batch + 1):
+            now += 0.001
+            pace.update(done, now)
+            rates.append(pace.rate(now))
+    known = [rate for rate in rates if rate is not None]
+    assert len(known) == 3 * (batch + 1)
+    assert known == pytest.approx([1] * len(known), rel=0.01)
+
+
+def test_pace_is_known_soon_after_a_slow_start():
+    pace = Pace(0, 0.0)
+    for done in range(1, 101):
+        pace.update(done, 10 + done / 1000)
+    assert pace.rate(10.1) == pytest.approx(6.5, rel=0.05)
 
 
 def test_an_unknown_total_is_left_out(clock, said):
