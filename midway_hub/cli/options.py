@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from typer import Argument, BadParameter, CallbackParam, Context, Option
 
 from midway_hub._utils import console
-from midway_hub.registry import DEFAULT_CHECKPOINT, ENCODERS, RegisteredName, get_entry, list_models
+from midway_hub.registry import DEFAULT_CHECKPOINT, ENCODERS, RegisteredName, best_first, get_entry, list_models
 
 if TYPE_CHECKING:
     from midway_hub.media.clip import Reading
@@ -37,7 +37,7 @@ CHECKPOINT = "a name from `midway-hub list`, a Hub repository (OWNER/NAME or OWN
 
 def complete_name(incomplete: str) -> list[str]:
     """Return the registry names that start with a prefix, for shell completion."""
-    return [name for name in (*list_models(), *ENCODERS) if name.startswith(incomplete)]
+    return [name for name in (*best_first(list_models()), *ENCODERS) if name.startswith(incomplete)]
 
 
 def keep_default(value: str | None, context: Context, parameter: CallbackParam) -> str | None:
@@ -160,11 +160,15 @@ Stretch = Annotated[
 ]
 
 TileText = Annotated[
-    str, Option(help="Process frames in tiles: HEIGHTxWIDTH in pixels, 'training' (the training crop) or 'whole'.")
+    str,
+    Option(
+        help="Process frames in tiles: HEIGHTxWIDTH in pixels, 'training' (the training crop) or 'whole'.",
+        show_default="the head's setting",
+    ),
 ]
 Overlap = Annotated[float | None, Option(help="Overlap of neighbouring tiles, as a fraction of their size.")]
 SlideText = Annotated[
-    str, Option(help="Sliding window: SIDExSTRIDE in pixels, 'whole' for none, or 'default' for the head's setting.")
+    str, Option(help="Sliding window: SIDExSTRIDE in pixels, or 'whole' for none.", show_default="the head's setting")
 ]
 
 Json = Annotated[bool, Option("--json", help="Print the result as JSON.")]

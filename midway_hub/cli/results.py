@@ -50,6 +50,8 @@ def show(facts: Mapping[str, Any], *, as_json: bool) -> None:
         console.print_json(facts)
     else:
         shown = {key: value for key, value in facts.items() if key not in ("note", "failed") and value is not None}
+        if steps := shown.pop("colours_grew", None):
+            shown["colours_full_at"] = [f"{pixels:g} {start}" for start, pixels in steps.items()]
         console.facts(labelled(shown))
         if note := facts.get("note"):
             console.warning(note)

@@ -12,7 +12,7 @@ from huggingface_hub.utils import hf_raise_for_status, tqdm
 
 from midway_hub._utils.progress import download_watcher
 from midway_hub.media.download import PASSING, asked_to_wait
-from midway_hub.registry import FLOW_MODEL, TOY_MODEL
+from midway_hub.registry import FLOW_MODEL
 
 LONGEST_WAIT = 30.0  # total seconds to wait for a busy Hub, per download or per encoder that is loaded
 REFUSALS = (401, 403)  # HTTP statuses
@@ -150,8 +150,8 @@ def _access_error(what: str, response: Any, repository: str) -> WeightsAccessErr
     return WeightsAccessError(
         f"The Hub denied access to {what} (HTTP {response.status_code}). {cause} If it is public, a proxy or firewall "
         f"may be blocking {constants.ENDPOINT}: set HF_ENDPOINT to a mirror, or run `midway-hub download NAME` on "
-        "another machine, copy its Hugging Face cache (HF_HOME) here, and use --offline. These bundled checkpoints "
-        f"need no download: {TOY_MODEL}, {FLOW_MODEL}."
+        "another machine, copy its Hugging Face cache (HF_HOME) here, and use --offline. For flow and tracks, "
+        f"{FLOW_MODEL} needs no download."
     )
 
 
@@ -294,12 +294,12 @@ class Connectivity:
             raise errors.LocalEntryNotFoundError("there is no connection to the Hub") from self._status
 
 
-def hub_answers(token: str | bool | None = None) -> bool:
-    """Return whether offline mode is off and the Hub responds, with any status."""
+def hub_answers(repo_id: str, revision: str | None = None, token: str | bool | None = None) -> bool:
+    """Return whether offline mode is off and the Hub responds, with any status, to a request for a repository."""
     if constants.HF_HUB_OFFLINE:
         return False
     try:
-        Connectivity().need("timm/vit_small_patch16_224", "config.json", None, token)
+        Connectivity().need(repo_id, "config.json", revision, token)
     except errors.LocalEntryNotFoundError:
         return False
     return True

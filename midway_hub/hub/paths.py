@@ -8,7 +8,7 @@ from pathlib import Path
 
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.weight_files import is_pickle
-from midway_hub.registry import is_completed_name, is_name, list_models, of_file
+from midway_hub.registry import best_first, is_completed_name, is_name, list_models, of_file
 
 _PATH_PREFIX = re.compile(r"[./~\\]|[A-Za-z]:[\\/]|file:")
 
@@ -19,7 +19,8 @@ def as_path(name_or_path: str | os.PathLike[str], subfolder: str | os.PathLike[s
         raise TypeError(f"Expected a name or a path, got {type(name_or_path).__name__}.")
     text = os.fspath(name_or_path)
     if not text.strip():
-        raise ValueError(f"Expected a name or a path, got {text!r}. Registered names: {', '.join(list_models())}.")
+        names = ", ".join(best_first(list_models()))
+        raise ValueError(f"Expected a name or a path, got {text!r}. Registered names: {names}.")
     if "://" in text:
         raise ValueError(
             f"{text!r} is a URL. Pass a Hub repository as 'owner/name', or download the file and pass its path."

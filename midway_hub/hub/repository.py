@@ -16,6 +16,7 @@ from midway_hub.hub.connection import (
     Connectivity,
     CorruptWeightsError,
     MissingFromRepositoryError,
+    WeightsError,
     WeightsNotFoundError,
     WeightsUnavailableError,
     limited_waits,
@@ -23,7 +24,7 @@ from midway_hub.hub.connection import (
     progress_options,
 )
 from midway_hub.hub.weight_files import cached_digest, digest, forget_digest, own_cache
-from midway_hub.registry import of_repository
+from midway_hub.registry import get_entry, of_repository
 
 logger = logging.getLogger("midway_hub")
 
@@ -130,7 +131,18 @@ class Repository:
         """
         folder = folder or self.subfolder
         prefix = f"{folder}/" if folder else ""
-        config = self.fetch(prefix + weight_files.CONFIG)
+        try:
+            config = self.fetch(prefix + weight_files.CONFIG)
+        except WeightsError as error:
+            names = [
+                name for name in of_repository(self.repo_id) if weight_files.is_pickle(str(get_entry(name).filename))
+            ]
+            if folder or not names:
+                raise
+            raise type(error)(
+                f"Hub repository {self.repo_id!r} has files of weights without a {weight_files.CONFIG}. Load one by "
+                f"its registry name: {', '.join(map(repr, names))}."
+            ) from error
         weight_files.check_model_type(weight_files.read_object(config), str(config), self.repo_id)
         pinned = replace(self, revision=commit_of(config))
         for name in (weight_files.PREPROCESSOR, weight_files.CONVERSION, weight_files.CREDITS, *extras):

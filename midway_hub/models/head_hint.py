@@ -27,24 +27,16 @@ def default_head_hint(name: str) -> str:
 
 def head_hint(task: str, report: LoadReport | None) -> str:
     """Say what to type to get a head that a network lacks; `report` says where the network came from."""
-    names = registry.list_models(task=task)
     own_name = report.name if report is not None and report.kind == "registry name" else ""
-    composed = [name for name in names if registry.get_entry(name).base == own_name]
-    if task == "flow":
-        line = f'You can also add one with net.attach_head("{registry.FLOW_MODEL}")'
-        suggestion = composed[0] if composed else registry.FLOW_MODEL
-    else:
-        line = (
-            'You can also add one that was trained on this encoder with net.attach_head("FOLDER"), fit one to a '
-            "few labelled images with `midway-hub segment VIDEO --examples DIR` or "
-            "midway_hub.segment(..., examples=DIR)"
-        )
-        suggestion = composed[0] if composed else registry.DEFAULT_CHECKPOINT
+    current = [name for name in registry.list_models(task=task) if name not in (*registry.PREDECESSORS, *registry.TOYS)]
+    composed = [name for name in current if registry.get_entry(name).base == own_name]
+    other = next(iter(composed), registry.FLOW_MODEL if task == "flow" else registry.SEGMENTATION_MODEL)
+    loading = f'Or load a checkpoint that has one: MidwayNetwork.from_pretrained("{other}") or --model {other}.'
+
     checkpoint = "CHECKPOINT"
     if report is not None and not registry.is_encoder(report.name):
         checkpoint = shlex.quote(report.name)
-    return (
-        f"`{registry.COMPLETE_COMMAND} {checkpoint}` makes a checkpoint with both heads. "
-        f'{line}, or load another checkpoint: MidwayNetwork.from_pretrained("{suggestion}") or --model '
-        f"{suggestion}. Checkpoints with a {task} head: {', '.join(names)}"
-    )
+    completing = f"`{registry.COMPLETE_COMMAND} {checkpoint}` makes a checkpoint with both heads."
+    if task == "flow":
+        return f'Add one with net.attach_head("{registry.FLOW_MODEL}"); {completing} {loading}'
+    return f"{completing} For your own classes, fit a head with --examples FOLDER (examples=FOLDER). {loading}"

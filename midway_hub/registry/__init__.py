@@ -4,6 +4,7 @@ from midway_hub.registry.catalog import own_models
 from midway_hub.registry.entries import HeadSource, Measured, RegistryEntry, Reported, compose, register_checkpoint
 from midway_hub.registry.lookup import (
     UnknownModelError,
+    best_first,
     bundled_folder,
     config_of,
     encoder_of_repository,
@@ -18,6 +19,7 @@ from midway_hub.registry.lookup import (
     of_file,
     of_repository,
     offline_flow_models,
+    recommended_for,
     suggest,
     weights_folder,
 )

@@ -129,7 +129,7 @@ _STORED = (
     ),
     RegistryEntry(
         name="midway_dinov2_v2",
-        summary="Features, motion latents, flow that reads both, and segmentation of real video; fetches DINOv2-small.",
+        summary="Features, motion latents, flow, and segmentation of real video into 27 groups; fetches DINOv2-small.",
         task=TASKS,
         architecture={"encoder": "dinov2_small", "embed_dim": 384, "patch_size": 14, "predictor": "subpatch_warp"}
         | {"num_motion_tokens": 256, "motion_dim": 4, "midway_heads": 1, "backward": False, "gating": False},

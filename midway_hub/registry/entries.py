@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from midway_hub.registry.lookup import ENTRIES, get_entry, list_models
+from midway_hub.registry.lookup import ENTRIES, get_entry, recommended_for
 from midway_hub.registry.names import HEAD_TASKS, IMAGENET_MEAN, IMAGENET_STD, TASKS
 
 _CC_BY = "https://creativecommons.org/licenses/by/4.0/"
@@ -77,9 +77,9 @@ class HeadSource:
 
         tasks = tuple(task for task in HEAD_TASKS if task in available and self.task in (None, task))
         if not tasks:
-            others = ", ".join(list_models(task=self.task or "flow"))
+            others = " or ".join(recommended_for(self.task or "flow"))
             wanted = "head" if self.task is None else f"{self.task} head"
-            raise ValueError(f"{self.name} has no {wanted}. Checkpoints that have one: {others}.")
+            raise ValueError(f"{self.name} has no {wanted}. Take it from {others}.")
         if self.settings and len(tasks) > 1:
             raise ValueError(
                 f"{self.name} has heads for {' and '.join(tasks)}; pass task= to choose which one the settings apply "

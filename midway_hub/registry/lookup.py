@@ -6,17 +6,21 @@ import difflib
 import fnmatch
 import json
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from midway_hub.registry.names import (
     COMPLETE_COMMAND,
     COMPLETED,
-    DEFAULT_CHECKPOINT,
     ENCODERS,
     FLOW_BASELINES,
     MOTION_SEGMENTER,
+    PREDECESSORS,
+    RECOMMENDED,
+    SEGMENTATION_MODEL,
     TASKS,
+    TOYS,
     RegisteredName,
 )
 
@@ -55,6 +59,20 @@ def offline_flow_models() -> list[str]:
     """List the checkpoints with a flow head that load without any download."""
     entries = [get_entry(name) for name in list_models(task="flow")]
     return [entry.name for entry in entries if entry.bundled and "encoder" not in entry.architecture]
+
+
+def best_first(names: Iterable[str]) -> list[str]:
+    """Order names for people to read: the recommended checkpoints first, predecessors and toys last."""
+    ranks: dict[str, int] = {name: rank - len(RECOMMENDED) for rank, name in enumerate(RECOMMENDED)}
+    ranks |= dict.fromkeys(PREDECESSORS, 1) | dict.fromkeys(TOYS, 2)
+    return sorted(names, key=lambda name: ranks.get(name, 0))
+
+
+def recommended_for(task: str) -> list[str]:
+    """List the recommended checkpoints that can do a task, one of `TASKS`. The toys are never among them."""
+    able = [name for name in RECOMMENDED if task in get_entry(name).task]
+    # The default model of flow carries a toy's encoder and dynamics.
+    return able if task == "flow" else [name for name in able if name not in offline_flow_models()]
 
 
 def list_heads(pattern: str = "*", task: str | None = None) -> list[str]:
@@ -174,7 +192,7 @@ def suggest(name: str) -> str:
     if name in COMPLETED:
         return (
             f"Make it with `{COMPLETE_COMMAND} {COMPLETED[name]}`, which needs the extra `train` and no GPU. Or use "
-            f"{DEFAULT_CHECKPOINT}, or fit a head for your own classes: midway-hub segment VIDEO -m {COMPLETED[name]} "
+            f"{SEGMENTATION_MODEL}, or fit a head for your own classes: midway-hub segment VIDEO -m {COMPLETED[name]} "
             "--examples FOLDER."
         )
 
@@ -187,14 +205,14 @@ def suggest(name: str) -> str:
 
     close = difflib.get_close_matches(letters, known, n=3, cutoff=0.6)
     close += [each for each in known if letters and each.startswith(letters)]
-    guesses = list(dict.fromkeys(known[each] for each in close))
+    guesses = best_first(dict.fromkeys(known[each] for each in close))
     if _TIMM_NAME.match(name):
         guesses.insert(0, f"timm:{name}")
     question = f"Did you mean {' or '.join(map(repr, guesses))}? " if guesses else ""
     return (
-        f"{question}Registered names: {', '.join(ENTRIES)}; external encoders: {', '.join(ENCODERS)}, timm:NAME, "
-        f"transformers:ID; flow baselines: {', '.join(FLOW_BASELINES)}, ptlflow:NAME. For a Hub repository, use "
-        "'owner/name'."
+        f"{question}Registered names: {', '.join(best_first(ENTRIES))}; external encoders: {', '.join(ENCODERS)}, "
+        f"timm:NAME, transformers:ID; flow baselines: {', '.join(FLOW_BASELINES)}, ptlflow:NAME. For a Hub repository, "
+        "use 'owner/name'."
     )
 
 

@@ -25,7 +25,7 @@ TASKS = ("features", "motion", "flow", "segmentation")
 HEAD_TASKS = ("flow", "segmentation")  # the tasks that a head does
 FLOW_BASELINES = ("dis", "raft_large", "raft_small")  # flow estimators of other libraries, beside `ptlflow:NAME`
 
-RECOMMENDED = (SEGMENTATION_MODEL, DEFAULT_CHECKPOINT, FLOW_MODEL, "midway_dino_s16", "midway_vits_bdd100k")
+RECOMMENDED = (SEGMENTATION_MODEL, FLOW_MODEL, "midway_vits_bdd100k")  # as in the README
 PREDECESSORS = ("midway_dinov2", MOTION_MODEL, "midway_vits_flow", "midway_pico_flow")
 TOYS = (TOY_MODEL, "midway_pico_fast", "midway_pico_synthetic", "midway_pico_untrained")
 

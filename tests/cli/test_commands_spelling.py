@@ -3,9 +3,11 @@
 Where that is meant, say so in CHANGELOG.md and write the list again: `python tests/cli/test_commands_spelling.py`.
 """
 
+import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from commands import run_cli
 from typer.main import get_command
 
@@ -40,6 +42,12 @@ def test_the_shell_completes_names_of_checkpoints():
     typed = {"COMP_WORDS": "midway-hub flow --model midway_vits_b", "COMP_CWORD": "3"}
     said = run_cli(env={"_MIDWAY_HUB_COMPLETE": "complete_bash", **typed}, prog_name="midway-hub")
     assert said.output.split() == ["midway_vits_bdd100k"]
+
+
+@pytest.mark.whole
+def test_package_runs_as_a_module():
+    result = subprocess.run([sys.executable, "-m", "midway_hub", "list", "--json"], capture_output=True, check=True)
+    assert b"midway_dinov2_v3" in result.stdout
 
 
 if __name__ == "__main__":

@@ -280,6 +280,7 @@ def test_external_encoder_licence_is_reported_once(hub: Hub, process: Client, tm
             "log"
         ]
         assert sum("publisher's licence: apache-2.0" in line for line in log) == said
+    assert [path for _, path, _ in hub.log if "facebook/dinov2-small" not in path] == []
 
 
 def test_busy_hub_does_not_block_cache(hub: Hub, cache: Cache) -> None:

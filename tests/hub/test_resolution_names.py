@@ -333,3 +333,9 @@ def test_other_origins_come_from_the_card(hub: Hub, cache: Cache, tmp_path: Path
         found = cache.process.call("origin_of", name)["value"]
         assert found == {"name": name, "repo_id": name, "licence": licence, "citation": None}
     assert origin_of(write(tmp_path / "bare", TINY)) == Origin("bare")
+
+
+def test_repository_of_pickles_names_its_checkpoints(hub: Hub, cache: Cache, pth: bytes) -> None:
+    hub.put("authors/release", {"small.pth": pth})
+    register(cache)
+    assert "'small'" in cache.refused("authors/release").message

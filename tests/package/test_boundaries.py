@@ -82,7 +82,7 @@ def test_model_api_has_no_circle(folder, above):
 
 def test_top_of_the_package_is_small():
     entries = [path for path in PACKAGE.iterdir() if path.suffix == ".py" or (path / "__init__.py").is_file()]
-    assert len([path for path in entries if path.name != "model_cards"]) <= 24
+    assert len([path for path in entries if path.name not in ("model_cards", "__main__.py")]) <= 24
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -8,6 +8,7 @@ import sys
 import pytest
 from locations import ROOT
 
+from midway_hub import registry
 from midway_hub.config import MidwayConfig
 from midway_hub.registry import TASKS, UnknownModelError, get_entry, list_models
 
@@ -183,3 +184,16 @@ sys.exit(", ".join(heavy) or 0)
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True)
     assert done.stderr == ""
+
+
+def test_best_first_puts_toys_last():
+    names = registry.best_first(registry.list_models())
+    assert tuple(names[:3]) == registry.RECOMMENDED
+    assert set(names[-len(registry.TOYS) :]) == set(registry.TOYS)
+
+
+@pytest.mark.parametrize("task", registry.TASKS)
+def test_recommendations_do_the_task_on_real_video(task):
+    names = registry.recommended_for(task)
+    assert names[0] == registry.SEGMENTATION_MODEL
+    assert (registry.FLOW_MODEL in names) == (task == "flow")

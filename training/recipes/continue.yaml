@@ -1,7 +1,7 @@
 # Continue pretraining released weights on your own videos, on a GPU:
 #   pretrain continue data.path=FOLDER start.weights=midway_vitb_bdd100k
-# With start.weights=midway_dino_s16 it trains that checkpoint's own dynamics. These settings have not run on a GPU. They
-# have been seen to learn from that checkpoint, in 350 steps of 4 pairs with small crops; see docs/training.md.
+# With start.weights=midway_dino_s16 it trains that checkpoint's own dynamics.
+# docs/training.md says how far these settings have been tested.
 description: continue pretraining the released ViT-S (or another checkpoint) on your videos; 1,000 steps on one GPU
 steps: 1000
 start:

@@ -65,9 +65,11 @@ def load_external(
     """
     config = FrozenEncoderConfig.of(source)
     load = {"timm": _of_timm, "transformers": _of_transformers, "midway": _of_midway}[config.library]
-    alone = local_files_only or (_is_published(config) and not hub_answers(token))
-    access = {"cache_dir": cache_dir, "token": token, "local_files_only": alone}
     repository = _repository(config, cache_dir)
+    alone = local_files_only or (
+        repository is not None and not hub_answers(repository.repo_id, repository.revision, token)
+    )
+    access = {"cache_dir": cache_dir, "token": token, "local_files_only": alone}
     if force_download and not alone and config.library == "midway":
         access["force_download"] = True
     elif force_download and not alone and repository is not None:

@@ -63,7 +63,8 @@ def tapvid(
     ] = None,
     fps: Annotated[float | None, typer.Option(help="Frame rate, if the dataset does not specify one.")] = None,
     resolution: Annotated[
-        str, typer.Option(help="HEIGHTxWIDTH or original. Default: 256x256 for TAP-Vid files, as in the benchmark.")
+        str,
+        typer.Option(help="HEIGHTxWIDTH or original.", show_default="256x256 for TAP-Vid files, as in the benchmark"),
     ] = "default",
     short_side: Annotated[
         int | None,
