@@ -29,16 +29,17 @@ PREVIEW_SIDE = 360  # short side in pixels of the copy of a video that browsers 
 PLAYED = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": "webm"}
 """Codecs that browsers play, and their containers."""
 
-# What the demo and the web app show of the sample clip: one shot, in which a man moves between cars.
-SAMPLE_START = 30
+# What the demo and the web app show of the sample clip: one shot, in which a man walks past a bicycle.
+SAMPLE_START = 187
 SAMPLE_TARGET_GAP = 4  # frames
-SAMPLE_QUERIES = ((0.445, 0.14), (0.45, 0.47), (0.07, 0.53), (0.235, 0.29))  # his face and tie, and two cars
+SAMPLE_QUERIES = ((0.235, 0.17), (0.24, 0.33), (0.435, 0.42), (0.78, 0.2))  # his jacket and thigh, a bollard, a bicycle
 
 
 class Clip:
     """Frames in order.
 
     Attributes:
+        files: The names of the files that it was read from.
         times: When each frame is shown, and when the last one ends, in seconds.
         own_size: Width and height of the frames in pixels.
         size: Width and height that they are reduced to.
@@ -55,6 +56,7 @@ class Clip:
 
     def __init__(self, name: str, times: Sequence[float], own_size: tuple[int, int]) -> None:
         self.name, self.times, self.own_size = name, times, own_size
+        self.files = [name]
         scale = min(1.0, SHORT_SIDE / min(own_size))
         self.size = (max(1, round(own_size[0] * scale)), max(1, round(own_size[1] * scale)))
 
@@ -129,6 +131,7 @@ class FramePair(Clip):
             )
             raise ValueError(f"The two images must have the same size, got {seen}. Resize one of them.")
         super().__init__(" → ".join(names), (0.0, 1.0, 2.0), images[0].size)
+        self.files = list(names)
         with open_images(paths) as pair:
             self.stretched = pair.stretch = pair.has_narrow_range()
             self._images = [self._reduced(frame) for frame in pair.get_frames([0, 1])]

@@ -1,9 +1,10 @@
-"""`midway-hub demo`: a static page with a clip's segmentation, optical flow, tracks, correspondence and features."""
+"""`midway-hub demo`: a static page with a clip's segmentation, optical flow, tracks, latents and correspondence."""
 
 import logging
 import shlex
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -12,32 +13,29 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.app import figures, overview, pages
+from midway_hub.app import figures, latents, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.inference.loading import get_model
 from midway_hub.media.drawing import scale_bar, strip
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.samples import sample_clip as sample_clip  # earlier releases documented it here
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import FLOW_MODEL, get_entry, list_models
+from midway_hub.registry import FLOW_MODEL, SEGMENTATION_MODEL, get_entry, list_models
 
 OVERVIEW = overview.VIDEO_NAME
 MAX_FEATURE_FRAMES = 100
 
 logger = logging.getLogger("midway_hub")
 
-_SECTION = """
-<p>{{ caption }}</p>
-{% if scale %}<p><img src="{{ scale }}" alt="{{ scale_says }}"></p>{% endif %}
-{% for name in names %}<figure>{% if name.endswith(".mp4") %}
-<video src="{{ name }}" autoplay loop muted playsinline controls aria-label="{{ title }}"></video>
-{% else %}<img src="{{ name }}" alt="{{ title }}, {{ loop.index }} of {{ names | length }}">{% endif %}</figure>
-{% endfor %}
-"""
-_TOP = """
-<h1>{{ title }}</h1><p class="soft">Model: {{ model }}</p>
-{% for warning in warnings %}<p class="warning" role="note">{{ warning }}</p>{% endfor %}
-"""
+
+@dataclass(frozen=True)
+class Example:
+    """One result on the page: the name of its image file, and the line of Python that computes it."""
+
+    title: str
+    image: str
+    caption: str
+    code: str
 
 
 def run_demo(
@@ -56,15 +54,15 @@ def run_demo(
     """Run a network on a clip, and write a page that shows the results.
 
     The page opens with segmentation, flow and tracks side by side, which are also left as `overview.mp4` and
-    `overview.gif`.
+    `overview.gif`. Each result then has one image, beside the line of Python that computes it.
 
     Args:
         video: A video, a folder of frames or a multi-page TIFF; default: the sample clip.
         out: Folder for the page, its videos and its images.
-        model: The checkpoint. Default: `midway_dinov2_v2`; without its encoder, `midway_pico_flow_v2`.
+        model: The checkpoint. Default: `midway_dinov2_v3`; without its encoder, the default model of flow.
         device: Where it runs.
         offline: Use cached weights only.
-        frames: Number of frames whose features are shown, from 2 to 100.
+        frames: Number of frames whose features are written as `features_N.png`, from 2 to 100.
         draws: Random perturbations per patch whose correspondence is shown.
         progress: Called with the name of each step and how much of it is done.
         loaded: Called with the name of the model that runs.
@@ -87,7 +85,15 @@ def run_demo(
         clip = open_sample() if video is None else VideoClip(video, video.name)
 
         warnings: list[str] = []
-        net, name = get_model(model, device, offline=offline, fallback=FLOW_MODEL, warn=warnings.append, keep=False)
+        net, name = get_model(
+            model,
+            device,
+            offline=offline,
+            default=SEGMENTATION_MODEL,
+            fallback=FLOW_MODEL,
+            warn=warnings.append,
+            keep=False,
+        )
         for message in warnings:
             warn(message)
         loaded(name)
@@ -96,18 +102,38 @@ def run_demo(
 
         if video is not None:
             figures.choose_moment(net, clip)
-        sections = _Sections(net, name, clip, out, draws, progress).all(frames)
-        command = ["midway-hub", "demo", *([] if video is None else [video.name]), "--model", name]
-        sections["Details"] = _details(net, name, clip, shlex.join(command), time.perf_counter() - started)
+        results = _Results(net, name, clip, out, draws, progress)
+        results.compute(frames)
 
-        title = f"Midway Network on {clip.name}"
-        top = pages.html(_TOP, title=title, model=name, warnings=warnings)
         page = out / "index.html"
-        page.write_text(pages.page(title, top, sections, made="by midway-hub demo"), encoding="utf-8")
+        text = pages.render(
+            "demo.html",
+            title=f"Midway Network on {clip.name}",
+            sentence=f"One network sees what is in {clip.name} and how it moves.",
+            warnings=warnings,
+            videos=[file for file in (OVERVIEW, "tracks.mp4") if file in results.files],
+            model=name,
+            description=results.description,
+            setup=_setup(name, video, net),
+            examples=results.examples,
+            details=_details(net, name, clip, time.perf_counter() - started),
+            files=results.files,
+            command=shlex.join(["midway-hub", "demo", "your_video.mp4", *([] if model is None else ["--model", name])]),
+        )
+        page.write_text(text, encoding="utf-8")
         return page
 
 
-def _details(net: MidwayNetwork, model: str, clip: VideoClip, command: str, seconds: float) -> Markup:
+def _setup(model: str, video: Path | None, net: MidwayNetwork) -> str:
+    """Return the lines of Python that the examples start from."""
+    imports = ["import midway_hub as mh"]
+    if net.config.dynamics:
+        imports.append("from midway_hub.inference.pictures import query_points, read_pair")
+    clip = "mh.sample_clip()" if video is None else repr(str(video))
+    return "\n".join([*imports, f"clip, net = {clip}, mh.MidwayNetwork.from_pretrained({str(model)!r})"])
+
+
+def _details(net: MidwayNetwork, model: str, clip: VideoClip, seconds: float) -> Markup:
     millions = sum(parameter.numel() for parameter in net.parameters()) / 1e6
     digests = {} if net.load_report is None else net.load_report.sha256
     width, height = clip.own_size
@@ -115,87 +141,140 @@ def _details(net: MidwayNetwork, model: str, clip: VideoClip, command: str, seco
         ("model", f"{model} ({millions:.1f} M parameters)"),
         ("weights", [f"{file} sha256 {digest}" for file, digest in digests.items()]),
         ("video", f"{clip.name}, {width}×{height}, {len(clip)} frames, {clip.times[-1]:.2f} s{clip.remark}"),
+        ("resolution", "The demo reduces the frames, so the lines of Python give somewhat finer results."),
         ("run time", f"{seconds:.1f} s on {net.device}"),
-        ("command", command),
     ]
     return pages.table(("item", "value"), rows)
 
 
-class _Sections:
-    """Computes the sections of the page and writes their files."""
+class _Results:
+    """Computes the results that a network has the parts for, and writes their files.
+
+    Attributes:
+        examples: What the page shows.
+        files: The names of all files that were written.
+        description: Sentences on the opening video.
+    """
 
     def __init__(
         self, net: MidwayNetwork, model: str, clip: VideoClip, out: Path, draws: int, progress: Progress
     ) -> None:
-        self.net, self.model, self.clip, self.out, self.draws, self.progress = net, model, clip, out, draws, progress
+        self.net = net
+        self.model = model
+        self.clip = clip
+        self.out = out
+        self.draws = draws
+        self.progress = progress
         self.numbers = figures.film_numbers(clip, clip.source, clip.gap)
+        self.examples: list[Example] = []
+        self.files: list[str] = []
+        self.description = ""
 
-    def all(self, frames: int) -> dict[str, Markup]:
-        """Return those that the network has the parts for."""
-        sections = {}
+    def compute(self, feature_frames: int) -> None:
         if overview.has_overview(self.net):
             predictions = overview.predict(self.net, self.clip, self.numbers, self.progress)
-            video, _ = overview.write_overview(predictions, self.out, model=self.model)
-            sections["Overview"] = self._section("Overview", overview.describe(predictions), [video.name])
+            self.files += [path.name for path in overview.write_overview(predictions, self.out, model=self.model)]
+            self.description = overview.describe(predictions)
             if predictions.segmentation is not None:
-                sections["Segmentation"] = self.segmentation(predictions.segmentation)
+                self._segmentation(predictions.segmentation)
             if predictions.flow is not None:
-                sections["Optical flow"] = self.flow(predictions.flow, predictions.frames)
+                self._flow(predictions.flow, predictions.frames)
             if predictions.tracks is not None:
-                sections["Point tracks"] = self.tracks(predictions.tracks)
-        if self.net.config.dynamics:
-            sections["Correspondence"] = self.correspondence()
-        sections["Features"] = self.features(frames)
-        return sections
+                self._tracks(predictions.tracks)
 
-    def _section(self, title: str, caption: str, names: list[str], scale: str = "", scale_says: str = "") -> Markup:
-        return pages.html(_SECTION, title=title, caption=caption, names=names, scale=scale, scale_says=scale_says)
+        if self.net.config.dynamics:
+            numbers = range(self.clip.source, self.clip.source + self.clip.far + 1, self.clip.far)
+            pair = figures.Pair(self.net, list(self.clip.frames(numbers)), self.draws)
+            self._latents(pair, numbers)
+            self._correspondence(pair, numbers)
+        self._features(feature_frames)
 
     def _save(self, image: Image.Image, name: str) -> str:
         image.save(self.out / name)
+        self.files.append(name)
         return name
 
-    def segmentation(self, result: mh.SegmentationResult) -> Markup:
-        name = self._save(result.plot(), "segmentation.png")
-        return self._section("Segmentation", f"The class of every pixel of frame {self.numbers[0]}.", [name])
+    def _segmentation(self, result: mh.SegmentationResult) -> None:
+        classes = figures.finest_classes(self.net)
+        option = "" if classes is None else f"classes={classes!r}, "
+        code = f"mh.segment(clip, {option}{_slice(self.numbers[:1])}, model=net).plot()"
+        caption = f"Every pixel of frame {self.numbers[0]} gets one of {len(result.names)} classes."
+        self.examples.append(Example("Segmentation", self._save(result.plot(), "segmentation.png"), caption, code))
 
-    def flow(self, result: mh.FlowResult, frames: list[Image.Image]) -> Markup:
-        images, words = figures.draw_flow(frames, result.flow, result.reliable)
+    def _flow(self, result: mh.FlowResult, frames: list[Image.Image]) -> None:
+        images, _ = figures.draw_flow(frames, result.flow, result.reliable)
         figures.write_film(self.out / "flow.mp4", images, self.clip, self.numbers)
-        between = "consecutive frames" if self.numbers.step == 1 else f"frames that are {self.numbers.step} apart"
-        caption = f"The motion of every pixel between {between}, as arrows and as colours. {words}"
-        return self._section("Optical flow", caption, ["flow.mp4"])
+        self.files.append("flow.mp4")
 
-    def tracks(self, result: mh.TrackResult) -> Markup:
+        caption = (
+            f"The motion of every pixel from frame {self.numbers[0]} to frame {self.numbers[1]}. Hue shows the "
+            f"direction, and saturation the speed. {figures.unreliable_note(result.reliable[:1])}"
+        )
+        code = f"mh.flow(clip, {_slice(self.numbers[:2])}, model=net).plot()"
+        image = self._save(result[0].plot(legend="corner"), "flow.png")
+        self.examples.append(Example("Optical flow", image, caption, code))
+
+    def _tracks(self, result: mh.TrackResult) -> None:
         images = (np.asarray(result.plot(position)) for position in range(len(self.numbers)))
         figures.write_film(self.out / "tracks.mp4", images, self.clip, self.numbers)
-        visible = result.visible[-1]
-        caption = (
-            f"Points visible after {len(self.numbers)} frames: {visible.sum()} of {len(visible)}. A faint cross marks "
-            "a point that is hidden or lost."
-        )
-        return self._section("Point tracks", caption, ["tracks.mp4"])
+        self.files.append("tracks.mp4")
 
-    def correspondence(self) -> Markup:
-        numbers = [self.clip.source, self.clip.source + self.clip.far]
-        source, target = self.clip.frames(numbers)
-        points = self.clip.queries or figures.corners(source, target, grid=(2, 2))
-        rows, top = figures.correspondence(figures.Pair(self.net, [source, target], self.draws), points, self.progress)
-        names = [self._save(strip(panels), f"correspondence_{number}.png") for number, panels in enumerate(rows)]
-        seconds = self.clip.times[numbers[1]] - self.clip.times[numbers[0]]
-        caption = (
-            f"Where a patch is {seconds:.2f} s later. The heatmap shows how much the prediction for each patch of the "
-            "later frame changes when the query patch is perturbed. A ring marks the peak; a faint heatmap means an "
-            f"uncertain match. {figures.synthetic_note(self.model)}"
-        )
-        scale = self._save(scale_bar(f"{top:.2f}"), "scale.png")
-        return self._section("Correspondence", caption, names, scale, f"colour scale from 0 to {top:.2f}")
+        # Halfway through the shot, a fast subject is usually still in view.
+        numbers = self.numbers[: len(self.numbers) // 2 + 1]
+        caption = f"Points of frame {numbers[0]}, followed to frame {numbers[-1]}. A faint cross marks a hidden point."
+        points = overview.query_points(self.net, list(self.clip.frames(numbers[:2])), self.clip.own_size)
+        code = f"mh.track(clip, {_points(points)}, {_slice(numbers)}, model=net).plot()"
+        image = self._save(result.plot(len(numbers) - 1), "tracks.png")
+        self.examples.append(Example("Point tracks", image, caption, code))
 
-    def features(self, count: int) -> Markup:
+    def _latents(self, pair: figures.Pair, numbers: range) -> None:
+        if self.net.config.has_warp_dynamics:
+            (image,) = latents.draw_grids(self.net, [figures.reduced(pair.frames[0])], pair.motion.latents[-1])
+            caption = f"How the network encodes the motion from frame {numbers[0]} to frame {numbers[1]}. "
+            caption += latents.GRID_CAPTION
+        elif len(self.numbers) > 2:
+            numbers = self.numbers
+            values = latents.infer(self.net, [*map(figures.reduced, self.clip.frames(numbers))], self.progress)
+            image = latents.plot_path(self.net, values, [self.clip.times[number] for number in numbers])
+            caption = f"{latents.PATH_CAPTION} {figures.synthetic_note(self.model)}"
+        else:
+            return
+        code = f"mh.motion(clip, {_slice(numbers)}, model=net)"
+        self.examples.append(Example("Motion latents", self._save(image, "latents.png"), caption, code))
+
+    def _correspondence(self, pair: figures.Pair, numbers: range) -> None:
+        places = self.clip.queries or figures.corners(*pair.frames, grid=(2, 2))
+        responses = pair.responses(places, self.progress)
+        rows, top = figures.draw_responses(pair, places, responses)
+        for number, panels in enumerate(rows):
+            self._save(strip(panels), f"correspondence_{number}.png")
+        self._save(scale_bar(f"{top:.2f}"), "scale.png")
+
+        caption = (
+            f"Frames {numbers[0]} and {numbers[1]}, one over the other. Each box is a patch of the first that is "
+            "perturbed. Its ring marks where the prediction of the second responds most. "
+            f"{figures.synthetic_note(self.model)}"
+        )
+        points = _points(figures.to_pixels(places, self.clip.own_size))
+        code = f"query_points(net, read_pair([clip], pair={tuple(numbers)}), {points}, size={figures.INPUT_SIDE})"
+        image = figures.draw_matches(pair, places, responses[pair.motion.levels[-1]])
+        self.examples.append(Example("Correspondence", self._save(image, "correspondence.png"), caption, code))
+
+    def _features(self, count: int) -> None:
         rows = figures.features(self.net, self.clip, count, self.progress, source=self.clip.source, gap=self.clip.gap)
         names = [self._save(strip(panels), f"features_{number}.png") for number, panels in enumerate(rows)]
-        caption = (
-            "The first three principal components of the patch features as red, green and blue. All frames share one "
-            f"PCA, so similar colours mean similar features. {figures.synthetic_note(self.model)}"
-        )
-        return self._section("Features", caption, names)
+        if not self.examples:  # the network is only an encoder
+            caption = "The first three principal components of the patch features, as red, green and blue."
+            code = f"mh.embed(clip, {_slice(self.numbers[:1])}, model=net)  # one vector per frame"
+            self.examples.append(Example("Features", names[0], caption, code))
+
+
+def _slice(numbers: range) -> str:
+    """Return the keywords that select frames."""
+    every = f", every={numbers.step}" if numbers.step > 1 and len(numbers) > 1 else ""
+    return f"start={numbers[0]}, end={numbers[-1] + 1}{every}"
+
+
+def _points(points: int | np.ndarray) -> str:
+    """Return the source code of a grid's points per row, or of coordinates (N, 2)."""
+    return str(points) if isinstance(points, int) else str([(round(x), round(y)) for x, y in points.tolist()])

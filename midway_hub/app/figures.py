@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.nn.functional as F
-from PIL import Image
+from PIL import Image, ImageDraw
 from torch import Tensor
 
 import midway_hub as mh
@@ -20,14 +20,15 @@ from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, VideoClip
 from midway_hub.inference.pictures import FeatureLook
-from midway_hub.media.drawing import mark_box, mark_ring, overlay_heat
+from midway_hub.media.drawing import MARK, mark_box, mark_ring, overlay_heat
 from midway_hub.media.flow import draw_arrows
 from midway_hub.media.labels import are_of_worlds
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.writer import write_video
+from midway_hub.models.heads.class_sets import ALL
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Motion
-from midway_hub.registry import DEFAULT_CHECKPOINT, offline_flow_models
+from midway_hub.registry import SEGMENTATION_MODEL, offline_flow_models
 from midway_hub.tracking.patch_tracker import PatchPlaces
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import track_points
@@ -53,11 +54,16 @@ def has_real_classes(net: MidwayNetwork) -> bool:
     return net.has_segmentation_head and not are_of_worlds(net.segmentation_head.config.classes)
 
 
+def finest_classes(net: MidwayNetwork) -> str | None:
+    """Return the value of `classes=` that gives the finest classes of a network's segmentation head."""
+    return ALL if net.segmentation_head.config.fine_classes else None
+
+
 def synthetic_note(model: str) -> str:
     """Return a sentence of warning for the features and correspondence of a toy encoder, or else an empty string."""
     if model not in offline_flow_models():
         return ""
-    return f"This model's encoder was trained on synthetic scenes only; use {DEFAULT_CHECKPOINT} for real footage."
+    return f"This model's encoder was trained on synthetic scenes only; use {SEGMENTATION_MODEL} for real footage."
 
 
 # -- which frames ------------------------------------------------------------------------------------------------------
@@ -267,6 +273,11 @@ class Pair:
             by_level[level] = maps.cpu()
         return by_level
 
+    def peak(self, heatmap: Tensor) -> tuple[float, float]:
+        """Return x and y in pixels of the centre of the patch with the highest value in a heatmap (h, w)."""
+        ((x, y),) = self.patches.to_points(self.patches.centres(heatmap.argmax()[None]))
+        return float(x), float(y)
+
     def in_pixels(self, heatmaps: Tensor) -> np.ndarray:
         """Resize heatmaps (..., h, w) to the frame, (..., height, width)."""
         return self._processor.undo(heatmaps[None], self._geometry)[0].numpy()  # type: ignore[union-attr]
@@ -280,25 +291,40 @@ class Pair:
 
 
 def correspondence(pair: Pair, places: Sequence[Place], progress: Progress = no_progress) -> tuple[list[Panels], float]:
+    """Perturb the patches at some points, and draw the result as `draw_responses` does."""
+    return draw_responses(pair, places, pair.responses(places, progress))
+
+
+def draw_responses(pair: Pair, places: Sequence[Place], responses: dict[int, Tensor]) -> tuple[list[Panels], float]:
     """Show each query patch in the source frame, and the responses to it in the target frame, level by level.
 
     Returns:
         The panels of each point, and the largest response, which the colours of all share.
     """
-    responses = pair.responses(places, progress)
     top = max(0.01, *(float(maps.max()) for maps in responses.values()))
     large = {level: pair.in_pixels(maps) for level, maps in responses.items()}
     results = []
     for number, box in enumerate(pair.patches.boxes(pair.patches_at(places))):
         panels = [("Query patch", mark_box(pair.frames[0], box))]
         for order, (level, maps) in enumerate(responses.items()):
-            ((x, y),) = pair.patches.to_points(pair.patches.centres(maps[number].argmax()[None]))
+            x, y = pair.peak(maps[number])
             end = {0: ", coarse", len(responses) - 1: ", fine"}.get(order, "") if len(responses) > 1 else ""
             caption = f"Response at level {level}{end}: peak at {x:.0f}, {y:.0f}"
             heat = overlay_heat(pair.frames[1], large[level][number], top=top)
             panels.append((caption, mark_ring(heat, (x, y), (box[2] - box[0]) * 2 / 3)))
         results.append(panels)
     return results, top
+
+
+def draw_matches(pair: Pair, places: Sequence[Place], heatmaps: Tensor) -> Image.Image:
+    """Draw both frames over each other, with a line from each query patch to the peak of its heatmap (N, h, w)."""
+    image = Image.blend(*pair.frames, 0.5)
+    for box, heatmap in zip(pair.patches.boxes(pair.patches_at(places)), heatmaps, strict=True):
+        left, top, right, bottom = box
+        peak = pair.peak(heatmap)
+        ImageDraw.Draw(image).line([((left + right) / 2, (top + bottom) / 2), peak], fill=MARK, width=2)
+        image = mark_ring(mark_box(image, box), peak, (right - left) / 2)
+    return image
 
 
 # -- features ----------------------------------------------------------------------------------------------------------

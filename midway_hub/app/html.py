@@ -2,7 +2,7 @@
 
 import base64
 import io
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
 from urllib.parse import quote
@@ -10,6 +10,7 @@ from urllib.parse import quote
 from PIL import Image
 
 from midway_hub.media.drawing import HEAT
+from midway_hub.media.video import open_video
 
 FAILURES = (OSError, ValueError, TypeError, RuntimeError, IndexError, ImportError)  # errors that are shown to users
 
@@ -26,13 +27,27 @@ def jpeg(picture: Image.Image, quality: int = 90) -> bytes:
     return buffer.getvalue()
 
 
-def video(path: Path, label: str, *, plays: bool = False) -> str:
-    """Return a player with controls for a file that the page may serve; muted, since browsers autoplay only that."""
+def video(path: Path, label: str, *, plays: bool = False, seconds: float = 0) -> str:
+    """Return a player with controls for a file that the page may serve; muted, since browsers autoplay only that.
+
+    It starts at the time `seconds`.
+    """
     start = "autoplay " * plays
+    url = _url(path) + (f"#t={seconds:.3f}" if seconds else "")
+    with open_video(path) as file:
+        aspect = file.height / file.width  # the style sheet adds room for the controls, which would hide legends
     return (
-        f'<video class="mw-video" {start}controls loop muted playsinline preload="auto" aria-label="{escape(label)}" '
-        f'src="{_url(path)}"></video>'
+        f'<div class="mw-player"><video class="mw-video" style="--aspect: {aspect:.4f}" {start}controls loop muted '
+        f'playsinline preload="auto" aria-label="{escape(label)}" src="{url}"></video></div>'
     )
+
+
+def commands(lines: Sequence[str]) -> str:
+    """Return command lines that compute a result for the whole clip; empty if there are none."""
+    if not lines:
+        return ""
+    text = escape("\n".join(lines))
+    return f'<p class="mw-soft">For the whole clip, run:</p><pre class="mw-command"><code>{text}</code></pre>'
 
 
 def downloads(files: Mapping[str, Path]) -> str:
@@ -56,6 +71,11 @@ def grid(panels: Iterable[tuple[str, Image.Image]]) -> str:
         for caption, picture in panels
     )
     return f'<div class="mw-grid">{"".join(figures)}</div>'
+
+
+def side_by_side(parts: Iterable[str]) -> str:
+    """Return HTML fragments in columns, or below each other on a narrow page."""
+    return f'<div class="mw-pair">{"".join(f"<div>{part}</div>" for part in parts)}</div>'
 
 
 def note(text: str, kind: str = "hint") -> str:

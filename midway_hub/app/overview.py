@@ -23,10 +23,10 @@ from midway_hub.visualization.tracks import TrackStyle
 VIDEO_NAME = "overview.mp4"
 GIF_NAME = "overview.gif"
 
-FRAME_SIDE = 240  # maximum short side in pixels of the frames; the panels show no more detail
+FRAME_SIDE = 224  # maximum short side in pixels of the frames; the panels show no more detail
 TRACKING_SIDE = 168  # the same for tracking, which is the slowest of the three
 KEYFRAMES = 4  # frames from one pass of the segmentation to the next; flow fills in those between
-GRID_POINTS = 100  # approximate number of tracked points
+GRID_POINTS = 200  # approximate number of tracked points
 TRAIL = 8  # frames
 
 PANEL_BOX = (432, 360)  # width and height in pixels that a frame is scaled to fit
@@ -68,21 +68,25 @@ def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress =
     frames = [figures.reduced(frame, FRAME_SIDE) for frame in clip.frames(numbers)]
     segmentation = None
     if figures.has_real_classes(net):
-        segmentation = mh.segment(frames, model=net, keyframes=KEYFRAMES, progress=progress)
+        classes = figures.finest_classes(net)
+        segmentation = mh.segment(frames, model=net, classes=classes, keyframes=KEYFRAMES, progress=progress)
 
-    flow = None
+    flow = mh.flow(frames, model=net, progress=progress) if net.has_flow_head else None
     tracks = None
-    width, height = frames[0].size
-    side = min(TRACKING_SIDE, width, height)
-    if net.has_flow_head:
-        flow = mh.flow(frames, model=net, progress=progress)
-        points_per_row = min(width, math.ceil(math.sqrt(GRID_POINTS * width / height)))
-        tracks = mh.track(frames, points_per_row, model=net, size=side, progress=progress)
-    elif net.config.dynamics:
-        # The dynamics take a pass per point, so only a few corners are tracked.
-        corners = figures.to_pixels(figures.corners(*frames[:2]), frames[0].size)
-        tracks = mh.track(frames, corners, model=net, size=side, progress=progress)
+    if net.has_flow_head or net.config.dynamics:
+        size = frames[0].size
+        points = query_points(net, frames, size)
+        tracks = mh.track(frames, points, model=net, size=min(TRACKING_SIDE, *size), progress=progress)
     return Predictions(clip, numbers, frames, segmentation, flow, tracks)
+
+
+def query_points(net: MidwayNetwork, frames: Sequence[Image.Image], size: tuple[int, int]) -> int | np.ndarray:
+    """Return what to track in frames of a width and height: a grid's points per row, or coordinates (N, 2)."""
+    width, height = size
+    if net.has_flow_head:
+        return min(width, math.ceil(math.sqrt(GRID_POINTS * width / height)))
+    # The dynamics take a pass per point, so only a few corners are tracked.
+    return figures.to_pixels(figures.corners(*frames[:2]), size)
 
 
 def write_overview(predictions: Predictions, folder: Path, *, model: str) -> tuple[Path, Path]:

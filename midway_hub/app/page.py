@@ -7,16 +7,17 @@ from uuid import uuid4
 
 import gradio as gr
 
-from midway_hub._utils.progress import no_progress
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import html, results, tabs
 from midway_hub.app.clips import open_sample
 from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
 from midway_hub.app.tabs import Context, steps
 from midway_hub.media.samples import sample_clip
-from midway_hub.registry import get_entry, list_models
+from midway_hub.registry import best_first, get_entry, list_models
 
 TITLE = "Midway Network"
-INTRO = "Segmentation, optical flow and point tracks from one network. Upload a video, or explore the sample clip."
+INTRO = "Segmentation, flow, tracks and motion latents from one network. Upload a video, or explore the sample clip."
+MAX_LENGTH = 240  # frames of one result
 TRANSFERS_LIVE = 600  # seconds after which Gradio deletes its copies of transferred files
 
 
@@ -27,7 +28,7 @@ class Controls:
         self, context: Context, models: Models, options: PageOptions, start: Session, above: gr.Column, below: gr.Column
     ) -> None:
         self.context, self.models, self.options = context, models, options
-        self.names = list(dict.fromkeys([start.model.name, *list_models()]))
+        self.names = list(dict.fromkeys([start.model.name, *best_first(list_models())]))
         licences = {name: get_entry(name).licence for name in list_models()}
         choices = [(f"{name} ({licences.get(name, 'licence unknown')})", name) for name in self.names]
         limits = options.limits
@@ -52,6 +53,7 @@ class Controls:
                         0, last - 1, start.source, label="Start frame", elem_id="mw-source", **slider
                     )
                     self.gap = gr.Slider(1, last, start.gap, label="Frame step", elem_id="mw-gap", **slider)
+                    context.length.render()
             self.trouble = gr.HTML(elem_id="mw-trouble")
             self.warning = gr.HTML(_warning(start.model), elem_id="mw-warning")
 
@@ -147,28 +149,41 @@ def _film(session: Session) -> str:
     if session.film is None:
         return html.grid([(f"{clip.name}: two images of {width}×{height}{clip.remark}", next(clip.frames([0])))])
     facts = f"{clip.name}: {len(clip)} frames of {width}×{height}, {clip.times[-1]:.2f} s{clip.remark}"
-    player = html.video(session.film, f"The clip, {facts}")
+    player = html.video(session.film, f"The clip, {facts}", seconds=clip.times[clip.source])
     return f'{player}<span class="mw-caption">{html.escape(facts)}</span>'
 
 
-def build_page(options: PageOptions, models: Models, first: Model, folder: Path) -> tuple[gr.Blocks, Sessions]:
+def build_page(
+    options: PageOptions, models: Models, first: Model, folder: Path, progress: Progress = no_progress
+) -> tuple[gr.Blocks, Sessions]:
     """Build the page.
 
     Args:
         first: The model that users start with.
         folder: Folder of all uploads and results, which the page may serve.
+        progress: Called while the result that the page opens with is computed.
     """
     sample = open_sample(Path(shutil.copy(sample_clip(), folder)))
     sessions = Sessions(sample, lambda: first, folder, options.limits)
     start = sessions.of("start")
     opening = tabs.LIVE if options.live.first else tabs.OVERVIEW
     if opening == tabs.OVERVIEW and first.net.has_flow_head:  # computed once, so that every user sees it at once
-        overview = results.overview(start, no_progress)
-        sessions.ready |= {(opening,): overview, (opening, *start.key): overview}
+        overview = results.overview(start, progress)
+        sessions.ready |= {(opening,): overview, (opening, *start.key, results.LENGTH): overview}
 
     with gr.Blocks(title=TITLE, analytics_enabled=False, delete_cache=(60, TRANSFERS_LIVE)) as page:
         gr.Markdown(f"# {TITLE}\n{INTRO}")
-        context = Context(sessions, gr.State(""), gr.State(opening))
+        length = gr.Slider(
+            2,
+            MAX_LENGTH,
+            results.LENGTH,
+            step=1,
+            buttons=[],
+            label="Number of frames",
+            elem_id="mw-length",
+            render=False,  # `Controls` places it
+        )
+        context = Context(sessions, gr.State(""), gr.State(opening), length)
         above = gr.Column()
         with gr.Tabs(selected=opening):
             tabs.build(context, page, models, start, options.live)

@@ -33,6 +33,11 @@ def html(template: str, **values: Any) -> Markup:
     return Markup(_JINJA.from_string(template).render(values))
 
 
+def render(file: str, **values: Any) -> str:
+    """Render a template of this folder."""
+    return _JINJA.get_template(file).render(values)
+
+
 def page(title: str, top: Markup, sections: Mapping[str, Markup], *, made: str) -> str:
     """Render a page.
 
@@ -43,7 +48,7 @@ def page(title: str, top: Markup, sections: Mapping[str, Markup], *, made: str) 
     """
     sections = {name: body for name, body in sections.items() if body}
     written = datetime.now().astimezone().strftime("%Y-%m-%d %H:%M %Z")
-    return _JINJA.get_template("page.html").render(title=title, top=top, sections=sections, written=written, made=made)
+    return render("page.html", title=title, top=top, sections=sections, written=written, made=made)
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[Any]]) -> Markup:

@@ -1,6 +1,6 @@
-"""The results that the web app's tabs show: each is HTML that names its model and links to its files."""
+"""The results that the web app's tabs show: each is HTML with its model, its files and its command."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -8,7 +8,7 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub._utils.progress import Progress
-from midway_hub.app import figures, html
+from midway_hub.app import commands, figures, html, latents
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session
 from midway_hub.inference.object_files import ObjectFile
@@ -16,7 +16,7 @@ from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
 from midway_hub.models.head_hint import default_head_name
-from midway_hub.registry import list_models
+from midway_hub.registry import recommended_for
 from midway_hub.visualization.names import drawable_names
 
 # Choices of the flow tab and of the tracks tab.
@@ -28,16 +28,21 @@ BY_FEATURES = "feature similarity"
 BY_DYNAMICS = "dynamics (as in the paper)"
 METHODS = {BY_FLOW: "flow", BY_FEATURES: "similarity", BY_DYNAMICS: "dynamics"}
 
+# Choices of the segmentation tab.
+ALL_CLASSES = "all classes"
+GROUPS = "groups of classes"
+
+LENGTH = figures.FILM_FRAMES + 1  # frames that a result covers at first
 SEGMENTATION_SIDE = 384  # maximum short side in pixels of the network's input
 MAX_CLASSES = 20  # in the legend
 OBJECT_FILES = {"Boxes": "boxes.csv", "Boxes (MOT)": "mot.txt", "Masks (COCO)": "coco.json"}
 
 
-def overview(session: Session, progress: Progress) -> str:
-    """Show segmentation, optical flow and tracks side by side."""
+def overview(session: Session, progress: Progress, length: float = LENGTH) -> str:
+    """Show segmentation, optical flow and tracks side by side, for `length` frames."""
     with session.lock:
         clip, model = session.clip, session.model
-        numbers = figures.film_numbers(clip, *session.frames)
+        numbers = figures.film_numbers(clip, *session.frames, int(length) - 1)
     if not has_overview(model.net):
         raise ValueError(f"{model.name} is only an encoder. Open the Features tab, or choose another model below.")
 
@@ -45,16 +50,23 @@ def overview(session: Session, progress: Progress) -> str:
         predictions = predict(model.net, clip, numbers, progress)
         video, gif = write_overview(predictions, folder, model=model.name)
     player = html.video(video, "Segmentation, optical flow and point tracks side by side", plays=True)
-    return _result(model.name, describe(predictions), player, {"Video": video, "Animation": gif})
+    lines = []
+    if predictions.segmentation is not None:
+        lines += commands.segment(clip, model.name, figures.finest_classes(model.net))
+    if predictions.flow is not None:
+        lines += commands.flow(clip, model.name, numbers.step)
+    if predictions.tracks is not None:
+        lines += commands.track(clip, model.name, 0)
+    return _result(model.name, describe(predictions), player, {"Video": video, "Animation": gif}, lines)
 
 
-def flow(session: Session, progress: Progress, estimator: str, occlusion: bool) -> str:
+def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, length: float = LENGTH) -> str:
     """Show optical flow as a video, or as an image if there is only one pair of frames."""
     with session.lock:
         clip, model = session.clip, session.model
-        numbers = figures.film_numbers(clip, *session.frames, 1 if estimator == COARSE else figures.FILM_FRAMES)
+        numbers = figures.film_numbers(clip, *session.frames, 1 if estimator == COARSE else int(length) - 1)
     if estimator == HEAD and not model.net.has_flow_head and not default_head_name(model.net, "flow"):
-        raise ValueError(f"{model.name} has no flow head. Choose one of: {', '.join(list_models(task='flow'))}")
+        raise ValueError(f"{model.name} has no flow head. Choose {' or '.join(recommended_for('flow'))}.")
 
     with session.uploads.result_folder("flow") as folder:
         frames = [figures.reduced(frame) for frame in clip.frames(numbers)]
@@ -78,7 +90,10 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool) 
             files = {"Video": video}
         np.save(folder / "flow.npy", flows)
         files[f"Flow array {flows.shape}"] = folder / "flow.npy"
-    return _result(DIS if estimator == DIS else model.name, words, body, files)
+    if estimator == COARSE:
+        return _result(model.name, f"{words} No command computes this for a whole clip.", body, files, [])
+    lines = commands.flow(clip, "dis" if estimator == DIS else model.name, numbers.step, bidirectional=occlusion)
+    return _result(DIS if estimator == DIS else model.name, words, body, files, lines)
 
 
 def tracks(session: Session, progress: Progress, method: str | None, length: float) -> str:
@@ -96,7 +111,9 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
         chosen = METHODS.get(method or "")
         tracked, words = figures.track_film(model.net, clip, numbers, points, video, method=chosen, progress=progress)
         tracked.save(table)
-    return _result(model.name, words, html.video(video, words, plays=True), {"Video": video, "Coordinates": table})
+    lines = commands.track(clip, model.name, numbers.start, points, chosen)
+    files = {"Video": video, "Coordinates": table}
+    return _result(model.name, words, html.video(video, words, plays=True), files, lines)
 
 
 def objects(session: Session, progress: Progress, length: float) -> str:
@@ -105,6 +122,7 @@ def objects(session: Session, progress: Progress, length: float) -> str:
         clip = session.clip
         model = session.model
         masks = list(session.selection.masks) if session.selection else []
+        prompts = list(session.selection.prompts) if session.selection else []
         numbers = figures.film_numbers(clip, *session.frames, int(length) - 1)
     if not masks:
         return html.note("Click an object in the start frame.")
@@ -131,20 +149,54 @@ def objects(session: Session, progress: Progress, length: float) -> str:
         for writer in writers:
             writer.write()
     words = f"Objects followed over {len(numbers)} frames: {len(masks)}. {figures.synthetic_note(model.name)}"
-    return _result(model.name, words, html.video(video, words, plays=True), {"Video": video, **files})
+    lines = commands.propagate(clip, model.name, numbers.start, prompts)
+    return _result(model.name, words, html.video(video, words, plays=True), {"Video": video, **files}, lines)
+
+
+def motion(session: Session, progress: Progress, length: float) -> str:
+    """Show the motion latents over their frames if they lie on a grid, and their path over time."""
+    with session.lock:
+        clip, model = session.clip, session.model
+        numbers = figures.film_numbers(clip, *session.frames, int(length) - 1)
+
+    with session.uploads.result_folder("latents") as folder:
+        frames = [figures.reduced(frame) for frame in clip.frames(numbers)]
+        values = latents.infer(model.net, frames, progress)
+        parts = []
+        files = {}
+        if model.net.config.has_warp_dynamics:
+            images = latents.draw_grids(model.net, frames, values)
+            if len(images) == 1:
+                parts.append(html.grid([(latents.GRID_CAPTION, images[0])]))
+            else:
+                files["Video"] = folder / "latents.mp4"
+                figures.write_film(files["Video"], map(np.asarray, images), clip, numbers)
+                player = html.video(files["Video"], "Motion latents", plays=True)
+                parts.append(html.status(latents.GRID_CAPTION) + player)
+        if len(values) > 1:
+            plot = latents.plot_path(model.net, values, [clip.times[number] for number in numbers])
+            files["Plot"] = _save(plot, folder / "trajectories.png")
+            parts.append(html.status(latents.PATH_CAPTION) + html.grid([("The latents over time", plot)]))
+        np.save(folder / "latents.npy", values.numpy())
+        files[f"Latents {tuple(values.shape)}"] = folder / "latents.npy"
+
+    body = html.side_by_side(parts or [html.note("A plot of these latents needs at least three frames.")])
+    words = f"Frames {numbers[0]} to {numbers[-1]}. {figures.synthetic_note(model.name)}"
+    return _result(model.name, words, body, files, commands.motion(clip, model.name, numbers.step))
 
 
 def correspondence(session: Session, progress: Progress) -> str:
     """Show where the selected patch is in a later frame."""
     with session.lock:
-        model, source, place = session.model, session.source, session.place
+        clip, model, source, place = session.clip, session.model, session.source, session.place
         pair, target = session.pair()
 
     with session.uploads.result_folder("correspondence") as folder:
         (panels,), top = figures.correspondence(pair, [place], progress)
         image = _save(strip(panels, width=pair.frames[0].width), folder / "correspondence.png")
     words = f"From frame {source} to frame {target}. {figures.synthetic_note(model.name)}"
-    return _result(model.name, words, html.grid(panels) + html.heat_bar(top, "Response"), {"Image": image})
+    lines = commands.perturb(clip, model.name, (source, target), place)
+    return _result(model.name, words, html.grid(panels) + html.heat_bar(top, "Response"), {"Image": image}, lines)
 
 
 def features(session: Session, progress: Progress, count: float) -> str:
@@ -157,18 +209,29 @@ def features(session: Session, progress: Progress, count: float) -> str:
         rows = figures.features(model.net, clip, int(count), progress, source=source, gap=gap)
         image = _save(stacked([strip(row) for row in rows]), folder / "features.png")
     panels = [panel for row in rows for panel in row]
-    return _result(model.name, figures.synthetic_note(model.name), html.grid(panels), {"Image": image})
+    lines = commands.pca(clip, model.name)
+    return _result(model.name, figures.synthetic_note(model.name), html.grid(panels), {"Image": image}, lines)
 
 
-def segmentation(session: Session, progress: Progress, opacity: float) -> str:
-    """Show the classes of the start frame, with the share of the image that each covers."""
+def segmentation(
+    session: Session, progress: Progress, opacity: float, detail: str = GROUPS, names: Sequence[str] = ()
+) -> str:
+    """Show the classes of the start frame, with the share of the image that each covers.
+
+    Args:
+        detail: `ALL_CLASSES` or `GROUPS`.
+        names: If there are any, only these classes or groups are shown.
+    """
     with session.lock:
-        model, number = session.model, session.source
-        frame = next(session.clip.frames([number]))
+        clip, model, number = session.clip, session.model, session.source
+        frame = next(clip.frames([number]))
+    names = [name for name in names if name in model.class_names]  # the others are of the model before
+    classes = names or (figures.finest_classes(model.net) if detail == ALL_CLASSES else None)
 
     with session.uploads.result_folder("segmentation") as folder:
         progress("segment", 0, 1)
-        result = mh.segment(frame, model=model.net, size=min(SEGMENTATION_SIDE, *frame.size), progress=False)
+        size = min(SEGMENTATION_SIDE, *frame.size)
+        result = mh.segment(frame, model=model.net, classes=classes, size=size, progress=False)
         labels = np.asarray(result.labels)
         shown = most_common(labels, MAX_CLASSES)
         overlay = overlay_labels(frame, labels, result.palette, opacity=opacity)
@@ -180,11 +243,12 @@ def segmentation(session: Session, progress: Progress, opacity: float) -> str:
         }
     colours = {f"{result.names[label]} {_percent((labels == label).mean())}": result.palette[label] for label in shown}
     panels = [("Input", frame), ("Segmentation", overlay)]
-    return _result(model.name, f"Frame {number}.", html.grid(panels) + html.legend(colours), files)
+    lines = commands.segment(clip, model.name, classes)
+    return _result(model.name, f"Frame {number}.", html.grid(panels) + html.legend(colours), files, lines)
 
 
-def _result(model: str, words: str, body: str, files: dict[str, Path]) -> str:
-    return body + html.status(f"Model: {model}. {words}".strip()) + html.downloads(files)
+def _result(model: str, words: str, body: str, files: dict[str, Path], lines: Sequence[str]) -> str:
+    return body + html.status(f"Model: {model}. {words}".strip()) + html.downloads(files) + html.commands(lines)
 
 
 def _save(image: Image.Image, path: Path) -> Path:

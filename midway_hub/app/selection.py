@@ -22,33 +22,34 @@ REMOVE_PART = "removes from it"
 
 
 class Selection:
-    """Clicks in a frame, and the `masks` (H, W) bool of the objects that they select."""
+    """Clicks in a frame, as one of the `prompts` per object, and the `masks` (H, W) bool that they select."""
 
     def __init__(self, frame: Image.Image, device: torch.device, *, offline: bool) -> None:
         self.masks: list[np.ndarray] = []
+        self.prompts: list[Prompt] = []
         self._frame = frame
         self._device = device
         self._segment = PromptSegmenter(as_image(np.asarray(frame)), device, offline=offline)
         self._lock = threading.Lock()
-        self._last: Prompt | None = None
 
     def click(self, position: Place, action: str) -> None:
         """Select an object, or change the last one. After an error, the selection is as it was."""
         point = to_pixels([position], self._frame.size)
         with self._lock, device_lock(self._device):
-            if action == NEW_OBJECT or self._last is None:
+            if action == NEW_OBJECT or not self.prompts:
                 if len(self.masks) == MAX_OBJECTS:
                     raise ValueError(f"You can select up to {MAX_OBJECTS} objects. Clear them to select others.")
                 prompt = Prompt(points=point)
                 self.masks.append(self._segment(prompt))
+                self.prompts.append(prompt)
             else:
-                last = self._last
+                last = self.prompts[-1]
                 if action == ADD_PART:
                     prompt = replace(last, points=np.vstack([last.points, point]))
                 else:
                     prompt = replace(last, exclude=point if last.exclude is None else np.vstack([last.exclude, point]))
                 self.masks[-1] = self._segment(prompt)
-            self._last = prompt
+                self.prompts[-1] = prompt
 
     def draw(self) -> Image.Image:
         """Draw the masks over the frame, small ones on top."""

@@ -10,12 +10,13 @@ import socket
 import tempfile
 import webbrowser
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.console import stop_signals
 from midway_hub._utils.plugins import how_to_install
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app.clips import Limits
 from midway_hub.app.session import Models, PageOptions
 
@@ -53,6 +54,7 @@ def serve(
     ready: Callable[[str, str | None], None] = lambda address, public: None,
     loaded: Callable[[str], None] = lambda name: None,
     warn: Callable[[str], None] = logger.warning,
+    progress: Callable[[], AbstractContextManager[Progress]] = lambda: nullcontext(no_progress),
 ) -> None:
     """Serve the web app until SIGINT or SIGTERM, then delete all uploads.
 
@@ -60,6 +62,7 @@ def serve(
         ready: Called with the page's address, and the public one if any.
         loaded: Called with the name of the model that users start with.
         warn: Called with a message if that is the offline fallback of the default model.
+        progress: Opens a display for the progress of the result that the page opens with.
 
     Raises:
         OSError: The port is in use, or the network cannot be loaded.
@@ -77,7 +80,8 @@ def serve(
         models = Models(options.device, offline=options.offline)
         first = models.load_default(options.model, warn)
         loaded(first.name)
-        page, sessions = build_page(options, models, first, folder / "kept")
+        with progress() as report:
+            page, sessions = build_page(options, models, first, folder / "kept", report)
         stack.callback(page.close, verbose=False)
         stack.callback(sessions.close_all)  # first, since the process waits for running computations
         _, address, public = launch(page, folder / "kept", host=host, port=port, share=share, limits=options.limits)

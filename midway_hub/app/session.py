@@ -30,7 +30,7 @@ from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watch
 from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.watching import SHORT_SIDE, LiveMethod
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import FLOW_MODEL, RegisteredName, get_entry, list_models
+from midway_hub.registry import FLOW_MODEL, SEGMENTATION_MODEL, RegisteredName, get_entry, list_models
 from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 logger = logging.getLogger("midway_hub")
@@ -175,6 +175,18 @@ class Model:
         return has_real_classes(self.net)
 
     @property
+    def has_groups(self) -> bool:
+        return self.has_classes and bool(self.net.segmentation_head.config.fine_classes)
+
+    @property
+    def class_names(self) -> list[str]:
+        """The classes and groups that its segmentation can be asked for."""
+        if not self.net.has_segmentation_head:
+            return []
+        config = self.net.segmentation_head.config
+        return sorted({*config.classes, *config.fine_classes})
+
+    @property
     def facts(self) -> dict[str, str]:
         count = sum(parameter.numel() for parameter in self.net.parameters()) / 1e6
         parts = {
@@ -197,13 +209,23 @@ class Models:
         self.device = device
         self.offline = offline
         self._default: Model | None = None
+        self._is_default_named = False
         self._kept: OrderedDict[str, Future[Model]] = OrderedDict()
         self._lock = threading.Lock()
 
     def load_default(self, name: str | None, warn: Callable[[str], None] = logger.warning) -> Model:
         """Load the model that users start with; see `get_model` for None and the offline fallback."""
         notices: list[str] = []
-        net, name = get_model(name, "cpu", offline=self.offline, fallback=FLOW_MODEL, warn=notices.append, keep=False)
+        self._is_default_named = name is not None
+        net, name = get_model(
+            name,
+            "cpu",
+            offline=self.offline,
+            default=SEGMENTATION_MODEL,
+            fallback=FLOW_MODEL,
+            warn=notices.append,
+            keep=False,
+        )
         for notice in notices:
             warn(notice)
         self._default = Model(name, self._prepared(net), " ".join(notices) or None)
@@ -227,6 +249,10 @@ class Models:
                     self._kept.pop(name, None)  # the next user tries again
                 loading.set_exception(error)
         return loading.result()
+
+    def for_live_view(self, model: Model) -> Model:
+        """Return a model that someone chose; in place of the default one, the fast model of `midway-hub live`."""
+        return self.load(FLOW_MODEL) if model is self._default and not self._is_default_named else model
 
     def _load(self, name: str) -> Model:
         source = RegisteredName(name) if name in list_models() else name

@@ -12,15 +12,15 @@ import gradio as gr
 import numpy as np
 
 from midway_hub._utils.progress import Progress
-from midway_hub.app import figures, html, results
+from midway_hub.app import commands, figures, html, results
 from midway_hub.app.clips import VideoClip
-from midway_hub.app.results import COARSE, DIS, HEAD, METHODS
+from midway_hub.app.results import ALL_CLASSES, COARSE, DIS, GROUPS, HEAD, METHODS
 from midway_hub.app.selection import ADD_PART, NEW_OBJECT, REMOVE_PART, Selection
 from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError, live_place
 from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
 from midway_hub.live.recording import KEPT_SECONDS
 from midway_hub.models.flow_peers import is_peer, make_peer
-from midway_hub.registry import offline_flow_models
+from midway_hub.registry import best_first, offline_flow_models
 from midway_hub.tracking.tracks import TrackedFrame
 from midway_hub.visualization.tracks import DEFAULT_LOOK
 
@@ -47,6 +47,7 @@ class Context:
     sessions: Sessions  # the users of the page
     changed: gr.State  # changes whenever a user's clip, frames or model do
     opened: gr.State  # the kind of result in the open tab
+    length: gr.Slider  # the number of frames that results cover
 
     def session(self, request: gr.Request) -> Session:
         return self.sessions.of(str(request.session_hash))
@@ -63,14 +64,15 @@ class Context:
             after: Events after which it is computed again.
         """
         first = self.sessions.ready.get((kind,), "")
-        shown = gr.HTML(first, elem_id=f"mw-{kind}", min_height=90, js_on_load=PLAY)
-        with gr.Row():
-            again = gr.Button("Run again", size="sm", elem_id=f"mw-{kind}-run")
-            cancel = gr.Button("Cancel", size="sm", elem_id=f"mw-{kind}-cancel")
+        with gr.Column(elem_classes="mw-result"):  # the style sheet shows Cancel only beside a progress bar
+            shown = gr.HTML(first, elem_id=f"mw-{kind}", min_height=90, js_on_load=PLAY)
+            with gr.Row():
+                again = gr.Button("Run again", size="sm", elem_id=f"mw-{kind}-run")
+                cancel = gr.Button("Cancel", size="sm", elem_id=f"mw-{kind}-cancel", elem_classes="mw-cancel")
 
         def answer(values: dict[Any, Any], request: gr.Request, progress: gr.Progress, force: bool) -> Any:
             session, chosen = self.session(request), [values[option] for option in options]
-            key = (*session.key, *chosen)
+            key = (*session.key, *(tuple(value) if isinstance(value, list) else value for value in chosen))
             if not force and (values[self.opened] != kind or session.shown.get(kind) == key):
                 return gr.skip()
             if (kind, *key) in self.sessions.ready:
@@ -124,26 +126,21 @@ def build(context: Context, page: gr.Blocks, models: Models, start: Session, liv
         session.shown.pop("tracks", None)
         return _query_points(session)
 
-    def show_tab(request: gr.Request) -> gr.Tab:
-        return gr.Tab(visible=context.session(request).model.has_classes)
-
+    length = context.length
     with gr.Tab("Overview", id=OVERVIEW) as tab:
         is_ready = (OVERVIEW,) in context.sessions.ready
-        context.result(tab, OVERVIEW, results.overview, after=[] if is_ready else [page.load(lambda: None)])
+        context.result(tab, OVERVIEW, results.overview, [length], after=[] if is_ready else [page.load(lambda: None)])
     with gr.Tab("Segmentation", id="segmentation", visible=start.model.has_classes) as tab:
-        gr.Markdown("**Semantic segmentation** of the start frame: the class of every pixel.")
-        opacity = gr.Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity")
-        context.result(tab, "segmentation", results.segmentation, [opacity])
-    context.changed.change(show_tab, None, tab, show_progress="hidden")
+        _segmentation(context, tab, start.model)
     with gr.Tab("Flow", id="flow") as tab:
         gr.Markdown("**Optical flow** between consecutive frames. Hue shows the direction, saturation the speed.")
         with gr.Row():
             dis = [DIS] if importlib.util.find_spec("cv2") else []
             estimator = gr.Radio([HEAD, COARSE, *dis], value=HEAD, label="Flow method", scale=3, min_width=240)
             occlusion = gr.Checkbox(
-                False, label="Show occlusions in red", info="Pixels hidden in the next frame", min_width=220
+                False, label="Show occlusions in red", info="Pixels hidden in the next frame", elem_id="mw-occlusion"
             )
-        context.result(tab, "flow", results.flow, [estimator, occlusion])
+        context.result(tab, "flow", results.flow, [estimator, occlusion, length])
     with gr.Tab("Tracks", id="tracks") as tab:
         gr.Markdown(
             f"**Point tracks.** Click up to {MAX_POINTS} points in the start frame. A faint cross marks a point that "
@@ -155,11 +152,13 @@ def build(context: Context, page: gr.Blocks, models: Models, start: Session, liv
                 clear = gr.Button("Clear points", size="sm", elem_id="mw-tracks-clear")
                 cleared = clear.click(clear_points, None, picker, show_progress="hidden")
                 method = gr.Radio([AUTOMATIC, *METHODS], value=AUTOMATIC, label="Tracking method")
-                length = gr.Slider(2, 240, figures.FILM_FRAMES, step=1, buttons=[], label="Number of frames")
             with gr.Column():
                 context.result(tab, "tracks", results.tracks, [method, length], after=[clicked, cleared])
     with gr.Tab("Objects", id=OBJECTS) as tab:
         _objects(context, tab, start, offline=models.offline)
+    with gr.Tab("Latents", id="latents") as tab:
+        gr.Markdown("**Motion latents** are what the network infers between two frames, to predict the second one.")
+        context.result(tab, "latents", results.motion, [length])
     with gr.Tab("Correspondence", id="correspondence") as tab:
         gr.Markdown(
             "**Click a patch of the start frame** to find it in a later frame. The heatmap shows how much the "
@@ -172,10 +171,31 @@ def build(context: Context, page: gr.Blocks, models: Models, start: Session, liv
                 context.result(tab, "correspondence", results.correspondence, after=[clicked])
     with gr.Tab("Features", id="features") as tab:
         gr.Markdown("**Patch features**, reduced to three colours by PCA. Similar colours mean similar features.")
-        count = gr.Slider(2, 12, value=4, step=1, buttons=[], label="Number of frames")
+        count = gr.Slider(2, 12, value=4, step=1, buttons=[], label="Frames to show")
         context.result(tab, "features", results.features, [count])
     with gr.Tab("Live", id=LIVE):
         _live(context, page, models, start.model, live)
+
+
+def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
+    def adapt(names: list[str], request: gr.Request) -> tuple[Any, ...]:
+        """Offer the classes of the user's model."""
+        model = context.session(request).model
+        known = model.class_names
+        kept = [name for name in names if name in known]
+        return gr.Tab(visible=model.has_classes), gr.Radio(visible=model.has_groups), gr.Dropdown(known, value=kept)
+
+    gr.Markdown("**Semantic segmentation** of the start frame: the class of every pixel.")
+    with gr.Row():
+        detail = gr.Radio(
+            [ALL_CLASSES, GROUPS], value=ALL_CLASSES, label="Classes", visible=first.has_groups, min_width=300
+        )
+        names = gr.Dropdown(
+            first.class_names, value=[], multiselect=True, label="Only these", elem_id="mw-classes", min_width=260
+        )
+        opacity = gr.Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity", min_width=260)
+    context.result(tab, "segmentation", results.segmentation, [opacity, detail, names])
+    context.changed.change(adapt, names, [tab, detail, names], show_progress="hidden")
 
 
 def _picker(
@@ -264,12 +284,11 @@ def _objects(context: Context, tab: gr.Tab, start: Session, *, offline: bool) ->
             picker = gr.HTML(draw(start), elem_id="mw-objects-source", js_on_load=PICKER)
             action = gr.Radio([NEW_OBJECT, ADD_PART, REMOVE_PART], value=NEW_OBJECT, label="A click")
             button = gr.Button("Clear objects", size="sm", elem_id="mw-objects-clear")
-            length = gr.Slider(2, 240, figures.FILM_FRAMES, step=1, buttons=[], label="Frames to follow")
         context.changed.change(show, None, picker, show_progress="hidden")
         clicked = picker.select(select, action, picker, trigger_mode="multiple", concurrency_limit=2)
         cleared = button.click(clear, None, picker, show_progress="hidden")
         with gr.Column():
-            context.result(tab, OBJECTS, results.objects, [length], after=[clicked, cleared])
+            context.result(tab, OBJECTS, results.objects, [context.length], after=[clicked, cleared])
 
 
 # -- live view ---------------------------------------------------------------------------------------------------------
@@ -279,12 +298,14 @@ NONE = "none"
 
 
 def _live(context: Context, page: gr.Blocks, models: Models, first: Model, options: LiveOptions) -> None:
-    Watcher(first.net, first.name, method=options.method, size=options.size)  # errors show now
+    fast = models.for_live_view(first)
+    Watcher(fast.net, fast.name, method=options.method, size=options.size)  # errors show now
     for name in options.compare:
         _estimator(name, models)
     sources = [*([options.name] if options.source else []), OWN_CAMERA, CLIP]
     dis = ["dis"] if importlib.util.find_spec("cv2") else []
-    others = list(dict.fromkeys([*options.compare, *dis, *offline_flow_models()]))
+    slower = [] if fast is first else [first.name]
+    others = list(dict.fromkeys([*options.compare, *dis, *slower, *best_first(offline_flow_models())]))
     gr.Markdown(
         "**Live tracking.** Press “Start”, then click points to track them. Moving regions are tinted by their flow."
     )
@@ -324,10 +345,15 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
     with gr.Row():
         save = gr.Button(f"Save the last {KEPT_SECONDS:.0f} seconds", elem_id="mw-live-save", scale=1)
         files = gr.File(label="Video and tracks", file_count="multiple", interactive=False, scale=3, visible=False)
+    command = gr.HTML(html.commands(commands.live(context.sessions.bundled, fast.name)), elem_id="mw-live-command")
     trouble = gr.HTML(elem_id="mw-live-trouble", min_height=90)
 
+    def show_command(request: gr.Request) -> str:
+        session = context.session(request)
+        return html.commands(commands.live(session.clip, models.for_live_view(session.model).name))
+
     def watchers(session: Session, compared: str) -> tuple[Watcher, ...]:
-        model, size = session.model, options.size
+        model, size = models.for_live_view(session.model), options.size
         method = options.method if model.net.has_flow_head or options.method != "flow" else None
         others = [] if compared == NONE else [Watcher(_estimator(compared, models), compared, size=size)]
         return Watcher(model.net, model.name, method=method, size=size), *others
@@ -382,8 +408,9 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
         session = context.session(request)
         if session.live.clip not in (None, session.clip):
             session.live.stop()
-        live, names = session.live.live, [session.model.name, *([] if compared == NONE else [compared])]
+        live = session.live.live
         try:
+            names = [models.for_live_view(session.model).name, *([] if compared == NONE else [compared])]
             if live is not None and [watcher.name for watcher in live.watchers] != names:
                 live.watchers = watchers(session, compared)
         except html.FAILURES as error:
@@ -402,6 +429,7 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
     flow.input(show_flow, flow, None, **quick)
     save.click(keep, source, [files, trouble], show_progress_on=trouble, concurrency_id="long")
     gr.on([context.changed.change, compared.input], renew, compared, trouble, **quick)
+    context.changed.change(show_command, None, command, **quick)
 
 
 def _estimator(name: str, models: Models) -> Any:

@@ -10,12 +10,14 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
+from midway_hub.registry import SEGMENTATION_MODEL
 
 if TYPE_CHECKING:
     from midway_hub.app.session import PageOptions
 
 MAX_PORT = 65535
 Port = Annotated[int, Option(max=MAX_PORT, help="Port to listen on.")]
+Model = Annotated[str | None, opt.model_option(default=SEGMENTATION_MODEL)]
 OpenBrowser = Annotated[bool, Option("--open/--no-open", help="Open the web app in the browser.")]
 
 
@@ -24,13 +26,13 @@ def demo(
         Path | None, Argument(help="A video, a folder of frames or a multi-page TIFF.", show_default="a sample clip")
     ] = None,
     out: Annotated[Path, opt.out_option("Folder for index.html and its videos and images.")] = Path("midway-demo"),
-    model: opt.BestModel = None,
-    frames: Annotated[int, Option(help="Number of frames whose features are shown.")] = 6,
+    model: Model = None,
+    frames: Annotated[int, Option(help="Number of frames whose features are written as images.")] = 6,
     *,
     runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
-    """Show segmentation, flow and tracks of a video on a web page.
+    """Show segmentation, flow, tracks and motion latents on a web page.
 
     Open index.html in the output folder; it needs no server.
 
@@ -59,7 +61,7 @@ def demo(
 
 
 def app(
-    model: opt.BestModel = None,
+    model: Model = None,
     host: Annotated[str, Option(help="Address to listen on; 0.0.0.0 allows other machines to connect.")] = "127.0.0.1",
     port: Port = 7860,
     share: Annotated[bool, Option("--share", help="Create a public link through Gradio's tunnel.")] = False,
@@ -77,14 +79,16 @@ def app(
       midway-hub app
       midway-hub app --port 8000 --no-open
     """
+    for name, value in (("--max-mb", max_mb), ("--max-seconds", max_seconds)):
+        if value <= 0:
+            raise ValueError(f"{name} must be above 0, got {value:g}")
+    console.say("starting the web app: loading the model, and computing a first result")  # the imports take seconds
+
     from midway_hub.app.clips import Limits
     from midway_hub.app.server import is_loopback
     from midway_hub.app.session import PageOptions
     from midway_hub.models.devices import choose_device
 
-    for name, value in (("--max-mb", max_mb), ("--max-seconds", max_seconds)):
-        if value <= 0:
-            raise ValueError(f"{name} must be above 0, got {value:g}")
     options = PageOptions(
         model=model,
         device=choose_device(runtime.device),
@@ -105,6 +109,11 @@ def serve_app(options: PageOptions, **server_options: Any) -> None:
             console.say(f"public link: {public}")
 
     serve(
-        options, ready=ready, loaded=lambda name: console.say(f"model {name}"), warn=console.warning, **server_options
+        options,
+        ready=ready,
+        loaded=lambda name: console.say(f"model {name}"),
+        warn=console.warning,
+        progress=console.step_bars,
+        **server_options,
     )
     console.say("stopped")

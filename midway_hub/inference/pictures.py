@@ -433,23 +433,33 @@ def write_trajectories(
             if motion is not None:  # the first frame has none
                 parts.append([level.float().cpu() for level in motion.latents])
                 progress("motion", len(parts), total)
-    seconds, apart = clip.times[:-1].tolist(), max(1, round(APART * clip.fps))
+    seconds = clip.times[:-1].tolist()
     paths = {
         level: motion_path(torch.cat(latents))
         for level, latents in zip(net.config.levels, zip(*parts, strict=True), strict=True)
     }
-    nearest = {level: nearest_moments(path.distances, apart=apart)[:, 0] for level, path in paths.items()}
-    save_picture(_trajectory_plots(paths, nearest, seconds), destination)
+    save_picture(plot_trajectories(paths, seconds, clip.fps), destination)
     moments = [
         {"frames": list(pair), "seconds": [round(seconds[number], 9), round(seconds[number + 1], 9)]}
         for number, pair in enumerate(pairwise(clip.numbers))
     ]
-    levels = [_path_facts(level, path, nearest[level].tolist()) for level, path in paths.items()]
+    levels = [_path_facts(level, path, _nearest(path, clip.fps).tolist()) for level, path in paths.items()]
     return {"out": str(out), "moments": moments, "levels": levels, **joined_notes(clip.note)}
 
 
-def _trajectory_plots(paths: dict[int, MotionPath], nearest: dict[int, Tensor], seconds: list[float]) -> Image.Image:
-    """Plot of every level the moments along two principal components, and the distances between all of them."""
+def _nearest(path: MotionPath, fps: float) -> Tensor:
+    """Return for every moment the most similar one that is at least `APART` seconds away, or -1."""
+    return nearest_moments(path.distances, apart=max(1, round(APART * fps)))[:, 0]
+
+
+def plot_trajectories(paths: dict[int, MotionPath], seconds: Sequence[float], fps: float) -> Image.Image:
+    """Plot of every level the moments along two principal components, and the distances between all of them.
+
+    Args:
+        paths: By level, the T-1 moments.
+        seconds: The times of their T frames.
+        fps: The rate of these frames.
+    """
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(9.6, 4.2 * len(paths)), layout="constrained")
@@ -465,10 +475,11 @@ def _trajectory_plots(paths: dict[int, MotionPath], nearest: dict[int, Tensor], 
         shown = matrix.imshow(path.distances.numpy(), cmap="inferno", extent=(*ends, *ends[::-1]), aspect="auto")
         figure.colorbar(shown, ax=matrix, label="RMS difference of latents")
         matrix.set(title=f"level {level}: distance between frame pairs", xlabel="seconds", ylabel="seconds")
-        known = (nearest[level] >= 0).nonzero()[:, 0]
+        nearest = _nearest(path, fps)
+        known = (nearest >= 0).nonzero()[:, 0]
         if len(known):
-            first = int(known[path.distances[known, nearest[level][known]].argmin()])
-            a, b = sorted((first, int(nearest[level][first])))
+            first = int(known[path.distances[known, nearest[known]].argmin()])
+            a, b = sorted((first, int(nearest[first])))
             ring = {"s": 160, "facecolors": "none", "edgecolors": "red", "zorder": 3}
             way.scatter(x[[a, b]], y[[a, b]], **ring)
             for moment, name in ((a, "a"), (b, "b")):

@@ -1,6 +1,7 @@
 """`midway-hub demo`: what the page shows, in which order, and what it says of itself."""
 
 import re
+from html import unescape
 
 import numpy as np
 import pytest
@@ -30,21 +31,50 @@ def page(tmp_path_factory):
 
 
 @pytest.mark.whole
-def test_the_page_opens_with_the_overview_and_shows_every_file_it_made(page):
+def test_page_has_a_video_and_one_picture_per_result(page):
     html = page[0].read_text()
     headings = re.findall(r"<h2>([^<]*)</h2>", html)
-    assert headings == ["Overview", "Optical flow", "Point tracks", "Correspondence", "Features", "Details"]
-    shown = set(re.findall(r'src="([^"]+)"', html))
-    assert shown == {path.name for path in page[0].parent.iterdir()} - {"index.html", "overview.gif"}
-    assert {"overview.mp4", "flow.mp4", "tracks.mp4", "correspondence_0.png", "features_1.png", "scale.png"} <= shown
-    assert all('alt="' in tag for tag in re.findall(r"<img[^>]+>", html))
-    assert html.count("<video") == html.count("autoplay loop muted") == 3
+    assert headings == ["Optical flow", "Point tracks", "Motion latents", "Correspondence", "Try your own video"]
+    pictures = re.findall(r'<img src="([^"]+)" alt=', html)
+    assert pictures == ["flow.png", "tracks.png", "latents.png", "correspondence.png"]
+    assert html.count("<video") == html.count("autoplay loop muted") == 1
+    assert code_blocks(html)[-1] == "midway-hub demo your_video.mp4"
+
+
+@pytest.mark.whole
+def test_page_links_to_every_file(page):
+    linked = set(re.findall(r'href="([^"]+)"', page[0].read_text()))
+    assert linked == {path.name for path in page[0].parent.iterdir()} - {"index.html"}
+    earlier = {"overview.mp4", "overview.gif", "flow.mp4", "tracks.mp4", "correspondence_3.png", "features_1.png"}
+    assert {*earlier, "scale.png"} <= linked
+
+
+def code_blocks(html):
+    return [unescape(code) for code in re.findall(r"<code>(.*?)</code>", html, re.DOTALL)]
+
+
+@pytest.mark.whole
+def test_lines_of_python_run(video, tmp_path, monkeypatch):
+    shrink(monkeypatch)
+    clip = video("it's <b>.mp4")
+    html = run_demo(clip, out=tmp_path / "demo", model="midway_pico_flow_v2", frames=2, draws=1).read_text()
+    assert "<b>" not in html
+    setup, *lines, command = code_blocks(html)
+    assert command == "midway-hub demo your_video.mp4 --model midway_pico_flow_v2"
+
+    names = {}
+    exec(setup, names)
+    flow, tracks, latents, queries = (eval(line, names) for line in lines)
+    assert flow.height >= 64
+    assert tracks.height >= 64
+    assert len(latents) == 3
+    assert len(queries) == len(list((tmp_path / "demo").glob("correspondence_*.png")))
 
 
 @pytest.mark.whole
 def test_the_page_says_that_the_fallback_ran_and_what_it_lacks(page):
     html = page[0].read_text()
-    assert re.search(r'class="warning"[^>]*>[^<]*midway_dinov2_v2[^<]*midway_pico_flow_v2', html)
+    assert re.search(r'class="warning"[^>]*>[^<]*midway_dinov2_v3[^<]*midway_pico_flow_v2', html)
     assert "no segmentation head" in html
 
 
@@ -54,7 +84,7 @@ def test_the_page_needs_nothing_from_elsewhere_and_advises_no_option(page):
     assert "http" not in html
     assert "<script" not in html
     body = html.partition("</head>")[2]
-    assert re.findall(r"(?<=\s)--\w+", body) == ["--model"]  # of the command that made it
+    assert re.findall(r"(?<=\s)--\w+", body) == []
     assert "untrained" not in html
 
 
@@ -71,7 +101,7 @@ def test_untrained_weights_are_labelled_as_such(tmp_path, monkeypatch):
 
 
 @pytest.mark.whole
-def test_by_default_midway_dinov2_finds_the_man_and_the_cars_of_the_sample_clip(tmp_path, monkeypatch):
+def test_default_model_finds_the_man_and_the_bicycle(tmp_path, monkeypatch):
     monkeypatch.setattr(overview, "FRAME_SIDE", 168)
     monkeypatch.setattr(figures, "FILM_FRAMES", 1)
     monkeypatch.setattr(figures, "INPUT_SIDE", 56)
@@ -79,14 +109,19 @@ def test_by_default_midway_dinov2_finds_the_man_and_the_cars_of_the_sample_clip(
     write = overview.write_overview
     monkeypatch.setattr(overview, "write_overview", lambda *args, **kw: drawn.append(args[0]) or write(*args, **kw))
     html = run_demo(out=tmp_path, frames=2, draws=1, loaded=names.append).read_text()
-    if names != ["midway_dinov2_v2"]:
+    if names != ["midway_dinov2_v3"]:
         pytest.skip("facebook/dinov2-small could not be downloaded")
 
-    assert "Model: midway_dinov2_v2" in html
-    assert re.findall(r"<h2>([^<]*)</h2>", html)[:4] == ["Overview", "Segmentation", "Optical flow", "Point tracks"]
+    assert "Model: midway_dinov2_v3" in html
+    assert re.findall(r"<h2>([^<]*)</h2>", html)[:4] == [
+        "Segmentation",
+        "Optical flow",
+        "Point tracks",
+        "Motion latents",
+    ]
     (predictions,) = drawn
     classes = {predictions.segmentation.names[label] for label in np.unique(predictions.segmentation.labels)}
-    assert {"person", "vehicle"} <= classes
+    assert {"person", "bicycle", "pavement"} <= classes
     assert predictions.flow.reliable.all()
     assert predictions.tracks.visible[-1].mean() > 0.7
 

@@ -40,7 +40,8 @@ def app(tmp_path, video, monkeypatch):
 
 
 def test_page_has_every_tab_and_a_ready_overview(app):
-    assert app.tabs == ["overview", "segmentation", "flow", "tracks", "objects", "correspondence", "features", "live"]
+    results = ["overview", "segmentation", "flow", "tracks", "objects", "latents", "correspondence", "features"]
+    assert app.tabs == [*results, "live"]
     assert "<video" in app.sessions.ready["overview",]
 
 

@@ -103,7 +103,7 @@ def test_the_page_opens_with_the_upload_box_and_the_overview_on_its_first_screen
 
 def test_by_default_every_tab_opens_with_a_result_of_midway_dinov2_that_can_be_downloaded(browser, tmp_path):
     try:
-        MidwayNetwork.from_pretrained("midway_dinov2_v2")  # the server is offline, and reads the cache
+        MidwayNetwork.from_pretrained("midway_dinov2_v3")  # the server is offline, and reads the cache
     except OSError:
         pytest.skip("facebook/dinov2-small could not be downloaded")
     expected = {
@@ -111,6 +111,7 @@ def test_by_default_every_tab_opens_with_a_result_of_midway_dinov2_that_can_be_d
         "segmentation": {"segmentation.png", "labels.png", "labels.npz"},
         "flow": {"flow.mp4", "flow.npy"},
         "tracks": {"tracks.mp4", "tracks.csv"},
+        "latents": {"latents.mp4", "trajectories.png", "latents.npy"},
         "correspondence": {"correspondence.png"},
         "features": {"features.png"},
     }
@@ -122,13 +123,15 @@ def test_by_default_every_tab_opens_with_a_result_of_midway_dinov2_that_can_be_d
             open_tab(page, kind.capitalize())
             page.wait_for_selector(f"#mw-{kind} a[download], #mw-{kind} [role=alert]")
             text = page.inner_text(f"#mw-{kind}")
-            assert "Model: midway_dinov2_v2." in text
+            assert "Model: midway_dinov2_v3." in text
             assert "probably wrong" not in text
+            assert "midway-hub " in text
+            assert not page.locator(f"#mw-{kind}-cancel").is_visible()
             assert download_all(page, kind, tmp_path / "downloads") == names
             page.screenshot(path=tmp_path / f"{kind}.png", full_page=True)
         page.close()
     assert np.load(tmp_path / "downloads" / "flow.npy").shape == (12, HEIGHT, WIDTH, 2)
-    assert Tracks.load(tmp_path / "downloads" / "tracks.csv").lost[-1].sum() <= 1
+    assert Tracks.load(tmp_path / "downloads" / "tracks.csv").lost[-1].sum() <= 2
 
 
 def download_all(page, kind, folder):
@@ -146,7 +149,7 @@ def download_all(page, kind, folder):
 
 def test_the_clip_plays(page):
     page.evaluate("document.querySelector('#mw-film video').play()")
-    page.wait_for_function("document.querySelector('#mw-film video').currentTime > 0.2")
+    page.wait_for_function("document.querySelector('#mw-film video').currentTime > 7.7")  # it starts at 7.48 s
     facts = page.evaluate("(v => [v.videoWidth, v.videoHeight, v.duration])(document.querySelector('#mw-film video'))")
     assert facts[:2] == [WIDTH, HEIGHT]
     assert facts[2] == pytest.approx(10, abs=0.05)
@@ -267,7 +270,7 @@ def test_a_click_shows_the_mask_before_the_video_follows_it(cached_sam, page, sl
     open_tab(page, "Objects")
     says(page, "#mw-objects", "Click an object")
     slow(0.05)
-    click_at(page, "objects", 0.445, 0.14)
+    click_at(page, "objects", 0.245, 0.42)
     says(page, "#mw-objects-source", "1 selected")
     assert not page.locator("#mw-objects video").count()
     slow(0)
@@ -276,9 +279,9 @@ def test_a_click_shows_the_mask_before_the_video_follows_it(cached_sam, page, sl
     with page.expect_download() as download:
         page.click("#mw-objects a[download='mot.txt']")
     frame, _, left, top, width, height = np.loadtxt(download.value.path(), delimiter=",", ndmin=2)[0, :6]
-    assert frame == 31
-    assert left < 0.445 * WIDTH < left + width < left + WIDTH / 2
-    assert top < 0.14 * HEIGHT < top + height
+    assert frame == 188
+    assert left < 0.245 * WIDTH < left + width < left + WIDTH / 2
+    assert top < 0.42 * HEIGHT < top + height
     page.click("#mw-objects-clear")
     says(page, "#mw-objects", "Click an object")
 

@@ -160,11 +160,43 @@ def test_a_result_is_computed_again_after_its_files_went_with_an_upload(session,
 
 def compute(kind, session, progress):
     options = {"flow": (results.HEAD, False), "coarse": (results.COARSE, False), "segmentation": (0.6,)}
-    options |= {"features": (3,), "tracks": (results.BY_DYNAMICS, 4)}
+    options |= {"features": (3,), "tracks": (results.BY_DYNAMICS, 4), "motion": (3,)}
     return getattr(results, "flow" if kind == "coarse" else kind)(session, progress, *options.get(kind, ()))
 
 
-KINDS = ("overview", "correspondence", "flow", "coarse", "segmentation", "features", "tracks")
+@pytest.mark.parametrize(
+    ("detail", "names", "expected"),
+    [
+        (results.GROUPS, [], ["ground", "air"]),
+        (results.ALL_CLASSES, [], ["road", "grass", "sky"]),
+        (results.ALL_CLASSES, ["air", "of another model", "road"], ["air", "road", "other"]),
+    ],
+)
+def test_classes_can_be_chosen(session, detail, names, expected):
+    colours = ((1, 1, 1), (2, 2, 2), (3, 3, 3))
+    head = {"classes": ("ground", "air"), "palette": colours[:2], "fine_groups": (0, 0, 1)}
+    head |= {"fine_classes": ("road", "grass", "sky"), "fine_palette": colours}
+    session.use(Model("/some/folder", make_minimal_net(segmentation_head=head)))
+    with np.load(downloads(results.segmentation(session, no_progress, 0.6, detail, names))["labels.npz"]) as stored:
+        assert stored["names"].tolist() == expected
+
+
+def test_length_sets_the_number_of_frames(with_heads):
+    results.overview(with_heads, no_progress, 4)
+    results.flow(with_heads, no_progress, results.HEAD, False, 5)
+    assert films(with_heads) == {"overview.mp4": 3, "flow.mp4": 4}
+
+
+@pytest.mark.parametrize(("length", "expected"), [(2, {"latents.npy"}), (4, {"latents.npy", "trajectories.png"})])
+def test_latents_are_those_of_the_task(session, pico, length, expected):
+    files = downloads(results.motion(session, no_progress, length))
+    assert set(files) == expected
+    assert np.allclose(
+        np.load(files["latents.npy"]), mh.motion(session.clip.path, end=length, model=pico, size=64), atol=1e-4
+    )
+
+
+KINDS = ("overview", "correspondence", "flow", "coarse", "segmentation", "features", "tracks", "motion")
 
 
 @pytest.mark.matrix(keep=2)
@@ -176,6 +208,7 @@ def test_every_result_reports_progress_names_its_model_and_can_be_downloaded(wit
     assert told
     assert all(done <= total for _, done, total in told)
     assert "Model: /some/folder." in html
+    assert ("--model /some/folder" in html) == (kind != "coarse")
     files = set(downloads(html).values())
     assert files
     assert files == {path for path in with_heads.uploads.folder.rglob("*") if path.is_file()}

@@ -136,7 +136,7 @@ def test_without_its_encoder_the_default_model_gives_way_to_a_bundled_one_and_sa
     model = networks.load_default(None, warnings.append)
     assert model.name == FLOW_MODEL
     assert warnings == [model.warning]
-    assert "midway_dinov2_v2" in model.warning
+    assert "midway_dinov3_v2" in model.warning
     with pytest.raises(OSError, match="dinov2"):
         networks.load_default("midway_dinov2_v2")
 
@@ -274,3 +274,12 @@ def test_work_has_an_mps_device_to_itself(video, uploads, device, exclusive):
         with session.work("flow"):
             assert other_thread.submit(lock_is_free).result() != exclusive
         assert other_thread.submit(lock_is_free).result()
+
+
+@pytest.mark.parametrize(("name", "expected"), [(None, "midway_pico_flow_v2"), (TOY_MODEL, TOY_MODEL)])
+def test_live_view_replaces_only_the_default_model(monkeypatch, name, expected):
+    monkeypatch.setattr("midway_hub.app.session.SEGMENTATION_MODEL", TOY_MODEL)
+    models = Models("cpu", offline=True)
+    assert models.for_live_view(models.load_default(name)).name == expected
+    chosen = models.load("midway_pico_fast")
+    assert models.for_live_view(chosen) is chosen
