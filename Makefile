@@ -36,7 +36,7 @@ $(READY): $(DEMO)
 	$(INSTALL) --no-compile -e '.[dev]'
 	touch $@
 
-demo: $(DEMO)  ## segmentation, flow and tracks of the sample clip: midway-demo/index.html
+demo: $(DEMO)  ## what the network makes of the sample clip: midway-demo/index.html
 	$(BIN)/midway-hub demo --out midway-demo
 
 test: lint  ## lint, types, and every test that is done in a moment

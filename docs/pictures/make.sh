@@ -84,22 +84,15 @@ draw_pca() {
 
 draw_latents() {
   python - <<'PY'
-import numpy as np
-from matplotlib.figure import Figure
+from PIL import Image
 
 import midway_hub as mh
+from midway_hub.app import latents
 
+net = mh.MidwayNetwork.from_pretrained("midway_dinov2_v3")
 with mh.open_video(mh.sample_clip()) as video:
-    frames = video.get_frames([196, 199])
-height, width = frames.shape[1:3]
-pixels = mh.motion(*frames)[:, :2] * height / 16  # a patch is a sixteenth of the short side
-y, x = (np.indices((16, 16)).reshape(2, -1) + 0.5) / 16
-figure = Figure((width / 100, height / 100), dpi=150)
-axes = figure.add_axes((0, 0, 1, 1))
-axes.imshow(frames[0])
-axes.quiver(x * width, y * height, *pixels.T, angles="xy", scale_units="xy", scale=1, color="yellow", width=0.003)
-axes.axis("off")
-figure.savefig("latents.png")
+    frames = [Image.fromarray(frame).resize((960, 408)) for frame in video.get_frames([196, 199])]
+latents.draw_grids(net, frames, latents.infer(net, frames, lambda *_: None))[0].save("latents.png")
 PY
   keep latents.png
 }
