@@ -114,7 +114,7 @@ def run_demo(
             videos=[file for file in (OVERVIEW, "tracks.mp4") if file in results.files],
             model=name,
             description=results.description,
-            setup=_setup(name, video, net),
+            setup=_setup(name, video),
             examples=results.examples,
             details=_details(net, name, clip, time.perf_counter() - started),
             files=results.files,
@@ -124,11 +124,9 @@ def run_demo(
         return page
 
 
-def _setup(model: str, video: Path | None, net: MidwayNetwork) -> str:
+def _setup(model: str, video: Path | None) -> str:
     """Return the lines of Python that the examples start from."""
-    imports = ["import midway_hub as mh"]
-    if net.config.dynamics:
-        imports.append("from midway_hub.inference.pictures import query_points, read_pair")
+    imports = ["import midway_hub as mh", "from midway_hub.inference.pictures import query_points, read_pair"]
     clip = "mh.sample_clip()" if video is None else repr(str(video))
     return "\n".join([*imports, f"clip, net = {clip}, mh.MidwayNetwork.from_pretrained({str(model)!r})"])
 
@@ -265,7 +263,8 @@ class _Results:
         names = [self._save(strip(panels), f"features_{number}.png") for number, panels in enumerate(rows)]
         if not self.examples:  # the network is only an encoder
             caption = "The first three principal components of the patch features, as red, green and blue."
-            code = f"mh.embed(clip, {_slice(self.numbers[:1])}, model=net)  # one vector per frame"
+            frames = f"read_pair([clip], pair={tuple(self.numbers[:2])})"
+            code = f"net.encode(net.image_processor({frames})['pixel_values']).last"
             self.examples.append(Example("Features", names[0], caption, code))
 
 

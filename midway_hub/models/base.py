@@ -359,8 +359,8 @@ class MidwayBase(MidwayPreTrainedModel):
 
     def _require_dynamics(self) -> Dynamics:
         if not self.config.dynamics:
-            others = " or ".join(registry.recommended_for("motion"))
-            raise ValueError(f"this checkpoint is an encoder without dynamics; for motion, use {others}")
+            others = ", ".join(registry.recommended_for("motion"))
+            raise ValueError(f"this checkpoint is an encoder without dynamics; for motion, use one of: {others}")
         return self.dynamics
 
     def _require_head(self, task: str) -> None:

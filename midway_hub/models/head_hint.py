@@ -38,5 +38,5 @@ def head_hint(task: str, report: LoadReport | None) -> str:
         checkpoint = shlex.quote(report.name)
     completing = f"`{registry.COMPLETE_COMMAND} {checkpoint}` makes a checkpoint with both heads."
     if task == "flow":
-        return f'Add one with net.attach_head("{registry.FLOW_MODEL}"); {completing} {loading}'
-    return f"{completing} For your own classes, fit a head with --examples FOLDER (examples=FOLDER). {loading}"
+        return f'Add one with net.attach_head("{registry.FLOW_MODEL}"). {loading}'
+    return f"{completing} For your own classes, fit a head with --examples DIR (examples=DIR). {loading}"

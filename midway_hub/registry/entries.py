@@ -77,9 +77,9 @@ class HeadSource:
 
         tasks = tuple(task for task in HEAD_TASKS if task in available and self.task in (None, task))
         if not tasks:
-            others = " or ".join(recommended_for(self.task or "flow"))
+            others = ", ".join(recommended_for(self.task or "flow"))
             wanted = "head" if self.task is None else f"{self.task} head"
-            raise ValueError(f"{self.name} has no {wanted}. Take it from {others}.")
+            raise ValueError(f"{self.name} has no {wanted}. Recommended checkpoints that have one: {others}.")
         if self.settings and len(tasks) > 1:
             raise ValueError(
                 f"{self.name} has heads for {' and '.join(tasks)}; pass task= to choose which one the settings apply "

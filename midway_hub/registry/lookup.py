@@ -35,6 +35,7 @@ class UnknownModelError(ValueError):
     """A name that is not in the registry; the message lists close ones."""
 
 
+MAX_GUESSES = 3  # of what an unknown name was meant to be
 _TIMM_NAME = re.compile(r"[a-z0-9]+_\w*patch\d+")  # how timm names vision transformers
 
 
@@ -204,8 +205,8 @@ def suggest(name: str) -> str:
         return f"Did you mean {known[letters]!r}?"
 
     close = difflib.get_close_matches(letters, known, n=3, cutoff=0.6)
-    close += [each for each in known if letters and each.startswith(letters)]
-    guesses = best_first(dict.fromkeys(known[each] for each in close))
+    longer = best_first(known[each] for each in known if letters and each.startswith(letters))
+    guesses = list(dict.fromkeys([*longer, *(known[each] for each in close)]))[:MAX_GUESSES]
     if _TIMM_NAME.match(name):
         guesses.insert(0, f"timm:{name}")
     question = f"Did you mean {' or '.join(map(repr, guesses))}? " if guesses else ""

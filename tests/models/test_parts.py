@@ -148,7 +148,7 @@ def test_settings_override_the_configuration_and_count_in_provenance():
         (FAST, {"settings": {"updates": 0}}, "updates.*got 0"),
         (FAST, {"settings": 3}, "settings.*got 3"),
         (FAST, {"task": "depth"}, "got 'depth'"),
-        (FAST, {"task": "segmentation"}, "no segmentation head.*midway_pico"),
+        (FAST, {"task": "segmentation"}, "no segmentation head.*midway_dinov2_v3"),
         ("midway_pico_untrained", {}, "has no head"),
         ("midway_pico", {"settings": {"updates": 2}}, "task="),
         ("midway_pico", {"task": "segmentation", "settings": {"layers": [0, 0, 0, 0]}}, "which features"),
