@@ -3,7 +3,7 @@
 kind: flow
 base: all_pairs_small
 description: the all-pairs flow head from random weights, on small collages, at a constant learning rate
-steps: 12000
+steps: 5760
 data:
   collages: {thing_classes: 80, displacement: [1.0, 80.0], strands: 0.3, longest_blur: 24.0, haze: 0.12}
   batch_size: 8   # on a CPU, half of a step of 4 pairs is overhead
