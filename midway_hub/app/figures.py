@@ -318,7 +318,7 @@ def draw_responses(pair: Pair, places: Sequence[Place], responses: dict[int, Ten
 
 def draw_matches(pair: Pair, places: Sequence[Place], heatmaps: Tensor) -> Image.Image:
     """Draw both frames over each other, with a line from each query patch to the peak of its heatmap (N, h, w)."""
-    image = Image.blend(*pair.frames, 0.5)
+    image = Image.blend(pair.frames[0], pair.frames[1], 0.5)
     for box, heatmap in zip(pair.patches.boxes(pair.patches_at(places)), heatmaps, strict=True):
         left, top, right, bottom = box
         peak = pair.peak(heatmap)
