@@ -32,7 +32,7 @@ def demo(
     runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
-    """Show segmentation, flow, tracks and motion latents on a web page.
+    """Show what the network makes of a video, on a web page.
 
     Open index.html in the output folder; it needs no server.
 

@@ -136,7 +136,7 @@ def test_without_its_encoder_the_default_model_gives_way_to_a_bundled_one_and_sa
     model = networks.load_default(None, warnings.append)
     assert model.name == FLOW_MODEL
     assert warnings == [model.warning]
-    assert "midway_dinov3_v2" in model.warning
+    assert "midway_dinov2_v3" in model.warning
     with pytest.raises(OSError, match="dinov2"):
         networks.load_default("midway_dinov2_v2")
 

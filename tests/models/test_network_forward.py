@@ -41,5 +41,5 @@ def test_attentions_are_refused(net):
 
 
 def test_missing_head_advice():
-    with pytest.raises(RuntimeError, match=r'examples=.*from_pretrained\("midway_dinov2_v2"\)'):
+    with pytest.raises(RuntimeError, match=r'examples=.*from_pretrained\("midway_dinov2_v3"\)'):
         make_tiny_net().segment(IMAGES)
