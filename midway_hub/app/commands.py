@@ -1,4 +1,4 @@
-"""The command lines that compute, for a whole clip, what the demo and the web app show of a part of it.
+"""The command lines that compute, for a whole clip, what the web app shows of a part of it.
 
 Each function returns a list of lines, which is empty if the command does not take the clip's kind of input.
 """
