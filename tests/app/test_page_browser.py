@@ -131,7 +131,7 @@ def test_by_default_every_tab_opens_with_a_result_of_midway_dinov2_that_can_be_d
             page.screenshot(path=tmp_path / f"{kind}.png", full_page=True)
         page.close()
     assert np.load(tmp_path / "downloads" / "flow.npy").shape == (12, HEIGHT, WIDTH, 2)
-    assert Tracks.load(tmp_path / "downloads" / "tracks.csv").lost[-1].sum() <= 2
+    assert Tracks.load(tmp_path / "downloads" / "tracks.csv").lost[-1].sum() <= 1
 
 
 def download_all(page, kind, folder):
