@@ -115,7 +115,7 @@ def _syntax_hint(error: yaml.MarkedYAMLError) -> str:
 class _Loader(yaml.SafeLoader):
     """Uses the YAML 1.2 core schema, and rejects duplicate keys, deep nesting and unbounded aliases."""
 
-    yaml_implicit_resolvers: dict[str, Any] = {}  # noqa: RUF012  # replaces PyYAML's resolvers, which follow YAML 1.1
+    yaml_implicit_resolvers: dict[Any, Any] = {}  # noqa: RUF012  # replaces PyYAML's resolvers, which follow YAML 1.1
 
     def get_single_node(self) -> yaml.Node | None:
         node = super().get_single_node()
