@@ -2,7 +2,7 @@
 kind: flow
 base: all_pairs_long_small
 description: the all-pairs flow head on large collages, at a constant learning rate
-steps: 12000
+steps: 5000
 seed: 1
 data:
   collages: {size: [256, 448], displacement: [1.0, 160.0], objects: [2, 8], radius: [10.0, 140.0], longest_blur: 32.0}

@@ -23,4 +23,5 @@ stages:
     inputs: &collages {photographs: data.collages.photographs, things: data.collages.things, held_out: data.collages.held_out}
     scales: &smoke {smoke: [steps=2, evaluation.every_steps=0]}
   - {name: large, kind: flow, recipe: all_pairs_long_large, start: small, inputs: *collages, scales: *smoke}
-  - {name: decay, kind: flow, recipe: all_pairs_long_decay, start: large, inputs: *collages, scales: *smoke}
+  - {name: batched, kind: flow, recipe: all_pairs_long_batched, start: large, inputs: *collages, scales: *smoke}
+  - {name: decay, kind: flow, recipe: all_pairs_long_decay, start: batched, inputs: *collages, scales: *smoke}
