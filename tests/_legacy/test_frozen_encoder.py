@@ -41,7 +41,8 @@ def stored(request, tmp_path_factory):
     if archive.returncode:
         pytest.skip("needs the history of the repository")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder / "code", filter="data")
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        files.extractall(folder / "code")
 
     if name == "transformers":
         sizes = {"hidden_size": 32, "num_hidden_layers": 3, "num_attention_heads": 2, "patch_size": 14}
