@@ -6,7 +6,7 @@ linear models, which are fitted to a few seconds: a regression from patch featur
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 import numpy as np
@@ -144,6 +144,7 @@ class MovingObjectModel:
     feature_weights: Tensor  # (D + 1, TARGET_CELLS²)
     class_weights: Tensor  # (K,), the mean saliency of each class
     threshold: float = 0.0  # of the scores
+    ceiling: float = math.inf  # of the regression's predictions
 
     @classmethod
     def fit(cls, frames: Sequence[Appearance], saliencies: Sequence[Tensor]) -> Self:
@@ -164,16 +165,25 @@ class MovingObjectModel:
         salient_area = (classes * saliency).sum((0, 2, 3))
         class_weights = salient_area / (area + CLASS_PRIOR * area.sum())
 
-        scores = torch.stack([cls(feature_weights, class_weights).scores(frame) for frame in frames])
+        model = cls(feature_weights, class_weights)
+        scores = torch.stack([*map(model.scores, frames)])
         threshold = otsu_threshold(scores.numpy())
-        is_moving = threshold > 0 and saliency[:, 0][scores > threshold].mean() > MIN_SALIENCY
-        return cls(feature_weights, class_weights, threshold if is_moving else math.inf)
+        is_moving = scores > threshold
+        if not (threshold > 0 and saliency[:, 0][is_moving].mean() > MIN_SALIENCY):
+            return replace(model, threshold=math.inf)
+
+        # The fastest parts of a body would raise the threshold above its slower parts, so they count as typical ones.
+        typical = torch.stack([*map(model._regression, frames)])[is_moving].median()
+        model = replace(model, ceiling=float(typical))
+        return replace(model, threshold=otsu_threshold(torch.stack([*map(model.scores, frames)]).numpy()))
 
     def scores(self, frame: Appearance) -> Tensor:
         """Return the product (4h, 4w) of both models' predictions."""
-        by_class = torch.tensordot(self.class_weights, frame.classes, dims=1)
-        by_features = torch.tensordot(self.feature_weights.T, frame.features, dims=1)
-        return by_class * F.pixel_shuffle(by_features, TARGET_CELLS)[0].clamp(min=0)
+        return torch.tensordot(self.class_weights, frame.classes, dims=1) * self._regression(frame)
+
+    def _regression(self, frame: Appearance) -> Tensor:
+        by_patch = torch.tensordot(self.feature_weights.T, frame.features, dims=1)
+        return F.pixel_shuffle(by_patch, TARGET_CELLS)[0].clamp(0, self.ceiling)
 
     def soft_mask(self, frame: Appearance) -> Tensor:
         """Return a map (1, 1, 8h, 8w) that is above one half on the moving objects."""

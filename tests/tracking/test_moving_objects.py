@@ -64,3 +64,16 @@ def test_resting_parts_count_and_parked_twins_do_not():
     model = MovingObjectModel.fit(frames, [mask * upper_half for mask in masks])
     unseen, expected = frame(40)
     assert torch.equal(F.avg_pool2d(model.soft_mask(unseen), 2)[0, 0] > 0.5, expected > 0)
+
+
+def test_slow_parts_count_beside_fast_ones():
+    body = box(16, 40)
+    rows = torch.arange(64)[:, None]
+    parts = [body * ((rows >= top) & (rows < top + 4)) for top in (16, 20, 24, 28)]
+    features = F.avg_pool2d(torch.stack([*parts, 1 - body, torch.ones_like(body)]), 4)
+    pixels = F.interpolate(body.expand(1, 3, -1, -1), scale_factor=2)
+    frame = Appearance(features, torch.stack([body, 1 - body]), pixels)
+
+    saliency = sum(speed * part for speed, part in zip((0.25, 0.45, 0.45, 1.0), parts, strict=True))
+    model = MovingObjectModel.fit([frame], [saliency])
+    assert torch.equal(F.avg_pool2d(model.soft_mask(frame), 2)[0, 0] > 0.5, body > 0)
