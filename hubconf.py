@@ -73,15 +73,16 @@ midway_vits_wt = _entry(
 midway_pico = _entry("midway_pico", "A tiny network for synthetic scenes, with flow and segmentation; loads offline.")
 midway_pico_fast = _entry("midway_pico_fast", "`midway_pico` with a faster flow head, no segmentation; loads offline.")
 midway_pico_flow = _entry("midway_pico_flow", "The predecessor of `midway_pico_flow_v2`; loads offline.")
-midway_pico_flow_v2 = _entry("midway_pico_flow_v2", "Fast optical flow for real footage; loads offline.")
+midway_pico_flow_v2 = _entry("midway_pico_flow_v2", "The predecessor of `midway_pico_flow_v3`; loads offline.")
+midway_pico_flow_v3 = _entry("midway_pico_flow_v3", "Fast optical flow for real footage; loads offline.")
 midway_pico_synthetic = _entry("midway_pico_synthetic", "The predecessor of `midway_pico`; loads offline.")
 midway_pico_untrained = _entry("midway_pico_untrained", "Random weights, for testing code.")
 midway_dinov2_small = _entry("midway_dinov2_small", "Correspondence on real footage; downloads DINOv2-small.")
 midway_dinov2 = _entry("midway_dinov2", "The predecessor of `midway_dinov2_v2`; downloads DINOv2-small.")
-midway_dinov2_v2 = _entry(
-    "midway_dinov2_v2", "Features, motion, flow and segmentation of real footage; downloads DINOv2-small."
+midway_dinov2_v2 = _entry("midway_dinov2_v2", "The predecessor of `midway_dinov2_v3`; downloads DINOv2-small.")
+midway_dinov2_v3 = _entry(
+    "midway_dinov2_v3", "Features, motion, flow and segmentation of real footage; downloads DINOv2-small."
 )
-midway_dinov2_v3 = _entry("midway_dinov2_v3", "`midway_dinov2_v2` with 133 classes; downloads DINOv2-small.")
 midway_dino_s16 = _entry("midway_dino_s16", "The paper's dynamics for real footage, with heads; downloads DINO.")
 midway_vits_flow = _entry(
     "midway_vits_flow",

@@ -23,7 +23,7 @@ from rich.table import Table
 from segmentation import LinearProbe, encoder_input, progress
 
 from midway_hub import MidwayNetwork
-from midway_hub.registry import SEGMENTATION_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.training.data.manifests import read_manifest
 from midway_hub.training.data.segmentation import build_segmentation_dataset, coco_panoptic
 
@@ -122,7 +122,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("root", type=Path)
     parser.add_argument(
-        "--model", "-m", default=SEGMENTATION_MODEL, help="a checkpoint with a head for the 133 classes"
+        "--model", "-m", default=DEFAULT_CHECKPOINT, help="a checkpoint with a head for the 133 classes"
     )
     options = parser.parse_args()
     net = MidwayNetwork.from_pretrained(options.model)

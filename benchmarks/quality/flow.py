@@ -35,7 +35,7 @@ from midway_hub.training.evaluation.flow import LatentFlow
 from midway_hub.training.evaluation.point_flow import GAPS, PointPair, point_flow_strip, point_pairs
 from midway_hub.training.evaluation.tapvid_data import open_tracks
 
-MODELS = ("midway_pico_flow_v2", "midway_pico_flow_v2:2", "midway_dinov2_v2")
+MODELS = ("midway_pico_flow_v3", "midway_pico_flow_v3:2", "midway_dinov2_v3")
 TIMED_SIZE = (640, 480)  # width and height
 REMOVED = (0.0, 0.05, 0.1, 0.2, 0.5, 0.8)  # shares of the pixels, for the sparsification curve
 WORST = 10  # pairs that are drawn

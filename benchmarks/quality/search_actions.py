@@ -48,7 +48,7 @@ def compare(net: MidwayNetwork, videos: Path, folder: Path) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folders", type=Path, nargs="+")
-    parser.add_argument("-m", "--model", default="midway_dinov2_v2")
+    parser.add_argument("-m", "--model", default="midway_dinov2_v3")
     arguments = parser.parse_args()
 
     net = MidwayNetwork.from_pretrained(arguments.model)

@@ -65,7 +65,7 @@ def measure(model: str, names: list[str], folder: Path) -> dict[str, np.ndarray]
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("davis", type=Path)
-    parser.add_argument("-m", "--models", nargs="+", default=["midway_dinov2_v2", "midway_pico"])
+    parser.add_argument("-m", "--models", nargs="+", default=["midway_dinov2_v3", "midway_pico"])
     arguments = parser.parse_args()
 
     with tempfile.TemporaryDirectory(prefix="midway-hub-") as temporary:

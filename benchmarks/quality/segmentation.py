@@ -28,7 +28,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.media.labels import class_legend, most_common, overlay_labels
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.windows import round_up
-from midway_hub.registry import SEGMENTATION_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.segmentation import fit_examples
 from midway_hub.training.data.segmentation import LabelledImage, build_segmentation_dataset
 from midway_hub.training.data.segmentation.classes import CAMVID, COCO_STUFF
@@ -170,7 +170,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("root", type=Path)
     parser.add_argument(
-        "--model", "-m", default=SEGMENTATION_MODEL, help="a checkpoint with a head for COCO-Stuff's groups"
+        "--model", "-m", default=DEFAULT_CHECKPOINT, help="a checkpoint with a head for COCO-Stuff's groups"
     )
     parser.add_argument("--every", type=int, default=1, help="measure every n-th frame of CamVid")
     parser.add_argument("--pictures", type=Path, help=f"folder for the first {PICTURES} segmented images of COCO")

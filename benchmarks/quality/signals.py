@@ -16,6 +16,7 @@ import numpy as np
 
 import midway_hub as mh
 
+MODELS = ("midway_dinov2_v3", "midway_dinov2_v2", "midway_dino_s16")
 SIDE = 224  # pixels
 GRID = 16  # cells per side that flow is pooled to
 PENALTIES = np.logspace(-2, 2, 9)
@@ -63,7 +64,7 @@ def score(folder: Path, features: Features) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folders", type=Path, nargs="+")
-    parser.add_argument("-m", "--models", nargs="+", default=["midway_dinov2_v2", "midway_dino_s16"])
+    parser.add_argument("-m", "--models", nargs="+", default=MODELS)
     arguments = parser.parse_args()
 
     methods = {f"latents of {name}": partial(mh.motion, model=name, progress=False) for name in arguments.models}

@@ -16,7 +16,7 @@ from video_tasks import BASELINE_BATCH, BASELINES, FRAMES, TASKS, Run, run_lengt
 
 LABELS = {
     **BASELINES,
-    "flow_dinov2": "`flow` with `midway_dinov2_v2`",
+    "flow_dinov2": "`flow` with `midway_dinov2_v3`",
     "segment_motion": "`segment_motion` by features",
 }
 WARM_UP_FRAMES = 2

@@ -116,7 +116,7 @@ def dinov2(video: Path, device: str) -> Run:
 TASKS: dict[str, Callable[[Path, str], Run]] = {
     "raft_small": raft_small,
     "flow": partial(task, "flow"),
-    "flow_dinov2": partial(task, "flow", model="midway_dinov2_v2"),
+    "flow_dinov2": partial(task, "flow", model="midway_dinov2_v3"),
     "segment": partial(task, "segment"),
     "track": partial(task, "track"),
     "propagate": propagate,

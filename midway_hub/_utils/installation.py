@@ -28,7 +28,7 @@ def examine() -> dict[str, Any]:
     from midway_hub.media.video import READERS, available_readers, open_video
     from midway_hub.models.devices import choose_device
     from midway_hub.models.precision import explain_precision
-    from midway_hub.registry import SEGMENTATION_MODEL
+    from midway_hub.registry import DEFAULT_CHECKPOINT
 
     gpus = [torch.cuda.get_device_properties(index) for index in range(torch.cuda.device_count())]
     folder, device = Path(constants.HF_HUB_CACHE), choose_device()
@@ -62,7 +62,7 @@ def examine() -> dict[str, Any]:
             "device": str(device),
             "precision": explain_precision(device),
             "reader_for_the_sample_clip": reader_used,
-            "demo_model": SEGMENTATION_MODEL,
+            "demo_model": DEFAULT_CHECKPOINT,
         },
     }
     return {**found, "advice": list(_advice(**found))}

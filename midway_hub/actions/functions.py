@@ -21,6 +21,7 @@ from midway_hub.inference.loading import FINETUNED, Device, Dtype, Model, get_mo
 from midway_hub.inference.results import ArrayResult
 from midway_hub.inference.sizes import Size
 from midway_hub.media.clip import Reading
+from midway_hub.registry import EMBEDDING_MODEL
 
 
 def embed_clip(
@@ -52,7 +53,7 @@ def embed_clip(
             iterator's frames are kept in memory.
         window: Cut each video into windows of this many seconds. Frames in memory count as 24 per second.
         part: `"appearance"`, `"motion"`, or `"both"` in this order.
-        model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
+        model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `embed`.
         size: Side in pixels of the square that frames are resized to; default: 224.
         skip_broken: Leave out videos that are missing or cannot be read, with a warning that names each.
 
@@ -72,7 +73,7 @@ def embed_clip(
     check_window(window)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clips = read_collection(source, skip_missing=skip_broken)
-    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    net, name = get_model(model, device, dtype=dtype, offline=offline, default=EMBEDDING_MODEL)
     encoder = ClipEncoder(net, size, batch)
 
     origins = []

@@ -15,12 +15,13 @@ import midway_hub as mh
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import figures, latents, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
-from midway_hub.inference.loading import get_model
+from midway_hub.app.session import Model
+from midway_hub.inference.writers import tracked_frame
 from midway_hub.media.drawing import scale_bar, strip
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.samples import sample_clip as sample_clip  # earlier releases documented it here
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import FLOW_MODEL, SEGMENTATION_MODEL, get_entry, list_models
+from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 OVERVIEW = overview.VIDEO_NAME
 MAX_FEATURE_FRAMES = 100
@@ -84,21 +85,9 @@ def run_demo(
         out.mkdir(parents=True, exist_ok=True)
         clip = open_sample() if video is None else VideoClip(video, video.name)
 
-        warnings: list[str] = []
-        net, name = get_model(
-            model,
-            device,
-            offline=offline,
-            default=SEGMENTATION_MODEL,
-            fallback=FLOW_MODEL,
-            warn=warnings.append,
-            keep=False,
-        )
-        for message in warnings:
-            warn(message)
+        chosen = Model.load(model, device, offline=offline, warn=warn)
+        net, name = chosen.net, chosen.name
         loaded(name)
-        if name in list_models() and not get_entry(name).trained:
-            warnings.append("This model is untrained: its weights are random, so its results are meaningless.")
 
         if video is not None:
             figures.choose_moment(net, clip)
@@ -110,7 +99,7 @@ def run_demo(
             "demo.html",
             title=f"Midway Network on {clip.name}",
             sentence=f"One network sees what is in {clip.name} and how it moves.",
-            warnings=warnings,
+            warnings=[chosen.warning] if chosen.warning else [],
             videos=[file for file in (OVERVIEW, "tracks.mp4") if file in results.files],
             model=name,
             description=results.description,
@@ -178,7 +167,7 @@ class _Results:
             if predictions.flow is not None:
                 self._flow(predictions.flow, predictions.frames)
             if predictions.tracks is not None:
-                self._tracks(predictions.tracks)
+                self._tracks(predictions.tracks, predictions.frames)
 
         if self.net.config.dynamics:
             numbers = range(self.clip.source, self.clip.source + self.clip.far + 1, self.clip.far)
@@ -212,17 +201,22 @@ class _Results:
         image = self._save(result[0].plot(legend="corner"), "flow.png")
         self.examples.append(Example("Optical flow", image, caption, code))
 
-    def _tracks(self, result: mh.TrackResult) -> None:
-        images = (np.asarray(result.plot(position)) for position in range(len(self.numbers)))
-        figures.write_film(self.out / "tracks.mp4", images, self.clip, self.numbers)
+    def _tracks(self, result: mh.TrackResult, frames: list[Image.Image]) -> None:
+        # `result.plot` would count the frames from 0, because the tracker was given a list of them.
+        steps = [tracked_frame(each) for each in result]
+        images = [
+            DEFAULT_LOOK.picture(np.asarray(frame), steps[: position + 1], [f"frame {self.numbers[position]}"])
+            for position, frame in enumerate(frames)
+        ]
+        figures.write_film(self.out / "tracks.mp4", map(np.asarray, images), self.clip, self.numbers)
         self.files.append("tracks.mp4")
 
         # Halfway through the shot, a fast subject is usually still in view.
         numbers = self.numbers[: len(self.numbers) // 2 + 1]
         caption = f"Points of frame {numbers[0]}, followed to frame {numbers[-1]}. A faint cross marks a hidden point."
-        points = overview.query_points(self.net, list(self.clip.frames(numbers[:2])), self.clip.own_size)
+        points = overview.query_points(self.net, frames, self.clip.own_size)
         code = f"mh.track(clip, {_points(points)}, {_slice(numbers)}, model=net).plot()"
-        image = self._save(result.plot(len(numbers) - 1), "tracks.png")
+        image = self._save(images[len(numbers) - 1], "tracks.png")
         self.examples.append(Example("Point tracks", image, caption, code))
 
     def _latents(self, pair: figures.Pair, numbers: range) -> None:

@@ -28,7 +28,7 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.models.heads.class_sets import ALL
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Motion
-from midway_hub.registry import SEGMENTATION_MODEL, offline_flow_models
+from midway_hub.registry import DEFAULT_CHECKPOINT, offline_flow_models
 from midway_hub.tracking.patch_tracker import PatchPlaces
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import track_points
@@ -63,7 +63,7 @@ def synthetic_note(model: str) -> str:
     """Return a sentence of warning for the features and correspondence of a toy encoder, or else an empty string."""
     if model not in offline_flow_models():
         return ""
-    return f"This model's encoder was trained on synthetic scenes only; use {SEGMENTATION_MODEL} for real footage."
+    return f"This model's encoder was trained on synthetic scenes only; use {DEFAULT_CHECKPOINT} for real footage."
 
 
 # -- which frames ------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 from uuid import uuid4
@@ -22,15 +22,15 @@ from torch import nn
 from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import Progress
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
-from midway_hub.app.figures import Pair, Place, choose_moment, has_real_classes
+from midway_hub.app.figures import Pair, Place, choose_moment, finest_classes, has_real_classes
 from midway_hub.app.html import escape, jpeg
 from midway_hub.app.selection import Selection
-from midway_hub.inference.loading import get_model
+from midway_hub.inference.loading import Device, get_model
 from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
 from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.watching import SHORT_SIDE, LiveMethod
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import FLOW_MODEL, SEGMENTATION_MODEL, RegisteredName, get_entry, list_models
+from midway_hub.registry import FLOW_MODEL, RegisteredName, get_entry, list_models
 from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 logger = logging.getLogger("midway_hub")
@@ -164,6 +164,15 @@ class Model:
     net: MidwayNetwork
     notice: str | None = None
 
+    @classmethod
+    def load(cls, name: str | None, device: Device, *, offline: bool, warn: Callable[[str], None]) -> Model:
+        """Load a network that nobody shares. None is the default checkpoint; without its encoder, that of flow."""
+        notices: list[str] = []
+        net, name = get_model(name, device, offline=offline, fallback=FLOW_MODEL, warn=notices.append, keep=False)
+        for notice in notices:
+            warn(notice)
+        return cls(name, net, " ".join(notices) or None)
+
     @property
     def warning(self) -> str | None:
         if self.name in list_models() and not get_entry(self.name).trained:
@@ -176,7 +185,7 @@ class Model:
 
     @property
     def has_groups(self) -> bool:
-        return self.has_classes and bool(self.net.segmentation_head.config.fine_classes)
+        return self.has_classes and finest_classes(self.net) is not None
 
     @property
     def class_names(self) -> list[str]:
@@ -214,21 +223,10 @@ class Models:
         self._lock = threading.Lock()
 
     def load_default(self, name: str | None, warn: Callable[[str], None] = logger.warning) -> Model:
-        """Load the model that users start with; see `get_model` for None and the offline fallback."""
-        notices: list[str] = []
+        """Load the model that users start with; see `Model.load`."""
         self._is_default_named = name is not None
-        net, name = get_model(
-            name,
-            "cpu",
-            offline=self.offline,
-            default=SEGMENTATION_MODEL,
-            fallback=FLOW_MODEL,
-            warn=notices.append,
-            keep=False,
-        )
-        for notice in notices:
-            warn(notice)
-        self._default = Model(name, self._prepared(net), " ".join(notices) or None)
+        model = Model.load(name, "cpu", offline=self.offline, warn=warn)
+        self._default = replace(model, net=self._prepared(model.net))
         return self._default
 
     def load(self, name: str) -> Model:

@@ -108,15 +108,16 @@ def fit_video(
     """
     from midway_hub.experimental import fitting
     from midway_hub.experimental.fitting.video import is_fitted_with
+    from midway_hub.models.auxiliary import V2
 
     (source,) = opt.fetched([video])
     side = opt.short_side(size) or opt.original_side(source, reading.reader)
     net = runtime.flow_estimator(flow)
     if isinstance(flow, RegisteredName) and out.is_dir():
-        former = runtime.estimator(TOY_MODEL)  # the default of earlier releases, whose fits must resume
-        if is_fitted_with(out, former):
-            flow = TOY_MODEL
-            net = former
+        for name in (V2.flow_model, TOY_MODEL):  # the defaults of earlier releases, whose fits must resume
+            if is_fitted_with(out, former := runtime.estimator(name)):
+                flow, net = name, former
+                break
     settings = fitting.FitSettings(steps=steps, seed=seed)
     with console.step_bars() as bars:
         facts = fitting.fit_video(

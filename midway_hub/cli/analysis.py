@@ -178,7 +178,7 @@ def trajectories(
     For each level, shows the first two principal components and the distances between all time steps.
 
     Examples:
-      midway-hub trajectories clip.mp4 -m midway_dinov2_v2
+      midway-hub trajectories clip.mp4 -m midway_dinov2_v3
     """
     from midway_hub.inference.pictures import write_trajectories
 

@@ -71,7 +71,7 @@ def info(
     The weights are not loaded.
 
     Examples:
-      midway-hub info midway_dinov2_v2
+      midway-hub info midway_dinov2_v3
       midway-hub info path/to/checkpoint
     """
     from midway_hub.hub.registered import Registered
@@ -170,7 +170,7 @@ def download(name: Name, revision: Revision = None, cache_dir: CacheDir = None, 
     Accepts every name that --model accepts, and verifies the checksums.
 
     Examples:
-      midway-hub download midway_dinov2_v2
+      midway-hub download midway_dinov2_v3
     """
     from midway_hub.checkpoints.prefetch import prefetch
 
@@ -233,7 +233,7 @@ def verify(
     Checks the checksum, the keys, that the weights are finite, several frame sizes, and the reference outputs.
 
     Examples:
-      midway-hub verify midway_dinov2_v2
+      midway-hub verify midway_dinov2_v3
       midway-hub verify midway_vits --motion
     """
     from midway_hub.checkpoints.verify import verify as run_checks
@@ -275,7 +275,7 @@ def export(
     needs no torch for ONNX and OpenVINO.
 
     Examples:
-      midway-hub export midway_pico_flow_v2 --part flow --size 480x640
+      midway-hub export midway_pico_flow_v3 --part flow --size 480x640
       midway-hub export midway_vits_bdd100k -o encoder.onnx --size 480x640
     """
     from midway_hub.export.runtime import FORMATS, format_of

@@ -8,7 +8,7 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures, show
-from midway_hub.registry import DEFAULT_CHECKPOINT, TOY_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT, EMBEDDING_MODEL, TOY_MODEL
 
 LONG_RUN = 75  # seconds; a longer extraction is announced
 MAX_MINUTES = 90  # a longer extraction is stated in hours
@@ -30,7 +30,7 @@ def embed(
             default="embeddings.npy or embeddings.parquet",
         ),
     ] = None,
-    model: opt.BestEncoder = None,
+    model: Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=EMBEDDING_MODEL)] = None,
     size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
     batch: opt.Batch = None,
     skip_broken: Annotated[
@@ -64,7 +64,7 @@ def embed(
     if shard or (out and out.suffix == TABLE_SUFFIX) or _has_several_videos(files, among_images=out is None):
         out = out or Path(f"embeddings{TABLE_SUFFIX}")
         check_table(out)
-        name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
+        name, net = runtime.load_or_default(model, fallback=TOY_MODEL, default=EMBEDDING_MODEL)
         with console.extraction_bars() as progress:
             result = extract_embeddings(
                 net,
@@ -85,7 +85,7 @@ def embed(
     check_places(files, [out])
     if not overwrite:
         check_own_columns(out)
-    name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
+    name, net = runtime.load_or_default(model, fallback=TOY_MODEL, default=EMBEDDING_MODEL)
     with console.step_bars() as bars:
         options = {"size": opt.size_value(size), "batch": batch, "skip_broken": skip_broken, **vars(frames)}
         embeddings = functions.embed(files[0] if len(files) == 1 else files, model=net, progress=bars, **options)
@@ -118,7 +118,7 @@ def embed_clip(
     out: Annotated[Path, opt.out_option("A .parquet table, with the file and start time of every row.")] = Path(
         "clips.parquet"
     ),
-    model: opt.BestModel = None,
+    model: Annotated[str | None, opt.model_option(default=EMBEDDING_MODEL)] = None,
     window: Annotated[
         float | None, Option(help="Cut each video into windows of this length.", metavar="SECONDS")
     ] = None,
@@ -146,7 +146,7 @@ def embed_clip(
     opt.check_last_input(inputs)
     check_table(out)
     files = opt.fetched(inputs)
-    name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
+    name, net = runtime.load_or_default(model, fallback=TOY_MODEL, default=EMBEDDING_MODEL)
     with console.extraction_bars() as progress:
         result = extract_clip_embeddings(
             net,
@@ -207,8 +207,8 @@ def features(
     between the processes.
 
     Examples:
-      midway-hub features clip.mp4 -m midway_dinov2_v2
-      midway-hub features photos/ -m midway_dinov2_v2 --size 224 --table photos.csv
+      midway-hub features clip.mp4 -m midway_dinov2_v3
+      midway-hub features photos/ -m midway_dinov2_v3 --size 224 --table photos.csv
     """
     from midway_hub.inference import extract_features, extract_lerobot
     from midway_hub.inference.feature_files import check_own_columns, save_table, table_path
@@ -286,7 +286,7 @@ def motion(
     them as one table. Run the command again to resume: finished files are skipped.
 
     Examples:
-      midway-hub motion clip.mp4 -m midway_dinov2_v2
+      midway-hub motion clip.mp4 -m midway_dinov2_v3
       midway-hub motion a.png b.png -o motion.npz
     """
     from midway_hub.inference import extract_motion

@@ -124,7 +124,7 @@ def flow(
 
     Examples:
       midway-hub flow clip.mp4
-      midway-hub flow a.png b.png -o flow.flo -m midway_dinov2_v2
+      midway-hub flow a.png b.png -o flow.flo -m midway_dinov2_v3
       midway-hub flow videos/ -o flow/ --format npy --bidirectional
     """
     from midway_hub.inference.comparison import Comparison

@@ -98,7 +98,7 @@ def index(
 
 def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None:
     """Return the name and network that an index was started with, if they are known."""
-    from midway_hub.inference.jobs.records import recorded_request
+    from midway_hub.inference.jobs.records import recorded_default, recorded_request
     from midway_hub.retrieval.index import RECORD, MomentIndex
 
     name = None
@@ -107,7 +107,10 @@ def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None
     if name is not None:
         return name, runtime.load(name)
     digest = recorded_request(folder, RECORD).get("network_sha256")
-    return None if digest is None else runtime.load_matching(digest, [TOY_MODEL])
+    likeliest = recorded_default(folder, RECORD)
+    if digest is None or likeliest is None:
+        return None
+    return runtime.load_matching(digest, dict.fromkeys([likeliest, TOY_MODEL]))
 
 
 def search(

@@ -15,7 +15,6 @@ from midway_hub.registry import (
     DEFAULT_CHECKPOINT,
     FLOW_MODEL,
     MOTION_SEGMENTER,
-    SEGMENTATION_MODEL,
     TOY_MODEL,
     get_entry,
     list_models,
@@ -35,7 +34,7 @@ def segment(
             default="segmentation.png, segmentation.mp4 or segmentation/",
         ),
     ] = None,
-    model: Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=SEGMENTATION_MODEL)] = None,
+    model: opt.BestEncoder = None,
     examples: Annotated[
         Path | None,
         Option(
@@ -83,7 +82,7 @@ def segment(
     legend: opt.Legend = True,
     overwrite: opt.Overwrite = False,
     size: Annotated[
-        str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {SEGMENTATION_MODEL} and --examples")
+        str | None, opt.size_option(f"{opt.ORIGINAL}; at most 432 for {DEFAULT_CHECKPOINT} and --examples")
     ] = None,
     batch: opt.Batch = None,
     shard: opt.Shard = None,
@@ -107,7 +106,8 @@ def segment(
       midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
       midway-hub segment other.mp4 --head my_head
     """
-    from midway_hub.inference.jobs.segmentation import run_segmentation_job
+    from midway_hub.inference.jobs.records import recorded_default
+    from midway_hub.inference.jobs.segmentation import RECORD, run_segmentation_job
     from midway_hub.inference.labels import SegmentOptions
     from midway_hub.inference.loading import check_head_options, prepared_for, segmentation_default, with_head
     from midway_hub.inference.segmentation import write_segmentation
@@ -141,10 +141,10 @@ def segment(
         raise ValueError(f"-o {out} is one file, but there are {len(sources)} inputs; use a folder: -o {out.stem}")
 
     # Load the model, and give it the user's classes.
-    resumes = model is None and examples is None and head is None and to_folder and not overwrite
+    recorded = recorded_default(out, RECORD) if model is None and to_folder and not overwrite else None
     eager = replace(runtime, compiled=False)  # compiled below, together with the new head
-    resumed = _load_recorded(eager, out) if resumes else None
-    default = segmentation_default(head=head, examples=examples)
+    resumed = _load_recorded(eager, out, recorded) if recorded and examples is None and head is None else None
+    default = recorded or segmentation_default(head)  # with a user's head, no checkpoint has the recorded digest
     name, net = resumed or eager.load_or_default(model, fallback=TOY_MODEL, default=default)
     with console.download_lines(), console.step_bars(enabled=examples is not None) as bars:
         fitting: dict[str, Any] = {"examples": examples, "save_head": save_head, "progress": partial(bars, "examples")}
@@ -166,7 +166,7 @@ def segment(
     show({**used, **facts}, as_json=as_json)
 
 
-def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None:
+def _load_recorded(runtime: opt.Runtime, folder: Path, likeliest: str) -> tuple[str, Any] | None:
     """Return the name and network of the bundled checkpoint that a folder of overlays was started with, if any."""
     from midway_hub.inference.jobs.records import recorded_request
     from midway_hub.inference.jobs.segmentation import RECORD
@@ -175,7 +175,7 @@ def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None
     if digest is None:
         return None
     candidates = [name for name in list_models(task="segmentation") if get_entry(name).bundled]
-    return runtime.load_matching(digest, dict.fromkeys([SEGMENTATION_MODEL, *candidates]))
+    return runtime.load_matching(digest, dict.fromkeys([likeliest, *candidates]))
 
 
 def propagate(

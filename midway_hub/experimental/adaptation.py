@@ -98,7 +98,7 @@ def adapt_flow(
         kind = net.flow_head.config.kind
         raise ValueError(
             f"adaptation needs a flow head that uses pixels, but this checkpoint has a {kind!r} head; use "
-            "midway_pico_flow_v2"
+            "midway_pico_flow_v3"
         )
     if (steps is None and not minutes > 0) or (steps is not None and steps < 1):
         raise ValueError(f"minutes must be positive and steps at least 1, got {minutes} and {steps}")

@@ -39,7 +39,7 @@ from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.heads.flow import Tile
 from midway_hub.processing.validation import need_finite
-from midway_hub.registry import FLOW_MODEL
+from midway_hub.registry import EMBEDDING_MODEL, FLOW_MODEL
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.propagation_protocols import FeatureSource
 
@@ -92,7 +92,7 @@ def flow(
             iterator of images, an array (T, H, W, 3) or a tensor (T, 3, H, W).
         target: The second image; for a batch, a list or stack of as many.
         model: A checkpoint's name or path, a loaded `MidwayNetwork`, or a baseline such as `"dis"`. Default:
-            `midway_pico_flow_v2`. A model is loaded once and kept for later calls.
+            `midway_pico_flow_v3`. A model is loaded once and kept for later calls.
         size: Short side of the network's input in pixels, `"half"` or `"original"`; default: what suits the model.
             Results are always in pixels of the input.
         iterations: Refinement iterations; more are slower and more precise. Default: the checkpoint's.
@@ -224,7 +224,7 @@ def segment(
     clip = open_clip(
         source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream, collection=True
     )
-    default = segmentation_default(head=head, examples=examples)
+    default = segmentation_default(head)
     net, name = get_model(model, device, dtype=dtype, offline=offline, default=default)
     is_ours = net is not model  # the caller may change their own network between calls
     net = with_head(
@@ -285,8 +285,8 @@ def track(
         points: (N, 2) or (N, 1, 2), x and y in pixels; (N, 3), with the frame that each point is given in; a CSV file
             or a data frame with the columns x, y and optionally frame; text such as `"120,80;300,95@30"`; a list of
             files and texts; or what `grid` or `mask` take. Frames are numbered as in the whole video.
-        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v2`; if its encoder
-            cannot be downloaded, `midway_pico_flow_v2` with a warning.
+        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v3`; if its encoder
+            cannot be downloaded, `midway_pico_flow_v3` with a warning.
         size: Short side in pixels that points are tracked at, or `"original"`; default: 224.
         grid: Track a grid with this many points per row; default: 10, or about 64 points inside a mask.
         mask: Track a grid inside this mask: any that `propagate` takes.
@@ -554,7 +554,8 @@ def embed(
 
     Args:
         source: An image, several images or a clip, as for `segment`.
-        model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
+        model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`. Default:
+            `midway_dinov2_v2`, so that stored vectors stay comparable; the fallback is that of `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
 
     Returns:
@@ -568,7 +569,7 @@ def embed(
 
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=True, collection=True)  # no frame is kept
-    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    net, name = get_model(model, device, dtype=dtype, offline=offline, default=EMBEDDING_MODEL)
     batcher = _batcher(net, batch, clip, stream)
     compute = partial(features_of_frames, net, feature_processor(net, size), FeatureOptions(), batcher)
     embeddings = (_row(frame, rows, "the embedding", name) for frame, rows in batcher.map_clip(compute, clip))
@@ -611,7 +612,7 @@ def motion(
     Args:
         source: The first image, a batch of first images, or a clip.
         target: The second image; for a batch, a list or stack of as many.
-        model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
+        model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `embed`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
 
     Returns:
@@ -628,7 +629,7 @@ def motion(
 
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     firsts, sequences = open_pairs(source, target, reading, task="motion", stream=True)  # no frame is kept
-    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    net, name = get_model(model, device, dtype=dtype, offline=offline, default=EMBEDDING_MODEL)
     batcher = _batcher(net, batch, firsts, stream)
     compute = partial(motion_of_frames, net, feature_processor(net, size), batcher)
     latents = (

@@ -26,6 +26,7 @@ from midway_hub.inference.labels import Labelling, SegmentOptions, restore_label
 from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.sizes import of_one_clip
 from midway_hub.media.clip import Clip, Frame, VideoClip, check_integer, size_of
+from midway_hub.models.auxiliary import V2, Auxiliary, auxiliary_of
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import constant, inverted, resize_flow, resized, warp
@@ -81,7 +82,7 @@ def segment_frames(net: MidwayNetwork, frames: Iterable[Any], options: SegmentOp
     """Segment consecutive frames at constant memory. Labels come once their batch of keyframes has been read.
 
     Args:
-        net: A network with a segmentation head. The flow comes from the bundled fast head, whatever the network.
+        net: A network with a segmentation head. The flow comes from the fast head of its `Auxiliary`.
         frames: Each anything that `load_frame` takes; of one size, unless every frame is a keyframe.
         options: The encoder runs on every `keyframes`-th frame, on the last one, and on both sides of a cut or of
             unreliable flow. Default: `keyframe_interval`'s choice.
@@ -134,7 +135,8 @@ class Segmenter:
         if self._interval == 1:
             return self._batcher.map(self._label, (frame for _, frame in frames), self._sizes)
         keyframes = partial(self._batcher.map, self._keyframes, sizes=self._sizes)
-        results = _interpolated(frames, self._interval, self._batcher, keyframes, self._between)
+        steps = partial(_steps, self._batcher, auxiliary_of(self._net))
+        results = _interpolated(frames, self._interval, steps, keyframes, self._between)
         return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
 
     def _sizes(self, frame: Frame) -> list[tuple[int, int]]:
@@ -181,11 +183,12 @@ def propagate_by_keyframes(
     interval: int,
     device: torch.device | str = "cpu",
     batcher: Batcher | None = None,
+    auxiliary: Auxiliary = V2,
 ) -> Iterator[np.ndarray]:
     """Do as `propagate_labels` on keyframes, at most `interval` apart; an interval of 1 is the protocol itself.
 
     Keyframes are closer together at cuts, and while the flow loses an object, as when a body turns quickly.
-    The `batcher` estimates the flow; the default is that of `Batcher.for_frames`.
+    The `batcher` estimates the flow with the head of `auxiliary`; the default is that of `Batcher.for_frames`.
     """
     if interval == 1:
         return propagate_labels(encode, frames, first_labels, protocol, device=device)
@@ -201,7 +204,8 @@ def propagate_by_keyframes(
 
     batcher = batcher or Batcher.for_frames(frames, torch.device(device))
     marked = mark_first(of_one_clip(open_clip(iter(frames), stream=True)))
-    return (soft.labels() for soft in _interpolated(marked, interval, batcher, propagate, between, _follows_objects))
+    steps = partial(_steps, batcher, auxiliary)
+    return (soft.labels() for soft in _interpolated(marked, interval, steps, propagate, between, _follows_objects))
 
 
 def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
@@ -216,7 +220,7 @@ def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
 def _interpolated(
     frames: Iterable[Marked[Frame]],
     interval: int,
-    batcher: Batcher,
+    steps_to: Callable[[Iterable[Marked[Frame]]], Iterator[_Step]],
     compute: Callable[[Iterator[Frame]], Iterable[K]],
     between: Callable[[K, K, Sequence[_Step]], Iterable[T]],
     can_bridge: Callable[[K, Sequence[_Step]], bool] = lambda start, span: True,
@@ -224,12 +228,13 @@ def _interpolated(
     """Yield a result per frame.
 
     Args:
+        steps_to: Maps frames to the steps that lead to them.
         compute: Maps the keyframes to their results. With `can_bridge`, it must not read ahead.
         between: Given the results of two keyframes and the steps from one to the other, makes those between them.
         can_bridge: Given a keyframe's result and steps from it, whether the frames inside that span can be made so.
     """
     start: Any = None
-    steps = with_keys(((marked[1], marked) for marked in frames), partial(_steps, batcher))
+    steps = with_keys(((marked[1], marked) for marked in frames), steps_to)
     spans = _spans(steps, interval, lambda span: can_bridge(start, span))
 
     for span, end in with_keys(((span, keyframe) for keyframe, span in spans), compute):
@@ -266,9 +271,9 @@ def _spans(
 # -- flow --------------------------------------------------------------------------------------------------------------
 
 
-def _steps(batcher: Batcher, frames: Iterable[Marked[Frame]]) -> Iterator[_Step]:
+def _steps(batcher: Batcher, auxiliary: Auxiliary, frames: Iterable[Marked[Frame]]) -> Iterator[_Step]:
     """Yield the step that leads to every frame."""
-    estimator = FlowEstimator(pixel_flow(batcher.device))
+    estimator = FlowEstimator(pixel_flow(batcher.device, auxiliary))
 
     def reduce(images: Tensor) -> Tensor:
         return IMAGENET(resized(pixels_from_array(images, "frames"), _reduced(size_of(images), FLOW_SIDE)))
@@ -291,13 +296,14 @@ def _steps(batcher: Batcher, frames: Iterable[Marked[Frame]]) -> Iterator[_Step]
 
 
 def carry_between(
-    batcher: Batcher, spans: Iterable[tuple[Sequence[Tensor], Tensor, Tensor]]
+    batcher: Batcher, spans: Iterable[tuple[Sequence[Tensor], Tensor, Tensor]], auxiliary: Auxiliary = V2
 ) -> Iterator[list[Tensor] | None]:
     """Carry maps from the first and the last of some frames to those between them.
 
     Args:
         batcher: Estimates the flow, in batches of several spans.
         spans: At least three frames (3, H, W) in [0, 1], and the maps (1, K, h, w) of the first and of the last.
+        auxiliary: Names the flow head.
 
     Yields:
         For every span, one map per inner frame; None if the flow does not link all frames.
@@ -307,7 +313,7 @@ def carry_between(
         for number, (images, start, end) in enumerate(spans)
         for marked in mark_first(open_clip(images))
     )
-    for _, group in groupby(with_keys(frames, partial(_steps, batcher)), lambda keyed: keyed[0][0]):
+    for _, group in groupby(with_keys(frames, partial(_steps, batcher, auxiliary)), lambda keyed: keyed[0][0]):
         keys, steps = zip(*group, strict=True)
         _, start, end = keys[0]
         if any(step.flow is None for step in steps[1:]):

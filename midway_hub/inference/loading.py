@@ -17,13 +17,14 @@ import torch
 import midway_hub
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.finding import files_below
+from midway_hub.models.auxiliary import V2, V3
 from midway_hub.models.cache import ModelCache, warn_caller
 from midway_hub.models.default_heads import name_with_default_heads, with_default_head
 from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
 from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.models.precision import best_precision, checked_precision
-from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, SEGMENTATION_MODEL, TOY_MODEL, get_entry, is_name
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, TOY_MODEL, get_entry, is_name
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -95,7 +96,7 @@ def get_estimator(
 ) -> tuple[Estimator, str]:
     """Do as `get_model` for flow, whose default is the fast head, and where baselines such as DIS count too."""
     if model is None and _precision(dtype, choose_device(device), "flow") == PixelFlow.dtype:
-        return pixel_flow(choose_device(device)), PixelFlow.name
+        return pixel_flow(choose_device(device), V3), FLOW_MODEL
     is_baseline = is_peer(model) if isinstance(model, str) else hasattr(model, "settings")
     if not is_baseline:
         named = cast(Model, FLOW_MODEL if model is None else model)
@@ -117,9 +118,14 @@ def prepared_for(task: str, net: MidwayNetwork, name: str, **options: Any) -> tu
     return view, name if view is net else name_with_default_heads(view, name)
 
 
-def segmentation_default(*, head: object, examples: object) -> str:
-    """Return the default checkpoint of `segment`. A user's head stays on the network that its results recorded."""
-    return SEGMENTATION_MODEL if head is None and examples is None else DEFAULT_CHECKPOINT
+def segmentation_default(head: str | os.PathLike[str] | None) -> str:
+    """Return the default checkpoint of `segment`. A saved head stays on the default that it was fitted on."""
+    if head is None:
+        return DEFAULT_CHECKPOINT
+    from midway_hub.hub.credits import read_credits
+
+    origins = read_credits(Path(head).expanduser())  # the first is the network that saved it
+    return V3.full_model if origins and origins[0].name == V3.full_model else V2.full_model
 
 
 def with_head(

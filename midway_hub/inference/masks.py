@@ -21,6 +21,7 @@ from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.trackers import ObjectTracker
 from midway_hub.inference.tracking import query_positions
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
+from midway_hub.models.auxiliary import V2, Auxiliary, auxiliary_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.segmentation.labels.prompts import ObjectMask, Planes, read_stored_ids
 from midway_hub.tracking.object_detection import is_scattered
@@ -156,7 +157,9 @@ def predict_propagated(
         )
         protocol = options.resolve_protocol(net, clip)
         options = replace(options, mask=mask, keyframes=options.resolve_keyframes(net, clip))
-        return propagate_mask(encode, clip, options, protocol, device=net.device, model=model_name(net))
+        return propagate_mask(
+            encode, clip, options, protocol, device=net.device, model=model_name(net), auxiliary=auxiliary_of(net)
+        )
 
     # Check the prompts of late frames now
     default_frame = clip.numbers[0] if options.query_frame is None else options.query_frame
@@ -240,6 +243,7 @@ def propagate_mask(
     *,
     device: torch.device | str,
     model: str,
+    auxiliary: Auxiliary = V2,
 ) -> Iterator[SegmentationResult]:
     """Propagate the mask of the first frame with any encoder function and protocol; by default, on every frame.
 
@@ -252,7 +256,14 @@ def propagate_mask(
 
     def propagate(pixels: Iterable[Any]) -> Iterator[np.ndarray]:
         return propagate_by_keyframes(
-            encode, pixels, mask.labels, protocol, interval=options.keyframes or 1, device=device, batcher=batcher
+            encode,
+            pixels,
+            mask.labels,
+            protocol,
+            interval=options.keyframes or 1,
+            device=device,
+            batcher=batcher,
+            auxiliary=auxiliary,
         )
 
     propagated = batcher.run_on_clip(partial(with_frames, compute=propagate), clip)

@@ -34,6 +34,7 @@ from midway_hub.inference.writers import OVERLAY, Facts, joined_notes, numbered_
 from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.outputs import check_places, save_picture
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.cache import warn_caller
 from midway_hub.models.devices import choose_device
 from midway_hub.models.network import MidwayNetwork
@@ -196,7 +197,7 @@ class SectionSegmentation(MotionSegmentation):
             input_size=input_size,
             estimate_flows=self._flows,
             interval=keyframe_interval(net, options.keyframes, every=clip.every),
-            carry=partial(carry_between, Batcher(net.device, options.batch)),
+            carry=partial(carry_between, Batcher(net.device, options.batch), auxiliary=auxiliary_of(net)),
             progress=progress,
             method=options.method,
         )

@@ -12,6 +12,7 @@ from midway_hub.inference.loading import Device, Dtype, Model, get_model, prepar
 from midway_hub.inference.results import SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.media.clip import size_of
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.heads import IGNORE
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
@@ -113,7 +114,7 @@ class ObjectTracker:
     ) -> None:
         short_side(size)
         self._net, self._model = get_model(model, device, dtype=dtype, offline=offline)
-        self._flow = ObjectFlow(get_model(FLOW_MODEL, self._net.device)[0])
+        self._flow = ObjectFlow(get_model(auxiliary_of(self._net).flow_model, self._net.device)[0])
         self._size = size
         self._offline = offline
         self._bgr = bgr

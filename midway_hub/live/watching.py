@@ -16,6 +16,7 @@ from torch import Tensor
 from midway_hub._utils.device_lock import device_lock
 from midway_hub.live.sources import FrameSource, TimedFrame
 from midway_hub.media.clip import as_pixels
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.frames import Network
@@ -168,7 +169,7 @@ class Watcher:
         if self.method == "flow":
             assert self._flow is not None
             encoder = None if self.net is None else pretrained_encoder(self.net)
-            tracker = OnlineTracker(size, self._flow.between, encoder=encoder)
+            tracker = OnlineTracker(size, self._flow.between, encoder=encoder, auxiliary=auxiliary_of(self.net))
             tracker.step(pixels, None)
             return tracker
         assert self.net is not None

@@ -252,7 +252,7 @@ def classes_note(classes: Sequence[str]) -> str | None:
         return None
     return (
         f"This model knows only the classes of synthetic scenes: planes ({', '.join(WORLD_PLANES)}) and flat shapes "
-        f"({', '.join(WORLD_SHAPES)}). Its labels are not meaningful on real footage; use midway_dinov2_v2 for that."
+        f"({', '.join(WORLD_SHAPES)}). Its labels are not meaningful on real footage; use midway_dinov2_v3 for that."
     )
 
 

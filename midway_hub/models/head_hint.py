@@ -30,7 +30,7 @@ def head_hint(task: str, report: LoadReport | None) -> str:
     own_name = report.name if report is not None and report.kind == "registry name" else ""
     current = [name for name in registry.list_models(task=task) if name not in (*registry.PREDECESSORS, *registry.TOYS)]
     composed = [name for name in current if registry.get_entry(name).base == own_name]
-    other = next(iter(composed), registry.FLOW_MODEL if task == "flow" else registry.SEGMENTATION_MODEL)
+    other = next(iter(composed), registry.FLOW_MODEL if task == "flow" else registry.DEFAULT_CHECKPOINT)
     loading = f'Or load a checkpoint that has one: MidwayNetwork.from_pretrained("{other}") or --model {other}.'
 
     checkpoint = "CHECKPOINT"

@@ -1,4 +1,4 @@
-"""The default flow head by itself. It reads only pixels, so it loads without importing transformers or timm."""
+"""A bundled flow head by itself. It reads only pixels, so it loads without importing transformers or timm."""
 
 from functools import cache
 
@@ -8,6 +8,7 @@ from torch import Tensor
 
 from midway_hub import registry
 from midway_hub.media.files import hash_file
+from midway_hub.models.auxiliary import V2, Auxiliary
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.all_pairs import AllPairsHead, AllPairsHeadConfig
 from midway_hub.models.heads.flow import FlowHead
@@ -19,18 +20,17 @@ NO_ENCODER = FeatureInfo(
 
 
 class PixelFlow:
-    """What a `FlowEstimator` needs of `midway_pico_flow_v2`. Frames have ImageNet's normalisation.
+    """What a `FlowEstimator` needs of an `Auxiliary`'s flow model. Frames have ImageNet's normalisation.
 
     Raises:
         OSError: The bundled weights are missing or damaged.
     """
 
-    name = registry.FLOW_MODEL
     dtype = torch.float32
     config = NO_ENCODER
 
-    def __init__(self, device: torch.device) -> None:
-        entry = registry.get_entry(registry.ALL_PAIRS_HEAD)
+    def __init__(self, device: torch.device, auxiliary: Auxiliary = V2) -> None:
+        entry = registry.get_entry(auxiliary.flow_head)
         file = registry.bundled_folder(entry) / "model.safetensors"
         if hash_file(file) != entry.sha256:
             from midway_hub.hub.connection import CorruptWeightsError
@@ -43,6 +43,7 @@ class PixelFlow:
         head.load_state_dict(weights, assign=True)
         self.flow_head: FlowHead = head.to(device).eval().requires_grad_(False)
         self.device = device
+        self.name = auxiliary.flow_model
 
     def require_flow_head(self) -> None:
         """There always is one."""
@@ -54,6 +55,6 @@ class PixelFlow:
 
 @cache
 @torch.inference_mode(False)
-def pixel_flow(device: torch.device) -> PixelFlow:
+def pixel_flow(device: torch.device, auxiliary: Auxiliary = V2) -> PixelFlow:
     """Return the head on a device, where it is loaded once."""
-    return PixelFlow(device)
+    return PixelFlow(device, auxiliary)

@@ -12,7 +12,7 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
     """A `MidwayNetwork` whose `forward` segments, for `AutoModelForSemanticSegmentation` and the pipeline.
 
     Examples:
-        >>> segmenter = transformers.pipeline("image-segmentation", model="midway_dinov2_v2")
+        >>> segmenter = transformers.pipeline("image-segmentation", model="midway_dinov2_v3")
         >>> [segment["label"] for segment in segmenter("street.jpg")]
     """
 

@@ -5,7 +5,14 @@ from typing import Any
 
 from midway_hub.registry.entries import HeadSource, RegistryEntry, compose
 from midway_hub.registry.lookup import ENTRIES
-from midway_hub.registry.names import ALL_PAIRS_HEAD, FLOW_HEAD, MOTION_MODEL, PANOPTIC_HEAD, SEGMENTATION_HEAD, TASKS
+from midway_hub.registry.names import (
+    ALL_PAIRS_HEAD,
+    ALL_PAIRS_HEAD_V3,
+    FLOW_HEAD,
+    MOTION_MODEL,
+    SEGMENTATION_HEAD,
+    TASKS,
+)
 
 _AUTHORS_REPO = "agentic-learning-ai-lab/Midway-Network"
 
@@ -49,6 +56,18 @@ _released = partial(RegistryEntry, task=("features", "motion"), repo_id=_AUTHORS
 _head = partial(RegistryEntry, architecture={}, head_only=True, **_OURS)
 _pico = partial(RegistryEntry, architecture=_SYNTHETIC, input_size=(3, 64, 64), **_OURS)
 
+_SUBPATCH_WARP: dict[str, Any] = {
+    "encoder": "dinov2_small",
+    "embed_dim": 384,
+    "patch_size": 14,
+    "predictor": "subpatch_warp",
+    "num_motion_tokens": 256,
+    "motion_dim": 4,
+    "midway_heads": 1,
+    "backward": False,
+    "gating": False,
+}
+
 _STORED = (
     _released(
         name="midway_vits_bdd100k",
@@ -58,7 +77,7 @@ _STORED = (
         datasets=("bdd100k",),
         parameters={"encoder": 21_665_664, "dynamics": 36_600_000},
         torch_hub="midway_vits",
-        default_heads={"flow": ALL_PAIRS_HEAD, "segmentation": "midway_vits_seg"},
+        default_heads={"flow": ALL_PAIRS_HEAD_V3, "segmentation": "midway_vits_seg"},
     ),
     _released(
         name="midway_vitb_bdd100k",
@@ -68,7 +87,7 @@ _STORED = (
         datasets=("bdd100k",),
         parameters={"encoder": 85_798_656, "dynamics (motion width 192)": 129_722_304},
         torch_hub="midway_vitb",
-        default_heads={"flow": ALL_PAIRS_HEAD, "segmentation": "midway_vitb_seg"},
+        default_heads={"flow": ALL_PAIRS_HEAD_V3, "segmentation": "midway_vitb_seg"},
     ),
     _released(
         name="midway_vits_wtvenice",
@@ -78,7 +97,7 @@ _STORED = (
         datasets=("walking-tours-venice",),
         parameters={"encoder": 21_665_664, "dynamics": 36_600_000},
         torch_hub="midway_vits_wt",
-        default_heads={"flow": ALL_PAIRS_HEAD, "segmentation": "midway_vits_wt_seg"},
+        default_heads={"flow": ALL_PAIRS_HEAD_V3, "segmentation": "midway_vits_wt_seg"},
     ),
     _pico(
         name="midway_pico",
@@ -131,11 +150,20 @@ _STORED = (
         name="midway_dinov2_v2",
         summary="Features, motion latents, flow, and segmentation of real video into 27 groups; fetches DINOv2-small.",
         task=TASKS,
-        architecture={"encoder": "dinov2_small", "embed_dim": 384, "patch_size": 14, "predictor": "subpatch_warp"}
-        | {"num_motion_tokens": 256, "motion_dim": 4, "midway_heads": 1, "backward": False, "gating": False},
+        architecture=_SUBPATCH_WARP,
         sha256="e2b329e3d610d6d3ed72cf53b7ee0f5ae3942944eea44142e857deeef8e48f87",
         parameters={"dynamics": 675_792, "flow head": 703_461, "segmentation head": 224_539},
         torch_hub="midway_dinov2_v2",
+        **_OURS,
+    ),
+    RegistryEntry(
+        name="midway_dinov2_v3",
+        summary="Features, motion latents, flow and segmentation of real video into 133 classes; fetches DINOv2-small.",
+        task=TASKS,
+        architecture=_SUBPATCH_WARP,
+        sha256="554b73a1efe67a6f4d64c59af7c8c9aa414d9456d534ba2ca0f5059d4370abde",
+        parameters={"dynamics": 675_792, "flow head": 703_461, "segmentation head": 333_189},
+        torch_hub="midway_dinov2_v3",
         **_OURS,
     ),
     RegistryEntry(
@@ -165,18 +193,18 @@ _STORED = (
         parameters={"flow head": 531_428},
     ),
     _head(
+        name=ALL_PAIRS_HEAD_V3,
+        summary="The same flow head, trained longer and on freely licensed images; inside the package.",
+        task=("flow",),
+        sha256="aee29ec87c35f186eed79a1f05d75fdf358078f1d2aba4c52ccd9207c1b3797a",
+        parameters={"flow head": 531_428},
+    ),
+    _head(
         name=SEGMENTATION_HEAD,
         summary="A segmentation head for COCO-Stuff's 27 groups of classes on DINOv2-small; inside the package.",
         task=("segmentation",),
         sha256="ce106295d4af65e19748dfe79372597ab0c2db180a5c62f2c85f19c8fa6978d0",
         parameters={"segmentation head": 224_539},
-    ),
-    _head(
-        name=PANOPTIC_HEAD,
-        summary="A segmentation head for COCO's 133 classes and their 27 groups on DINOv2-small; inside the package.",
-        task=("segmentation",),
-        sha256="951cb64e978cd5b53b01b62305fa7d8067d583c08b9be3417c37048a72f87658",
-        parameters={"segmentation head": 333_189},
     ),
 )
 ENTRIES.update({entry.name: entry for entry in _STORED})
@@ -218,10 +246,10 @@ _COMPOSED = (
         heads=[ALL_PAIRS_HEAD],
     ),
     compose(
-        "midway_dinov2_v3",
-        "Features, motion latents, flow, and segmentation of real video into 133 classes; fetches DINOv2-small.",
-        base="midway_dinov2_v2",
-        heads=[PANOPTIC_HEAD],
+        "midway_pico_flow_v3",
+        "Fast optical flow for real footage, trained on freely licensed images; inside the package.",
+        base="midway_pico_fast",
+        heads=[ALL_PAIRS_HEAD_V3],
     ),
 )
 ENTRIES.update({entry.name: entry for entry in _COMPOSED})

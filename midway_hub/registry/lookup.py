@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any
 from midway_hub.registry.names import (
     COMPLETE_COMMAND,
     COMPLETED,
+    DEFAULT_CHECKPOINT,
     ENCODERS,
     FLOW_BASELINES,
     MOTION_SEGMENTER,
     PREDECESSORS,
     RECOMMENDED,
-    SEGMENTATION_MODEL,
     TASKS,
     TOYS,
     RegisteredName,
@@ -193,7 +193,7 @@ def suggest(name: str) -> str:
     if name in COMPLETED:
         return (
             f"Make it with `{COMPLETE_COMMAND} {COMPLETED[name]}`, which needs the extra `train` and no GPU. Or use "
-            f"{SEGMENTATION_MODEL}, or fit a head for your own classes: midway-hub segment VIDEO -m {COMPLETED[name]} "
+            f"{DEFAULT_CHECKPOINT}, or fit a head for your own classes: midway-hub segment VIDEO -m {COMPLETED[name]} "
             "--examples FOLDER."
         )
 

@@ -11,22 +11,23 @@ class RegisteredName(str):
 
 
 TOY_MODEL: str = RegisteredName("midway_pico")  # tiny, offline, and trained on synthetic scenes
-DEFAULT_CHECKPOINT: str = RegisteredName("midway_dinov2_v2")  # does every task on real footage
-FLOW_MODEL: str = RegisteredName("midway_pico_flow_v2")  # the default for flow, which is faster
-SEGMENTATION_MODEL: str = RegisteredName("midway_dinov2_v3")  # the default for segmentation, with 133 classes
+DEFAULT_CHECKPOINT: str = RegisteredName("midway_dinov2_v3")  # does every task on real footage
+FLOW_MODEL: str = RegisteredName("midway_pico_flow_v3")  # the default for flow, which is faster
+# The default of `embed`, `motion` and `embed_clip`. It never changes, so that stored vectors stay comparable.
+EMBEDDING_MODEL: str = RegisteredName("midway_dinov2_v2")
 MOTION_MODEL = "midway_dinov2_small"  # the encoder and the dynamics of midway_dinov2
 FLOW_HEAD = "affine_flow_head"  # of midway_dinov2; it reads pixels only
-ALL_PAIRS_HEAD = "all_pairs_flow_head"  # of FLOW_MODEL; it reads pixels only
+ALL_PAIRS_HEAD = "all_pairs_flow_head"  # of midway_pico_flow_v2; it reads pixels only
+ALL_PAIRS_HEAD_V3 = "all_pairs_flow_head_v3"  # of midway_pico_flow_v3; the same architecture
 SEGMENTATION_HEAD = "coco_segmentation_head"  # 27 classes of real scenes; it reads DINOv2-small
-PANOPTIC_HEAD = "coco133_segmentation_head"  # 133 classes in those 27 groups; it reads DINOv2-small
 MOTION_SEGMENTER = "motion_segmenter_pico"  # bundled, but no `MidwayNetwork`, and so without an entry
 
 TASKS = ("features", "motion", "flow", "segmentation")
 HEAD_TASKS = ("flow", "segmentation")  # the tasks that a head does
 FLOW_BASELINES = ("dis", "raft_large", "raft_small")  # flow estimators of other libraries, beside `ptlflow:NAME`
 
-RECOMMENDED = (SEGMENTATION_MODEL, FLOW_MODEL, "midway_vits_bdd100k")  # as in the README
-PREDECESSORS = ("midway_dinov2", MOTION_MODEL, "midway_vits_flow", "midway_pico_flow")
+RECOMMENDED = (DEFAULT_CHECKPOINT, FLOW_MODEL, "midway_vits_bdd100k")  # as in the README
+PREDECESSORS = ("midway_dinov2", MOTION_MODEL, "midway_vits_flow", "midway_pico_flow", "midway_pico_flow_v2")
 TOYS = (TOY_MODEL, "midway_pico_fast", "midway_pico_synthetic", "midway_pico_untrained")
 
 COMPLETED = {

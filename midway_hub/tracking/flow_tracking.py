@@ -19,6 +19,7 @@ from midway_hub._utils.batching import Batcher, Row, gather, mark_first
 from midway_hub._utils.parallel import interruptible
 from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.media.clip import Frame, FrameOrigin, size_of
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, FlowStream
 from midway_hub.models.frames import Encode, EncodedFrame, Network, Tokens
 from midway_hub.models.heads.base import head_config
@@ -29,7 +30,7 @@ from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.processing import IMAGENET, load_frame
 from midway_hub.processing.arrays import pixels_from_array
 from midway_hub.processing.geometry import Size, place, to_model
-from midway_hub.registry import DEFAULT_CHECKPOINT, bundled_folder, config_of, get_entry
+from midway_hub.registry import bundled_folder, config_of, get_entry
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.online_tracker import OnlineTracker
 from midway_hub.tracking.point_features import FeatureMap, encode_frames, network_input, pretrained_encoder
@@ -129,13 +130,14 @@ def flow_network(net: MidwayNetwork, keyframes: int | None) -> MidwayNetwork | P
     """Return the network whose head estimates a tracker's flow; one that reads the encoder needs it on every frame."""
     if not net.flow_head.layers:
         return net
-    wants_keyframes = _is_default_head(net.flow_head) if keyframes is None else keyframes > 1
-    return pixel_flow(net.device) if wants_keyframes else net
+    auxiliary = auxiliary_of(net)
+    wants_keyframes = _is_head_of(auxiliary.full_model, net.flow_head) if keyframes is None else keyframes > 1
+    return pixel_flow(net.device, auxiliary) if wants_keyframes else net
 
 
-def _is_default_head(head: FlowHead) -> bool:
-    """Return whether a head has the settings and weights of the default model's, rather than a user's own."""
-    entry = get_entry(DEFAULT_CHECKPOINT)
+def _is_head_of(checkpoint: str, head: FlowHead) -> bool:
+    """Return whether a head has the settings and weights of a bundled checkpoint's, rather than a user's own."""
+    entry = get_entry(checkpoint)
     if head.config != head_config("flow", config_of(entry)["flow_head"]):
         return False
     published = load_file(bundled_folder(entry) / WEIGHTS)
@@ -227,8 +229,13 @@ class FlowTracker:
         loaded = frame if isinstance(frame, LoadedFrame) else self._load_one(frame, age)
         if self._tracker is None:
             assert self._frame_size is not None
-            between = self._flow.between
-            self._tracker = OnlineTracker(self._frame_size, between, encoder=self.encoder, when_lost=self.when_lost)
+            self._tracker = OnlineTracker(
+                self._frame_size,
+                self._flow.between,
+                encoder=self.encoder,
+                when_lost=self.when_lost,
+                auxiliary=auxiliary_of(self.net),
+            )
 
         flow = loaded.flow
         if self._has_points and flow is None:

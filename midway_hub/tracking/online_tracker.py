@@ -10,6 +10,7 @@ from torch import Tensor
 
 from midway_hub._utils.parallel import parallel_map
 from midway_hub._utils.transfer import to_device
+from midway_hub.models.auxiliary import V2, Auxiliary
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.point_candidates import Points
@@ -61,6 +62,7 @@ class OnlineTracker:
         estimate_flow: Maps two frames that are not neighbours to their flow; it links the frames around a gap.
         encoder: A pretrained encoder whose features identify the points; default: their pixels alone.
         when_lost: As for `TrackOptions`.
+        auxiliary: Names the network that chooses among a point's candidates.
 
     Attributes:
         number: Of the current frame, from 0.
@@ -74,6 +76,7 @@ class OnlineTracker:
         *,
         encoder: MidwayNetwork | None = None,
         when_lost: str = "search",
+        auxiliary: Auxiliary = V2,
     ) -> None:
         self.size = size
         self.number = -1
@@ -81,6 +84,7 @@ class OnlineTracker:
         self._estimate_flow = estimate_flow
         self._encoder = encoder
         self._when_lost = when_lost
+        self._auxiliary = auxiliary
         self._frame = torch.empty(0)
         self._features: CarriedFeatures | None = None
         self._points: Points | None = None
@@ -176,7 +180,7 @@ class OnlineTracker:
         """Return the state of points in the current frame; `lost` is the host's copy of their field of that name."""
         if motion.is_cut and motion.is_blank:
             return Points.concatenate([points])  # an encoder would recognise points in its position embedding
-        network = bundled_network(self._frame.device)
+        network = bundled_network(self._frame.device, self._auxiliary)
         features = self._feature_map()
         length = CHUNK if self._frame.is_cpu else ACCELERATOR_CHUNK
 

@@ -9,6 +9,7 @@ import torch.nn.functional as F
 from safetensors.torch import load
 from torch import Tensor, nn
 
+from midway_hub.models.auxiliary import V2, Auxiliary
 from midway_hub.tracking.patch_matching import MIN_LOGIT
 from midway_hub.tracking.point_candidates import CANDIDATE_CUES, CANDIDATES, POINT_CUES
 
@@ -16,7 +17,6 @@ WIDTH = 48
 MEMORY_DIM = 64
 MODE_RADIUS = 12.0  # pixels; candidates much farther from the best one do not count, since nothing lies between them
 INVALID = -60.0  # the score of a candidate that a point does not have
-WEIGHTS = "weights/point_tracker/model.safetensors"
 
 
 @dataclass(frozen=True)
@@ -86,9 +86,9 @@ class PointNetwork(nn.Module):
 
 
 @cache
-def bundled_network(device: torch.device) -> PointNetwork:
-    """Return the trained network."""
+def bundled_network(device: torch.device, auxiliary: Auxiliary = V2) -> PointNetwork:
+    """Return a trained network."""
     with torch.device("meta"):
         network = PointNetwork()
-    network.load_state_dict(load((files("midway_hub") / WEIGHTS).read_bytes()), assign=True)
+    network.load_state_dict(load((files("midway_hub") / auxiliary.point_tracker).read_bytes()), assign=True)
     return network.to(device).eval().requires_grad_(False)

@@ -43,7 +43,7 @@ def files(falling, tmp_path, monkeypatch):
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize("model", ["midway_dinov2_v2", "midway_dino_s16"])
+@pytest.mark.parametrize("model", ["midway_dinov2_v3", "midway_dino_s16"])
 def test_timeline_in_another_scene(model, capsys):
     result = mh.classify("both.mp4", examples="train", window=1, model=model, size=84)
     assert (result.label, result.times.tolist()) == (["down", "=up"], [[0, 1], [1, 2]])

@@ -57,10 +57,10 @@ def code_blocks(html):
 def test_lines_of_python_run(video, tmp_path, monkeypatch):
     shrink(monkeypatch)
     clip = video("it's <b>.mp4")
-    html = run_demo(clip, out=tmp_path / "demo", model="midway_pico_flow_v2", frames=2, draws=1).read_text()
+    html = run_demo(clip, out=tmp_path / "demo", model="midway_pico_flow_v3", frames=2, draws=1).read_text()
     assert "<b>" not in html
     setup, *lines, command = code_blocks(html)
-    assert command == "midway-hub demo your_video.mp4 --model midway_pico_flow_v2"
+    assert command == "midway-hub demo your_video.mp4 --model midway_pico_flow_v3"
 
     names = {}
     exec(setup, names)
@@ -74,7 +74,7 @@ def test_lines_of_python_run(video, tmp_path, monkeypatch):
 @pytest.mark.whole
 def test_the_page_says_that_the_fallback_ran_and_what_it_lacks(page):
     html = page[0].read_text()
-    assert re.search(r'class="warning"[^>]*>[^<]*midway_dinov2_v3[^<]*midway_pico_flow_v2', html)
+    assert re.search(r'class="warning"[^>]*>[^<]*midway_dinov2_v3[^<]*midway_pico_flow_v3', html)
     assert "no segmentation head" in html
 
 
@@ -129,7 +129,7 @@ def test_default_model_finds_the_man_and_the_bicycle(tmp_path, monkeypatch):
 @pytest.mark.whole
 def test_the_page_says_what_ran_on_what(page):
     html = page[0].read_text()
-    assert "midway_pico_flow_v2 (1.1 M parameters)" in html
+    assert "midway_pico_flow_v3 (1.1 M parameters)" in html
     assert "bikes.mp4, 640×272, 250 frames, 10.00 s" in html
     assert re.search(r"sha256 [0-9a-f]{64}", html)
 

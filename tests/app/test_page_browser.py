@@ -95,9 +95,9 @@ def test_the_page_opens_with_the_upload_box_and_the_overview_on_its_first_screen
     upload, overview = (page.locator(place).bounding_box() for place in ("#mw-upload", "#mw-overview video"))
     assert upload["y"] + upload["height"] < overview["y"]
     assert overview["y"] + overview["height"] < page.viewport_size["height"]
-    says(page, "#mw-overview", "Model: midway_pico_flow_v2.")
+    says(page, "#mw-overview", "Model: midway_pico_flow_v3.")
     assert "Apache-2.0" in page.inner_text("#mw-about")
-    assert page.get_by_label("Model (licence)").input_value() == "midway_pico_flow_v2 (Apache-2.0)"
+    assert page.get_by_label("Model (licence)").input_value() == "midway_pico_flow_v3 (Apache-2.0)"
     assert page.get_by_role("tab", name="Segmentation").count() == 0  # it has no such head
 
 

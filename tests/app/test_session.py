@@ -3,6 +3,7 @@
 import threading
 import types
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import no_progress
 from midway_hub.app.clips import Limits, VideoClip
 from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
+from midway_hub.inference.loading import get_model
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, TOY_MODEL
 
@@ -276,9 +278,9 @@ def test_work_has_an_mps_device_to_itself(video, uploads, device, exclusive):
         assert other_thread.submit(lock_is_free).result()
 
 
-@pytest.mark.parametrize(("name", "expected"), [(None, "midway_pico_flow_v2"), (TOY_MODEL, TOY_MODEL)])
+@pytest.mark.parametrize(("name", "expected"), [(None, "midway_pico_flow_v3"), (TOY_MODEL, TOY_MODEL)])
 def test_live_view_replaces_only_the_default_model(monkeypatch, name, expected):
-    monkeypatch.setattr("midway_hub.app.session.SEGMENTATION_MODEL", TOY_MODEL)
+    monkeypatch.setattr("midway_hub.app.session.get_model", partial(get_model, default=TOY_MODEL))
     models = Models("cpu", offline=True)
     assert models.for_live_view(models.load_default(name)).name == expected
     chosen = models.load("midway_pico_fast")

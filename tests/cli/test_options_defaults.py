@@ -16,7 +16,6 @@ from midway_hub.hub.connection import WeightsError
 from midway_hub.registry import (
     DEFAULT_CHECKPOINT,
     FLOW_MODEL,
-    SEGMENTATION_MODEL,
     TOY_MODEL,
     RegisteredName,
     offline_flow_models,
@@ -50,7 +49,7 @@ def requested(tmp_path, monkeypatch):
 
     def load_offline(name, **options):
         names.append(name)
-        if name in (DEFAULT_CHECKPOINT, SEGMENTATION_MODEL):
+        if name == DEFAULT_CHECKPOINT:
             raise WeightsError("no connection")
         return load(name, **options)
 
@@ -76,7 +75,7 @@ def run(line):
 )
 def test_the_best_model_is_the_default_and_offline_the_former_one(requested, line, fallback, out):
     facts, notes = run(line)
-    assert requested[:2] == [SEGMENTATION_MODEL if line.startswith("segment ") else DEFAULT_CHECKPOINT, fallback]
+    assert requested[:2] == [DEFAULT_CHECKPOINT, fallback]
     assert (facts["model"], facts["out"]) == (fallback, out)
     assert Path(out).is_file()
     assert fallback in notes
@@ -112,11 +111,12 @@ def test_an_unfinished_index_continues_with_the_former_default(requested):
     assert requested == [TOY_MODEL]
 
 
-def test_a_fit_continues_with_the_former_default(requested):
+@pytest.mark.parametrize("former", [TOY_MODEL, "midway_pico_flow_v2"])
+def test_a_fit_continues_with_the_former_default(requested, former):
     line = "fit-video clip.mp4 --frames 3 --steps 1 --size 32"
     assert run(f"{line} -o new")[0]["model"] == FLOW_MODEL
-    run(f"{line} --flow {TOY_MODEL}")
-    assert run(line)[0]["model"] == TOY_MODEL
+    run(f"{line} --flow {former}")
+    assert run(line)[0]["model"] == former
     assert run_cli(*line.split(), "--flow", FLOW_MODEL).exit_code == 1
 
 

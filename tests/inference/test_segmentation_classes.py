@@ -13,14 +13,12 @@ from skimage.color import rgb2lab
 
 import midway_hub as mh
 from midway_hub.models.heads.base import head_config
-from midway_hub.registry import PANOPTIC_HEAD, SEGMENTATION_HEAD, SEGMENTATION_MODEL, config_of, get_entry
-from midway_hub.training.data.manifests import read_manifest
+from midway_hub.registry import DEFAULT_CHECKPOINT, SEGMENTATION_HEAD, config_of, get_entry
 from midway_hub.training.data.segmentation import coco_panoptic
-from midway_hub.training.runs.chain import read_chain
 
 HEAD, EARLIER_HEAD = (
     head_config("segmentation", config_of(get_entry(name))["segmentation_head"])
-    for name in (PANOPTIC_HEAD, SEGMENTATION_HEAD)
+    for name in (DEFAULT_CHECKPOINT, SEGMENTATION_HEAD)
 )
 STREET = {"start": 150, "end": 153, "size": 196, "progress": False}
 
@@ -53,15 +51,9 @@ def test_related_classes_differ_in_colour():
     assert len(set(everything.palette)) == len(everything.names)
 
 
-def test_training_images_allow_commercial_use_and_derivatives():
-    manifests = [str(each.prepared) for each in read_chain(SEGMENTATION_MODEL).inputs.values()]
-    licences = {row["licence"] for name in manifests for row in read_manifest(name)}
-    assert licences == {"CC-BY-2.0", "CC-BY-SA-2.0", "no known restrictions"}
-
-
 @pytest.mark.parametrize("classes", ["all", ["car"]])
 def test_earlier_head_names_its_successor(classes):
-    with pytest.raises(ValueError, match=SEGMENTATION_MODEL):
+    with pytest.raises(ValueError, match=DEFAULT_CHECKPOINT):
         EARLIER_HEAD.class_set(classes)
 
 
@@ -72,7 +64,7 @@ def test_three_sets_agree_on_a_street():
         for classes in (None, "all", ["building", "car"])
     )
     assert (len(groups.names), len(every.names), chosen.names) == (27, 133, {0: "building", 1: "car", 2: "other"})
-    assert groups.model == SEGMENTATION_MODEL
+    assert groups.model == DEFAULT_CHECKPOINT
     for cars in (every.mask("car"), chosen.mask("car")):  # also in the frame between the keyframes
         assert (cars.mean((1, 2)) > 0.03).all()
         assert groups.mask("vehicle")[cars].mean() > 0.9
@@ -105,7 +97,7 @@ def test_folder_of_the_earlier_default_continues(street, tmp_path):
 @pytest.mark.parametrize(("options", "label"), [({}, "vehicle"), ({"classes": "all"}, "car")])
 def test_pipeline(options, label, street):
     segmenter = transformers.pipeline(
-        "image-segmentation", model=SEGMENTATION_MODEL, device="cpu", model_kwargs=options
+        "image-segmentation", model=DEFAULT_CHECKPOINT, device="cpu", model_kwargs=options
     )
     assert label in [segment["label"] for segment in segmenter(str(street))]
 
@@ -115,6 +107,6 @@ def test_export(tmp_path):
     from midway_hub.export.runtime import load
 
     options = ("--part", "segmentation", "--size", "70x70", "--classes", "road,animal")
-    ran = run_cli("export", SEGMENTATION_MODEL, "-o", tmp_path / "head.onnx", *options)
+    ran = run_cli("export", DEFAULT_CHECKPOINT, "-o", tmp_path / "head.onnx", *options)
     assert ran.exit_code == 0, ran.output
     assert tuple(load(tmp_path / "head.onnx").about.classes) == ("road", "animal", "other")

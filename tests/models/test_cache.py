@@ -12,7 +12,7 @@ import midway_hub as mh
 from midway_hub.hub import FallbackWarning, WeightsUnavailableError
 from midway_hub.inference import loading
 from midway_hub.models import cache
-from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, TOY_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT, EMBEDDING_MODEL, FLOW_MODEL, TOY_MODEL
 
 IMAGE = np.zeros((32, 32, 3), np.uint8)
 
@@ -26,7 +26,7 @@ class Loader:
 
     def __call__(self, name, **options):
         self.calls.append((name, options.get("local_files_only", False)))
-        if name == DEFAULT_CHECKPOINT and not self.online:
+        if name in (DEFAULT_CHECKPOINT, EMBEDDING_MODEL) and not self.online:
             raise WeightsUnavailableError("no connection")
         return small_network()
 
@@ -49,7 +49,7 @@ def test_threads_share_one_load(loader):
 
 
 def test_spellings_share_one_network(loader, tmp_path, monkeypatch):
-    assert network() is network(fallback=FLOW_MODEL) is network("midway_dinov2_v2")
+    assert network() is network(fallback=FLOW_MODEL) is network("midway_dinov2_v3")
     assert network("midway_vits") is network("midway_vits_bdd100k")
     monkeypatch.chdir(tmp_path)
     Path("net").mkdir()
@@ -86,6 +86,6 @@ def test_timeout_is_not_repeated(loader, monkeypatch):
 
 def test_folder_is_not_the_default(loader, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    small_network().save_pretrained("midway_dinov2_v2")
-    assert network() is not network("midway_dinov2_v2")
+    small_network().save_pretrained("midway_dinov2_v3")
+    assert network() is not network("midway_dinov2_v3")
     assert loading._networks.get(DEFAULT_CHECKPOINT, torch.device("cpu")) is network()

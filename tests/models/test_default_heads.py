@@ -155,7 +155,7 @@ def test_tasks_name_the_heads():
     complete()
     flow = mh.flow(FRAMES, model="midway_vits")
     np.testing.assert_allclose(flow.flow, mh.flow(FRAMES).flow, atol=1e-4)
-    assert flow.model == "midway_vits_bdd100k + all_pairs_flow_head"
+    assert flow.model == "midway_vits_bdd100k + all_pairs_flow_head_v3"
     assert mh.track(FRAMES, [(9, 9)], model="midway_vits", method="flow", size=48).model == flow.model
     assert mh.PointTracker("midway_vits", method="flow").step(FRAMES[0]).model == flow.model
     assert mh.segment(FRAMES, model="midway_vits").model == "midway_vits_bdd100k + midway_vits_seg"
@@ -169,7 +169,7 @@ def test_default_tracker_stays_that_of_the_dynamics():
     assert mh.track(FRAMES, [(9, 9)], model="midway_vits", size=48)._about["options"]["method"] == "dynamics"
 
 
-@pytest.mark.parametrize(("command", "head"), [("flow", "all_pairs_flow_head"), ("segment", "midway_vits_seg")])
+@pytest.mark.parametrize(("command", "head"), [("flow", "all_pairs_flow_head_v3"), ("segment", "midway_vits_seg")])
 def test_commands_write_and_resume_folders(command, head, tmp_path):
     complete()
     write_clip(tmp_path / "clip.mp4", 3)
@@ -194,7 +194,7 @@ def test_training_export_and_evaluation_need_attached_heads(tmp_path):
     assert ran.exit_code == 1
     assert "flow head" in ran.output + str(ran.exception)
 
-    attached = MidwayNetwork.from_pretrained("midway_vits", heads=["all_pairs_flow_head", "midway_vits_seg"])
+    attached = MidwayNetwork.from_pretrained("midway_vits", heads=["all_pairs_flow_head_v3", "midway_vits_seg"])
     assert set(attached.heads) == {"flow", "segmentation"}
 
 

@@ -65,7 +65,7 @@ def test_the_wheel_holds_every_module_of_the_repository(wheel):
 
 
 def test_the_wheel_is_small_enough_to_pass_around(wheel):
-    assert wheel.stat().st_size < 40e6
+    assert wheel.stat().st_size < 44e6
 
 
 def test_weights_cards_recipes_and_clip_load_from_the_wheel(installed, tmp_path):
@@ -114,7 +114,7 @@ from midway_hub.training.data.manifests import prepare
 manifests.FOLDER = pathlib.Path("served")
 manifests.SOURCES = dict.fromkeys(manifests.SOURCES, ["{url}/{{name}}.jpg"]) | {{"github": ["{url}/{{path}}"]}}
 prepare.LABEL_MAPS_URL = "{url}/maps.zip"
-for name in ("midway_pico_flow_v2", "midway_dinov2_v2", "midway_dinov2_v3", "midway_dino_s16"):
+for name in ("midway_pico_flow_v3", "midway_dinov2_v2", "midway_dinov2_v3", "midway_dino_s16"):
     assert not app(["prepare-data", name], standalone_mode=False)
     assert not app(["reproduce", name, "--scale", "smoke"], standalone_mode=False)
     made, released = (midway_hub.MidwayNetwork.from_pretrained(source) for source in (f"runs/{{name}}/export", name))

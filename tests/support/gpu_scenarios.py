@@ -227,7 +227,7 @@ SCENARIOS = {
     **{f"waits of {name}": partial(task_waits, name, options) for name, options in BATCHED_TASKS.items()},
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
-    "waits of track": partial(tracker_waits, "track", model="midway_pico_flow_v2", features="midway_pico", keyframes=2),
+    "waits of track": partial(tracker_waits, "track", model="midway_pico_flow_v3", features="midway_pico", keyframes=2),
     "waits of propagate": partial(tracker_waits, "propagate", model="midway_pico"),
     "counting": counting,
     **{f"command {name}": partial(run, hub_commands, f"{line} --device cuda") for name, line in COMMANDS.items()},

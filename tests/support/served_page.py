@@ -37,7 +37,7 @@ def serving(temporary, *arguments):
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    command = [sys.executable, "-c", SLOWED, *(arguments or ("app", "--max-mb", "1", "--model", "midway_pico_flow_v2"))]
+    command = [sys.executable, "-c", SLOWED, *(arguments or ("app", "--max-mb", "1", "--model", "midway_pico_flow_v3"))]
     environment = {**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1", "no_proxy": "127.0.0.1"}
     process = subprocess.Popen(
         [*command, "--no-open", "--offline", "--device", "cpu", "--port", str(port)],

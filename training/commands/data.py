@@ -134,7 +134,7 @@ def cache_features(
 
 @command(app, panel="Data")
 def prepare_data(
-    name: Annotated[str, typer.Argument(help="Checkpoint, e.g. midway_dinov2_v2, or a YAML file of kind chain.")],
+    name: Annotated[str, typer.Argument(help="Checkpoint, e.g. midway_dinov2_v3, or a YAML file of kind chain.")],
     out: Annotated[Path, typer.Option("--out", "-o", help="Output folder. Finished files in it are kept.")] = Path(
         "data"
     ),
@@ -145,7 +145,7 @@ def prepare_data(
     Prints the licences of the files, and the command that trains on them. Exits with 1 if a file could not be
     prepared; running the command again retries only those.
 
-    Example: prepare-data midway_dinov2_v2 --coco /datasets/coco
+    Example: prepare-data midway_dinov2_v3 --coco /datasets/coco
     """
     from midway_hub.training.runs.chain import command_line, read_chain
 

@@ -23,6 +23,9 @@ app = typer.Typer()
 more = typer.Typer()  # the commands that --help lists last
 
 MAX_MISSING_IMAGES = 10  # of about 700; `complete` trains without a few that are no longer at their source
+TRACKER_THINGS = Path("data/coco133")
+THING_CLASSES = 80  # the first of its classes
+EARLIER_TRACKER_THINGS = Path("data/coco_things")
 
 START_HERE = (
     ("Check the installation (CPU, minutes)", "pretrain smoke"),
@@ -221,7 +224,7 @@ def reproduce(
 
     reproduce midway_pico --scale cpu
 
-    reproduce midway_dinov2_v2 --scale cpu videos=clips images=coco/images/train2017 labels=coco/annotations/train2017
+    reproduce midway_pico_flow_v3 photographs=photos engine.devices=2
     """
     from midway_hub.training.runs import chain as chains
 
@@ -253,7 +256,7 @@ def complete(
     """Add heads for segmentation and optical flow to a checkpoint, on a CPU.
 
     Downloads about 800 MB of COCO, trains a head for its 133 classes and their 27 groups on the frozen encoder, and
-    adds the flow head of midway_pico_flow_v2 unless the checkpoint has one. The result is one checkpoint with a model
+    adds the flow head of midway_pico_flow_v3 unless the checkpoint has one. The result is one checkpoint with a model
     card. If interrupted, run the same command to resume.
 
     `segment` then works for the authors' checkpoints, which also load with both heads by a name such as
@@ -304,24 +307,36 @@ def _report_stage(folder: Path, stage: Stage, state: str) -> None:
 def reproduce_tracker(
     photographs: Annotated[Path, typer.Option(help="Folder of photographs.")] = Path("data/photographs"),
     things: Annotated[
-        Path, typer.Option(help="Folder with images/ and labels/, from which objects are cut out.")
-    ] = Path("data/coco_things"),
+        Path | None,
+        typer.Option(
+            help="Folder with images/ and labels/; every labelled region is cut out as an object.",
+            show_default=f"the things of {TRACKER_THINGS}",
+        ),
+    ] = None,
     out: Annotated[Path, typer.Option("--out", "-o", help="Output folder.")] = Path("runs/point_tracker"),
 ) -> None:
     """Train the small network that the point tracker decides with, on synthetic clips.
 
-    Takes about 45 minutes on one CPU core, and 2.3 GB of disk. If interrupted, run the same command to resume.
-    `prepare-data midway_pico_flow_v2` gets the images of the bundled weights.
+    Takes about two hours on one CPU core, and 4.4 GB of disk. If interrupted, run the same command to resume.
+    `prepare-data midway_pico_flow_v3` gets the images of the bundled weights.
 
-    Example: reproduce-tracker --photographs data/photographs --things data/coco_things
+    Example: reproduce-tracker --photographs data/photographs
     """
-    from midway_hub.tracking.point_network import WEIGHTS
+    from midway_hub.models.auxiliary import V2, V3
     from midway_hub.training.data.collages.materials import Materials
     from midway_hub.training.tracker.training import TrackerSettings, train_tracker
 
+    # An earlier release may have prepared the data, or started the folder.
+    settings = TrackerSettings.for_folder(out)
+    is_earlier = settings.encoder == V2.full_model
+    if things is None and (is_earlier or (EARLIER_TRACKER_THINGS.is_dir() and not TRACKER_THINGS.is_dir())):
+        things = EARLIER_TRACKER_THINGS
+    materials = Materials(photographs, things) if things else Materials(photographs, TRACKER_THINGS, THING_CLASSES)
+
     with console.step_bars() as bars:
-        weights = train_tracker(Materials(photographs, things), out, TrackerSettings(), progress=bars)
-    console.say(f"{weights}: to track with it, copy it to midway_hub/{WEIGHTS}")
+        weights = train_tracker(materials, out, settings, progress=bars)
+    bundled = (V2 if is_earlier else V3).point_tracker
+    console.say(f"{weights}: to track with it, copy it to midway_hub/{bundled}")
 
 
 @command(more, panel="More")

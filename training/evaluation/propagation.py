@@ -21,6 +21,7 @@ from midway_hub.media.drawing import strip
 from midway_hub.media.files import whole_file
 from midway_hub.media.labels import label_map, object_numbers
 from midway_hub.models import encoders
+from midway_hub.models.auxiliary import V2, Auxiliary, auxiliary_of
 from midway_hub.models.devices import checked_device
 from midway_hub.models.encoders.conv import ConvNetwork
 from midway_hub.models.encoders.libraries import ANY_SIZE, load_timm
@@ -75,6 +76,7 @@ class MeasuredEncoder:
     device: torch.device
     keyframes: int = 1  # see `propagate_by_keyframes`
     tracker: MidwayNetwork | None = None  # if set, `propagate` runs with it instead of the protocol
+    auxiliary: Auxiliary = V2  # whose flow links the keyframes
 
     def on_keyframes(self, interval: int) -> Self:
         """Return the encoder that runs on keyframes only, as in `midway-hub propagate`."""
@@ -118,7 +120,13 @@ def network_encoder(
     """Wrap one layer of a `MidwayNetwork` for evaluation."""
     encode = network_features(network, features, layer=layer)
     settings = {"features": features, "layer": layer, "frames": encode.described(), **network_settings(network)}
-    return MeasuredEncoder(name=f"{name} {features} {layer}", encode=encode, settings=settings, device=network.device)
+    return MeasuredEncoder(
+        name=f"{name} {features} {layer}",
+        encode=encode,
+        settings=settings,
+        device=network.device,
+        auxiliary=auxiliary_of(network),
+    )
 
 
 def tracking_encoder(network: MidwayNetwork, *, name: str) -> MeasuredEncoder:
@@ -251,7 +259,13 @@ class VideoPropagation:
         encoder = self.encoder
         if encoder.tracker is None:
             predictions = propagate_by_keyframes(
-                encoder.encode, frames, first, self.protocol, interval=encoder.keyframes, device=encoder.device
+                encoder.encode,
+                frames,
+                first,
+                self.protocol,
+                interval=encoder.keyframes,
+                device=encoder.device,
+                auxiliary=encoder.auxiliary,
             )
         else:
             results = propagate(frames, ObjectMask(first, "ids"), model=encoder.tracker, stream=True, progress=False)

@@ -4,7 +4,7 @@ description: a pretrained network, unchanged, with heads for segmentation and op
 replaces: complete_groups
 dtype: float32
 attach_to_start: true
-heads: [all_pairs_flow_head]
+heads: [all_pairs_flow_head_v3]
 inputs:
   labelled:
     description: images/ and labels/ with the 133 classes of COCO's panoptic task
@@ -26,7 +26,7 @@ stages:
 notes: |
   The segmentation head predicts the 133 classes of COCO's panoptic task. It answers with COCO-Stuff's 27 groups of them, unless `classes=` asks for others. `evaluation/segmentation/miou` below is its score for the 133 classes on held-out images.
 
-  Unless the network had a flow head, it gets that of `midway_pico_flow_v2`. This head reads pixels only, so its scores are that checkpoint's, and say nothing about this encoder: on 15 DAVIS videos, 0.76, 0.57 and 0.71 times the error of OpenCV's DIS at 1, 4 and 8 frames apart. Neither head is the paper's.
+  Unless the network had a flow head, it gets that of `midway_pico_flow_v3`. This head reads pixels only, so its scores are that checkpoint's, and say nothing about this encoder. Neither head is the paper's.
 
-  The added heads are Apache-2.0. The 695 COCO images that `prepare-data` gets for the segmentation head are under CC-BY-2.0 or CC-BY-SA-2.0, or have no known restrictions. **Of the 300 COCO images behind the flow head, 205 allow only non-commercial use.**
+  The added heads are Apache-2.0. The 695 COCO images that `prepare-data` gets for the segmentation head are under CC-BY-2.0 or CC-BY-SA-2.0, or have no known restrictions. The flow head was trained on 620 of them, and on 700 photographs under CC-BY-2.0.
   The labels are by the annotators of COCO (Lin et al., 2014) and COCO-Stuff (Caesar et al., 2018), under CC-BY-4.0.

@@ -5,8 +5,10 @@ A decision changes all later candidates, so the network must learn on the states
 """
 
 import logging
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Self
 
 import torch
 from safetensors.torch import load_file, save_file
@@ -14,9 +16,10 @@ from safetensors.torch import load_file, save_file
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, network_identity
 from midway_hub.media.clip import check_integer
-from midway_hub.media.files import whole_file
+from midway_hub.media.files import read_json, whole_file
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.tracking.point_network import PointNetwork
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.sampler import generator
@@ -40,18 +43,25 @@ WARMUP_STEPS = 20
 class TrackerSettings:
     """Hyperparameters of the training. The defaults made the bundled weights."""
 
-    clips: int = 280  # every other one has features
-    rounds: int = 14
+    clips: int = 560  # every other one has features
+    rounds: int = 28
     rollouts: int = 56  # per round; a quarter as many in the first, whose network is untrained
     points: int = 80  # per rollout
     steps: int = 250  # per round
     batch_size: int = 96  # tracks
     lr: float = 5e-3  # it decays linearly in the second half
-    encoder: str = DEFAULT_CHECKPOINT
+    encoder: str = DEFAULT_CHECKPOINT  # the flow is that of its `Auxiliary`
 
     def __post_init__(self) -> None:
         for name in ("clips", "rounds", "rollouts", "points", "steps", "batch_size"):
             check_integer(name, getattr(self, name), minimum=4 if name == "clips" else 1)
+
+    @classmethod
+    def for_folder(cls, out: Path) -> Self:
+        """Return the settings that a folder was started with, or else the defaults."""
+        with suppress(OSError, ValueError, KeyError, TypeError):  # `train_tracker` reports a damaged record
+            return cls(**read_json(out / RECORD)["settings"])
+        return cls()
 
 
 def train_tracker(
@@ -62,8 +72,8 @@ def train_tracker(
     Raises:
         ConfigurationChangedError: `out` was made with other settings, photographs or networks.
     """
-    flow_net = MidwayNetwork.from_pretrained(FLOW_MODEL)
     encoder = MidwayNetwork.from_pretrained(settings.encoder)
+    flow_net = MidwayNetwork.from_pretrained(auxiliary_of(encoder).flow_model)
     identity = {
         "network": {"flow": network_identity(flow_net), "encoder": network_identity(encoder)},
         "files": {name: files_identity(files) for name, files in materials.files.items()},

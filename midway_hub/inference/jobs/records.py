@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, without_identity
 from midway_hub.media.files import changes, differences, need_keys, read_json, some_of, write_json
+from midway_hub.registry import TOY_MODEL
 
 if TYPE_CHECKING:
     from midway_hub.inference.jobs.receipts import Receipt
@@ -151,6 +152,22 @@ def recorded_request(folder: Path, record: str) -> dict[str, Any]:
     with suppress(OSError, ValueError, TypeError):
         return dict(read_json(folder / record, keys=("request",))["request"])
     return {}
+
+
+def recorded_default(folder: Path, record: str) -> str | None:
+    """Return which default checkpoint, of this or an earlier release, fits the configuration in a folder's record.
+
+    No network is loaded, so the weights may still differ. A folder without a record gives None.
+    """
+    from midway_hub.models.auxiliary import V2, VERSIONS
+
+    if not (folder / record).is_file():
+        return None
+    with suppress(OSError, ValueError, KeyError, TypeError):  # an older record; or damage, which `claim_folder` reports
+        stored = read_json(folder / record)
+        config = (stored[IDENTITY] or stored["request"][IDENTITY])["network"]["config"]  # an index has it in the latter
+        return TOY_MODEL if config["encoder"] is None else VERSIONS[config["flow_head"]["auxiliary"]].full_model
+    return V2.full_model
 
 
 def recorded_sources(folder: Path, record: str) -> dict[str, str]:

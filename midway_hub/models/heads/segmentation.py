@@ -144,7 +144,7 @@ class SegmentationHeadConfig(HeadConfig):
             return ""
         return (
             f"This head has only the {len(groups)} groups of COCO-Stuff. For 133 classes, use the checkpoint "
-            f"{registry.SEGMENTATION_MODEL}, or train a head with `{registry.COMPLETE_COMMAND} CHECKPOINT`."
+            f"{registry.DEFAULT_CHECKPOINT}, or train a head with `{registry.COMPLETE_COMMAND} CHECKPOINT`."
         )
 
     @classmethod

@@ -12,10 +12,12 @@ from midway_hub.models.flow_peers import DIS
 from midway_hub.registry import DEFAULT_CHECKPOINT, get_entry
 from midway_hub.training.data.flow import PhotographedFlow
 
-OLDER = [pytest.param(name, marks=pytest.mark.whole) for name in ("midway_pico_flow", "midway_dinov2")]
+OLDER = [
+    pytest.param(name, marks=pytest.mark.whole) for name in ("midway_pico_flow_v2", "midway_pico_flow", "midway_dinov2")
+]
 
 
-@pytest.fixture(scope="module", params=["midway_pico_flow_v2", *OLDER])
+@pytest.fixture(scope="module", params=["midway_pico_flow_v3", *OLDER])
 def bundled(request):
     heads = [head for head in get_entry(request.param).heads if head.task == "flow"]
     return MidwayNetwork.from_pretrained("midway_pico_fast", heads=heads).requires_grad_(False)

@@ -66,7 +66,7 @@ def test_authors_checkpoint(tmp_path, monkeypatch):
     card = ModelCard.load("out/export/README.md")
     assert card.data.license == "cc-by-4.0"
     assert tmp_path.name not in card.text.replace("\\", "")
-    assert all(text in card.text for text in ("Hoang", "Apache-2.0", "non-commercial", "segmentation/miou |"))
+    assert all(text in card.text for text in ("Hoang", "Apache-2.0", "CC-BY-SA-2.0", "segmentation/miou |"))
 
     original = mh.MidwayNetwork.from_pretrained("out/converted").state_dict()
     shutil.rmtree("out")

@@ -63,6 +63,11 @@ def test_other_settings_are_refused(trained):
         train_tracker(*trained, replace(SETTINGS, steps=13))
 
 
+def test_a_folder_keeps_its_settings_when_the_defaults_change(trained, tmp_path):
+    assert TrackerSettings.for_folder(trained[1]) == SETTINGS
+    assert TrackerSettings.for_folder(tmp_path) == TrackerSettings()
+
+
 def test_points_are_neither_visible_nor_located_after_a_cut(trained, monkeypatch):
     monkeypatch.setattr(rollouts, "CUT", 1.0)
     recorded = [roll_out(bundled_network(torch.device("cpu")), trained[1], seed) for seed in range(3)]

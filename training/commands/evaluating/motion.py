@@ -60,7 +60,7 @@ def flow(
 
     evaluate flow --dataset motorcycle -m midway_pico --baselines zero,dis
 
-    evaluate flow --dataset tracks --root tapvid_davis.pkl -m midway_dinov2_v2 --baselines latents,dis,zero
+    evaluate flow --dataset tracks --root tapvid_davis.pkl -m midway_dinov2_v3 --baselines latents,dis,zero
 
     evaluate flow --dataset sintel/subval/clean --root /data/sintel -m runs/flow/export --tile 320x384 --overlap 0.9
     --baselines zero,dis,raft_large=raft_large_C_T_SKHT_V2.pth -o results/sintel
@@ -162,7 +162,7 @@ def perturbation(
     Frames have 224×224 pixels and are 8 apart. The baselines are no motion and nearest features, and for projected
     dynamics their untrained network. With Annotations/480p in --root, points on and off the masks are scored apart.
 
-    Example: evaluate perturbation --root tapvid_davis.pkl -m midway_dino_s16 -m midway_dinov2_v2 -o results/peaks
+    Example: evaluate perturbation --root tapvid_davis.pkl -m midway_dino_s16 -m midway_dinov2_v3 -o results/peaks
     """
     from midway_hub.training.evaluation import perturbation as evaluation
     from midway_hub.training.evaluation.tapvid_data import open_tracks

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from midway_hub._utils.records import TensorRecord
+from midway_hub.models.auxiliary import VERSIONS
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.all_pairs.matching import Evidence, MatchEncoder, MatchingNetwork
 from midway_hub.models.heads.all_pairs.refinement import CELL, LevelFeatures, RefinementNetwork, grey
@@ -23,7 +24,7 @@ from midway_hub.models.layers.candidates import normed
 from midway_hub.models.layers.cost_volume import SHARPNESS
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, latent_flow, resize_flow
 from midway_hub.models.layers.modes import stop_gradient
-from midway_hub.models.rules import LARGEST, SWITCH, Rule, between
+from midway_hub.models.rules import LARGEST, SWITCH, Rule, between, one_of
 from midway_hub.models.windows import Size, pad_to, round_up
 
 if TYPE_CHECKING:
@@ -51,6 +52,7 @@ class AllPairsHeadConfig(RecurrentHeadConfig):
     polish: int = 0
     tile: tuple[int, int] = (256, 448)
     scale_bounds: tuple[float, float] = (0.05, 64.0)
+    auxiliary: str = "v2"  # the point tracker and the flow between keyframes that go with it; see `models.auxiliary`
 
     reads_displacements = True
     rules: ClassVar[Mapping[str, Rule]] = {
@@ -60,11 +62,18 @@ class AllPairsHeadConfig(RecurrentHeadConfig):
         "hidden_dim": between(2, LARGEST),
         "iterations": between(1, 16),
         "refine_dim": between(2, LARGEST),
+        "auxiliary": one_of(*VERSIONS),
     }
 
     @property
     def requires(self) -> frozenset[str]:
         return frozenset({"encoder", "dynamics"} if self.dynamics else ())
+
+    def to_dict(self) -> dict[str, Any]:
+        values = super().to_dict()
+        if self.auxiliary == "v2":  # earlier releases have no such key, and their digests must stay the same
+            del values["auxiliary"]
+        return values
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-# The segmentation head of midway_dinov2_v3. `prepare-data midway_dinov2_v3` gets its data.
+# The segmentation head of midway_dinov2_v3. It reads only the frozen encoder.
 kind: segmentation
 base: segmentation_coco
 description: a head for COCO's 133 panoptic classes on cached features of frozen DINOv2-small; 25 minutes on one CPU core

@@ -9,6 +9,7 @@ data:
   batch_size: 8   # on a CPU, half of a step of 4 pairs is overhead
   workers: 0
 task:
+  head: {kind: all_pairs, auxiliary: v3}
   optimization: {lr: 2.0e-3, min_lr: 2.0e-3}
 engine: {log_every: 100, checkpoint_every_steps: 200}
 evaluation: {every_steps: 1000, limit: 128}

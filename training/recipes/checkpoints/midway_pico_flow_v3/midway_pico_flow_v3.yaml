@@ -1,5 +1,5 @@
-# A long training of the all-pairs flow head from random weights, on images that allow commercial use and derivatives.
-# No bundled checkpoint has its result yet. `prepare-data midway_pico_flow_v3` gets the data.
+# The flow head of midway_pico_flow_v3, from random weights, on images that allow commercial use and derivatives.
+# `prepare-data midway_pico_flow_v3` gets the data.
 kind: chain
 description: the all-pairs flow head, trained long on collages of freely licensed photographs
 license: apache-2.0
