@@ -57,7 +57,8 @@ def flow_wheel(largest: float, *, size: int = 160) -> Image.Image:
     for share in (0.5, 1.0):
         reach = radius * share
         draw.ellipse([centre - reach, centre - reach, centre + reach, centre + reach], outline=INK)
-    draw.text((centre, centre - radius / 2 - 3), f"{largest / 2:.3g}", fill=INK, font=font, anchor="mb")
+    if font_size < radius / 2:  # on a small wheel, the number would cross the rim
+        draw.text((centre, centre - radius / 2 - 3), f"{largest / 2:.3g}", fill=INK, font=font, anchor="mb")
     draw.text((centre, size - 2), f"rim: {largest:.3g} px", fill=INK, font=font, anchor="mb")
     return picture
 
