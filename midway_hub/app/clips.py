@@ -32,7 +32,7 @@ PLAYED = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": 
 # What the demo and the web app show of the sample clip: one shot, in which a man walks past a bicycle.
 SAMPLE_START = 187
 SAMPLE_TARGET_GAP = 4  # frames
-SAMPLE_QUERIES = ((0.235, 0.17), (0.24, 0.33), (0.435, 0.42), (0.78, 0.2))  # his jacket and thigh, a bollard, a bicycle
+SAMPLE_QUERIES = ((0.175, 0.147), (0.24, 0.33), (0.435, 0.42), (0.78, 0.2))  # jacket, thigh, bollard, bicycle
 
 
 class Clip:
