@@ -269,5 +269,5 @@ def _slice(numbers: range) -> str:
 
 
 def _points(points: int | np.ndarray) -> str:
-    """Return the source code of a grid's points per row, or of coordinates (N, 2)."""
-    return str(points) if isinstance(points, int) else str([(round(x), round(y)) for x, y in points.tolist()])
+    """Return the argument for a grid with so many points per row, or for coordinates (N, 2)."""
+    return f"grid={points}" if isinstance(points, int) else str([(round(x), round(y)) for x, y in points.tolist()])
