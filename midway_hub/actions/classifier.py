@@ -142,7 +142,7 @@ class ClipClassifier:
         return ClipEncoder(net, self.size)
 
     def probabilities(self, embeddings: np.ndarray) -> np.ndarray:
-        """Map results of `embed_clip` (..., C) to probabilities (..., K), in the order of `names`."""
+        """Map results (..., C) of `embed_clip` with its `model` and `size` to probabilities (..., K) of `names`."""
         return softmax(self.fit.logits(np.asarray(embeddings)), axis=-1)
 
     @property

@@ -120,7 +120,7 @@ def classify(
         save_classifier: A .safetensors file to save the classifier to.
         classifier: Such a file, or the `classifier` of an earlier result, in place of `examples`.
         window: Classify windows of this many seconds, for a timeline. Use about the length of the examples.
-        model: Default: that of `classifier`, or else as for `segment`.
+        model: Default: that of `classifier`, or else that of `embed_clip`, whose vectors a classifier reads.
 
     Returns:
         A result with `label` and `probabilities`; for several videos or with `window`, one row for each.
@@ -149,7 +149,7 @@ def classify(
         classifier = classifier if isinstance(classifier, ClipClassifier) else ClipClassifier.load(classifier)
         if model is None:  # its hashes tell whether the parts that it reads were finetuned
             model = classifier.model.removesuffix(FINETUNED)
-    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    net, name = get_model(model, device, dtype=dtype, offline=offline, default=EMBEDDING_MODEL)
 
     if labelled is not None:
         with reporter(progress) as report:

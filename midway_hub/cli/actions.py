@@ -7,7 +7,7 @@ from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
-from midway_hub.registry import TOY_MODEL
+from midway_hub.registry import EMBEDDING_MODEL, TOY_MODEL
 
 MAX_ROWS = 20  # of the printed table
 
@@ -28,7 +28,7 @@ def classify(
         list[Path] | None,
         opt.out_option("A .csv table, a .png chart or a captioned .mp4. Can be repeated.", default="classes.csv"),
     ] = None,
-    model: opt.BestModel = None,
+    model: Annotated[str | None, opt.model_option(default=EMBEDDING_MODEL)] = None,
     size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
     batch: opt.Batch = None,
     *,
@@ -62,7 +62,8 @@ def classify(
         ClassificationResult.check_suffix(path, is_one_video=len(clips.entries) == 1)
 
     saved = None if classifier is None else ClipClassifier.load(classifier)
-    name, net = runtime.load_or_default(model or (saved.model if saved else None), fallback=TOY_MODEL)
+    model = model or (saved.model if saved else None)
+    name, net = runtime.load_or_default(model, fallback=TOY_MODEL, default=EMBEDDING_MODEL)
     with console.step_bars() as bars:
         result = functions.classify(
             clips,

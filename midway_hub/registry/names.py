@@ -13,7 +13,7 @@ class RegisteredName(str):
 TOY_MODEL: str = RegisteredName("midway_pico")  # tiny, offline, and trained on synthetic scenes
 DEFAULT_CHECKPOINT: str = RegisteredName("midway_dinov2_v3")  # does every task on real footage
 FLOW_MODEL: str = RegisteredName("midway_pico_flow_v3")  # the default for flow, which is faster
-# The default of `embed`, `motion` and `embed_clip`. It never changes, so that stored vectors stay comparable.
+# The default of `embed`, `motion`, `embed_clip` and `classify`. It is fixed, to keep stored vectors comparable.
 EMBEDDING_MODEL: str = RegisteredName("midway_dinov2_v2")
 MOTION_MODEL = "midway_dinov2_small"  # the encoder and the dynamics of midway_dinov2
 FLOW_HEAD = "affine_flow_head"  # of midway_dinov2; it reads pixels only

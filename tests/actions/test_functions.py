@@ -43,12 +43,22 @@ def files(falling, tmp_path, monkeypatch):
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize("model", ["midway_dinov2_v3", "midway_dino_s16"])
+@pytest.mark.parametrize("model", ["midway_dinov2_v2", "midway_dinov2_v3", "midway_dino_s16"])
 def test_timeline_in_another_scene(model, capsys):
     result = mh.classify("both.mp4", examples="train", window=1, model=model, size=84)
     assert (result.label, result.times.tolist()) == (["down", "=up"], [[0, 1], [1, 2]])
     np.testing.assert_allclose(result.probabilities.sum(1), 1, rtol=1e-5)
     assert result.classifier.summary() in capsys.readouterr().err
+
+
+@pytest.mark.whole
+def test_default_classifier_reads_default_embeddings():
+    result = mh.classify("both.mp4", examples="train", size=56, progress=False)
+    vector = mh.embed_clip("both.mp4", size=56, progress=False)
+    np.testing.assert_allclose(result.classifier.probabilities(vector), result.probabilities, atol=1e-5)
+
+    ran = run_cli("classify", "both.mp4", "--examples", "train", "--size", 56, "--json")
+    assert json.loads(ran.stdout)["model"] == result.model == "midway_dinov2_v2"
 
 
 @pytest.mark.whole
