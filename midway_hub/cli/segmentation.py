@@ -16,6 +16,7 @@ from midway_hub.registry import (
     FLOW_MODEL,
     MOTION_SEGMENTER,
     TOY_MODEL,
+    RegisteredName,
     get_entry,
     list_models,
 )
@@ -367,18 +368,22 @@ def segment_motion(
 
     With a fixed camera, it subtracts the background. Otherwise optical flow shows roughly what moves in a few frames,
     and the model's features find it in all of them. explained.png shows how much of the flow the masks explain.
+    With an earlier checkpoint or another encoder, the default flow is that of midway_pico_flow_v2.
 
     Examples:
       midway-hub segment-motion clip.mp4
     """
     from midway_hub.inference.moving import MovingOptions, get_motion_model, write_moving_objects
     from midway_hub.media.clip import VideoClip
+    from midway_hub.models.auxiliary import auxiliary_of
     from midway_hub.models.default_heads import name_with_default_heads
 
     options = MovingOptions(steps, lr, seed, opt.size_value(size), keyframes, method, batch=batch)
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
         with console.download_lines():
             net, name = get_motion_model(model, options, **vars(runtime), warn=console.warning)
+        if isinstance(flow, RegisteredName):  # it was not typed
+            flow = auxiliary_of(net).flow_model
         estimator = opt.with_flow_head(opt.load_estimator(flow, device=runtime.device, offline=runtime.offline))
         with console.step_bars() as bars:
             facts = write_moving_objects(net, estimator, clip, out, options, bars)

@@ -35,6 +35,7 @@ from midway_hub.inference.loading import (
 from midway_hub.inference.results import ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, of_one_clip
 from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.heads.flow import Tile
@@ -498,7 +499,7 @@ def segment_motion(
         keyframes: With a moving camera, run the encoder on at least every N-th frame, and carry the masks to the others
             by optical flow; 1 runs it on every frame. Default: about every fourth frame of the video.
         method: `"background"` subtraction for a fixed camera, or `"features"`; default: chosen for every section.
-        flow: The flow estimator, as `model` of `flow`.
+        flow: The flow estimator, as `model` of `flow`; default: the fast flow head that goes with `model`.
         steps: Steps of a segmenter's adaptation; default: 100. With `steps` or `lr`, the default model is the bundled
             segmenter, and any other checkpoint becomes a segmenter that is trained on this video alone.
         lr: Its learning rate; default: 2e-3. Use 1e-4 for large encoders.
@@ -519,8 +520,8 @@ def segment_motion(
     options = moving.MovingOptions(steps, lr, seed, size, keyframes, method, batch)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=stream and not moving.uses_segmenter(model, options))
-    estimator, _ = get_estimator(flow, device, offline=offline)
     net, name = moving.get_motion_model(model, options, device, dtype=dtype, offline=offline)
+    estimator, _ = get_estimator(flow, device, offline=offline, default=auxiliary_of(net))
     with reporter(progress) as report:
         fitted = moving.fit_segmentation(net, estimator, clip, options, report)
     results = _reported(fitted.predict(name), clip, "segment_motion", progress)

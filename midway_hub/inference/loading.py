@@ -17,14 +17,14 @@ import torch
 import midway_hub
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.finding import files_below
-from midway_hub.models.auxiliary import V2, V3
+from midway_hub.models.auxiliary import V2, V3, Auxiliary
 from midway_hub.models.cache import ModelCache, warn_caller
 from midway_hub.models.default_heads import name_with_default_heads, with_default_head
 from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
 from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.models.precision import best_precision, checked_precision
-from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, TOY_MODEL, get_entry, is_name
+from midway_hub.registry import DEFAULT_CHECKPOINT, TOY_MODEL, get_entry, is_name
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -92,14 +92,19 @@ def get_model(
 
 
 def get_estimator(
-    model: Model | FlowPeer, device: Device = None, *, dtype: Dtype = None, offline: bool = False
+    model: Model | FlowPeer,
+    device: Device = None,
+    *,
+    dtype: Dtype = None,
+    offline: bool = False,
+    default: Auxiliary = V3,
 ) -> tuple[Estimator, str]:
     """Do as `get_model` for flow, whose default is the fast head, and where baselines such as DIS count too."""
     if model is None and _precision(dtype, choose_device(device), "flow") == PixelFlow.dtype:
-        return pixel_flow(choose_device(device), V3), FLOW_MODEL
+        return pixel_flow(choose_device(device), default), default.flow_model
     is_baseline = is_peer(model) if isinstance(model, str) else hasattr(model, "settings")
     if not is_baseline:
-        named = cast(Model, FLOW_MODEL if model is None else model)
+        named = cast(Model, default.flow_model if model is None else model)
         net, name = get_model(named, device, dtype=dtype, offline=offline, task="flow")
         return prepared_for("flow", net, name)
     if dtype not in (None, "float32", torch.float32):

@@ -16,7 +16,7 @@ class Auxiliary:
     """Networks that were trained on the same images.
 
     Attributes:
-        flow_model: The checkpoint whose flow links keyframes, and follows objects.
+        flow_model: The checkpoint whose flow links keyframes, follows objects and finds moving ones.
         flow_head: Its head, which reads only pixels.
         full_model: The checkpoint whose head is that one, finetuned to read features and latents too.
         point_tracker: The file of the point tracker's weights, in the package.

@@ -111,6 +111,12 @@ def test_an_unfinished_index_continues_with_the_former_default(requested):
     assert requested == [TOY_MODEL]
 
 
+def test_moving_objects_use_the_flow_of_their_model(requested):
+    line = "segment-motion clip.mp4 --size 32 -m midway_pico_flow_v2"
+    assert run(line)[0]["flow_model"] == "midway_pico_flow_v2"
+    assert run(f"{line} --flow {FLOW_MODEL}")[0]["flow_model"] == FLOW_MODEL
+
+
 @pytest.mark.parametrize("former", [TOY_MODEL, "midway_pico_flow_v2"])
 def test_a_fit_continues_with_the_former_default(requested, former):
     line = "fit-video clip.mp4 --frames 3 --steps 1 --size 32"

@@ -10,7 +10,7 @@ from task_values import frames
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.inference import keyframes, trackers
+from midway_hub.inference import keyframes, loading, trackers
 from midway_hub.inference.jobs.provenance import network_digest
 from midway_hub.models.auxiliary import V2, V3, auxiliary_of
 from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL
@@ -66,8 +66,9 @@ def test_tasks_run_only_the_networks_of_their_checkpoint(monkeypatch, model, exp
         function = getattr(module, name)
         monkeypatch.setattr(module, name, lambda *arguments: used.append(read(*arguments)) or function(*arguments))
 
-    for module, name in [(keyframes, "pixel_flow"), (flow_tracking, "pixel_flow"), (online_tracker, "bundled_network")]:
-        record(module, name, lambda device, auxiliary: auxiliary)
+    for module in (keyframes, flow_tracking, loading):
+        record(module, "pixel_flow", lambda device, auxiliary: auxiliary)
+    record(online_tracker, "bundled_network", lambda device, auxiliary: auxiliary)
     record(trackers, "ObjectFlow", auxiliary_of)
 
     clip = frames(190, 195)

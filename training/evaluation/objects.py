@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -17,12 +18,24 @@ from midway_hub.inference.keyframes import PROPAGATION_INTERVAL
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.drawing import strip
+from midway_hub.media.files import read_json
 from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.models.auxiliary import V2
 from midway_hub.models.global_state import quiet_loading
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.tracking.object_prompts import SAM, SAM_SIDE, load_sam, sam_folder, sam_input
 from midway_hub.tracking.regions import as_image, box_extent, box_of
 from midway_hub.training.data.sources.videos import hash_files
-from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, network_settings, part
+from midway_hub.training.evaluation.loop import (
+    CONFIGURATION,
+    Lines,
+    Options,
+    Rows,
+    by_name,
+    evaluate,
+    network_settings,
+    part,
+)
 
 VIDEO = "clip.mp4"
 BOXES = "boxes.csv"
@@ -87,6 +100,16 @@ class BoxTracker:
     name: str
     settings: dict[str, Any]
     track: Callable[[list[np.ndarray], np.ndarray], Boxes]
+
+
+def default_model(out: Path | None) -> str:
+    """Return the default checkpoint, or the former one for a folder of results that was started with it."""
+    if out is not None:
+        with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # `evaluate` reports a damaged record
+            trackers = read_json(out.expanduser() / CONFIGURATION)["measured"].values()
+            if any(settings.get("weights") == f"registry name {V2.full_model}" for settings in trackers):
+                return V2.full_model
+    return DEFAULT_CHECKPOINT
 
 
 def make_tracker(name: str, net: MidwayNetwork) -> BoxTracker:

@@ -119,8 +119,11 @@ def objects(
         Path, typer.Option(help="A folder per video, with clip.mp4 and boxes.csv (x0,y0,x1,y1 per frame).")
     ],
     model: Annotated[
-        str, typer.Option("--model", "-m", help="Checkpoint: name, Hub repo, folder or file.")
-    ] = DEFAULT_CHECKPOINT,
+        str | None,
+        typer.Option(
+            "--model", "-m", help="Checkpoint: name, Hub repo, folder or file.", show_default=DEFAULT_CHECKPOINT
+        ),
+    ] = None,
     trackers: Annotated[
         str,
         typer.Option(
@@ -136,10 +139,16 @@ def objects(
 
     Examples: evaluate objects --root /data/objects --trackers tracker,csrt -o results/objects
     """
-    from midway_hub.training.evaluation.objects import BoxVideos, evaluate_objects, make_tracker, objects_table
+    from midway_hub.training.evaluation.objects import (
+        BoxVideos,
+        default_model,
+        evaluate_objects,
+        make_tracker,
+        objects_table,
+    )
 
     videos = BoxVideos(root)
-    net = place.network(model)
+    net = place.network(model or default_model(results.out))
     methods = [make_tracker(name, net) for name in words_of(trackers)]
     with results.measuring() as options:
         result = evaluate_objects(videos, methods, **options)
@@ -198,8 +207,8 @@ def segment_motion(
     from midway_hub.experimental.motion_segmenter import MotionSegmenter
     from midway_hub.inference.loading import get_model
     from midway_hub.inference.moving import MovingOptions, get_motion_model
+    from midway_hub.models.auxiliary import auxiliary_of
     from midway_hub.models.devices import choose_device
-    from midway_hub.registry import FLOW_MODEL
     from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
     from midway_hub.training.evaluation import motion
     from midway_hub.training.experimental.segmenter_masks import SegmenterMasks
@@ -218,7 +227,8 @@ def segment_motion(
         if isinstance(net, MotionSegmenter):
             makers.append(SegmenterMasks(net, name=name, short_side=size or SHORT_SIDE, **how))
         else:
-            makers.append(motion.RegressedMasks(net, get_model(FLOW_MODEL, place)[0], name=name, short_side=size))
+            estimator, _ = get_model(auxiliary_of(net).flow_model, place)
+            makers.append(motion.RegressedMasks(net, estimator, name=name, short_side=size))
     if threshold and (provider is not None or is_world(dataset)):
         makers += [motion.ThresholdedFlow(), motion.ThresholdedFlow(relative=True)]
     with results.measuring() as options:
