@@ -4,6 +4,7 @@ import logging
 import shlex
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -160,14 +161,16 @@ class _Results:
     def compute(self, feature_frames: int) -> None:
         if overview.has_overview(self.net):
             predictions = overview.predict(self.net, self.clip, self.numbers, self.progress)
-            self.files += [path.name for path in overview.write_overview(predictions, self.out, model=self.model)]
             self.description = overview.describe(predictions)
-            if predictions.segmentation is not None:
-                self._segmentation(predictions.segmentation)
-            if predictions.flow is not None:
-                self._flow(predictions.flow, predictions.frames)
-            if predictions.tracks is not None:
-                self._tracks(predictions.tracks, predictions.frames)
+            with ThreadPoolExecutor(1) as pool:  # encoding the GIF takes seconds, on one core
+                written = pool.submit(overview.write_overview, predictions, self.out, model=self.model)
+                if predictions.segmentation is not None:
+                    self._segmentation(predictions.segmentation)
+                if predictions.flow is not None:
+                    self._flow(predictions.flow, predictions.frames)
+                if predictions.tracks is not None:
+                    self._tracks(predictions.tracks, predictions.frames)
+            self.files += [path.name for path in written.result()]
 
         if self.net.config.dynamics:
             numbers = range(self.clip.source, self.clip.source + self.clip.far + 1, self.clip.far)
@@ -177,7 +180,7 @@ class _Results:
         self._features(feature_frames)
 
     def _save(self, image: Image.Image, name: str) -> str:
-        image.save(self.out / name)
+        image.save(self.out / name, compress_level=1)  # much faster than the default, and hardly larger
         self.files.append(name)
         return name
 

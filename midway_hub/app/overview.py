@@ -69,9 +69,17 @@ def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress =
     segmentation = None
     if figures.has_real_classes(net):
         classes = figures.finest_classes(net)
-        segmentation = mh.segment(frames, model=net, classes=classes, keyframes=KEYFRAMES, progress=progress)
+        batch = 1 if net.device.type == "cpu" else None  # so few keyframes would be one batch, on one thread
+        segmentation = mh.segment(
+            frames, model=net, classes=classes, keyframes=KEYFRAMES, batch=batch, progress=progress
+        )
 
-    flow = mh.flow(frames, model=net, progress=progress) if net.has_flow_head else None
+    flow = None
+    if net.has_flow_head:
+        # This head's further iterations enlarge the frames, to find details that the panels are too small for.
+        iterations = 1 if net.flow_head.config.kind == "all_pairs" else None
+        flow = mh.flow(frames, model=net, iterations=iterations, progress=progress)
+
     tracks = None
     if net.has_flow_head or net.config.dynamics:
         size = frames[0].size
