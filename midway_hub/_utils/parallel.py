@@ -137,6 +137,14 @@ def interruptible() -> AbstractContextManager[object]:
     return nullcontext() if pool is None else _StopWhenClosed(pool)
 
 
+def submit_or_defer(executor: ThreadPoolExecutor, task: Callable[[], T]) -> Callable[[], T]:
+    """Start a task in the background if possible, and return a function to call once for its result."""
+    try:
+        return executor.submit(task).result
+    except RuntimeError:  # executors take no work once the main thread has ended, though other threads go on
+        return task
+
+
 def ahead(items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[T]:
     """Produce items in a background thread, which ends when the generator is closed.
 
@@ -148,12 +156,7 @@ def ahead(items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[
     end: Any = object()
     is_finalizing = sys.is_finalizing  # by then the thread has ended, and this module's names may be gone
     thread = ThreadPoolExecutor(1, thread_name_prefix="ahead")
-
-    def request() -> Callable[[], T]:
-        try:
-            return thread.submit(next, coming, end).result
-        except RuntimeError:  # executors take no work once the main thread has ended, though other threads go on
-            return partial(next, coming, end)
+    request = partial(submit_or_defer, thread, partial(next, coming, end))
 
     try:
         waiting = deque([request()])

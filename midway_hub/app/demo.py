@@ -13,6 +13,7 @@ from markupsafe import Markup
 from PIL import Image
 
 import midway_hub as mh
+from midway_hub._utils.parallel import submit_or_defer
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import figures, latents, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
@@ -163,14 +164,14 @@ class _Results:
             predictions = overview.predict(self.net, self.clip, self.numbers, self.progress)
             self.description = overview.describe(predictions)
             with ThreadPoolExecutor(1) as pool:  # encoding the GIF takes seconds, on one core
-                written = pool.submit(overview.write_overview, predictions, self.out, model=self.model)
+                paths = submit_or_defer(pool, lambda: overview.write_overview(predictions, self.out, model=self.model))
                 if predictions.segmentation is not None:
                     self._segmentation(predictions.segmentation)
                 if predictions.flow is not None:
                     self._flow(predictions.flow, predictions.frames)
                 if predictions.tracks is not None:
                     self._tracks(predictions.tracks, predictions.frames)
-            self.files += [path.name for path in written.result()]
+            self.files += [path.name for path in paths()]
 
         if self.net.config.dynamics:
             numbers = range(self.clip.source, self.clip.source + self.clip.far + 1, self.clip.far)
