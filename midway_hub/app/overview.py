@@ -76,9 +76,7 @@ def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress =
 
     flow = None
     if net.has_flow_head:
-        # This head's further iterations enlarge the frames, to find details that the panels are too small for.
-        iterations = 1 if net.flow_head.config.kind == "all_pairs" else None
-        flow = mh.flow(frames, model=net, iterations=iterations, progress=progress)
+        flow = mh.flow(frames, model=net, iterations=net.flow_head.config.preview_updates, progress=progress)
 
     tracks = None
     if net.has_flow_head or net.config.dynamics:

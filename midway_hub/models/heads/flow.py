@@ -34,6 +34,7 @@ class BaseFlowConfig(HeadConfig):
     scale_bounds: tuple[float, float] = (0.25, 16.0)  # of the Laplacian in pixels (a and b of the bounded loss)
 
     reads_displacements: ClassVar[bool] = False  # if it reads dynamics: warping ones, and not the paper's
+    preview_updates: ClassVar[int | None] = None  # iterations that suffice for a small image; None: the default
     rules: ClassVar[Mapping[str, Rule]] = {"tile": several(2, WIDTH), "polish": between(0, 16), "scale_bounds": BOUNDS}
 
     def __post_init__(self) -> None:

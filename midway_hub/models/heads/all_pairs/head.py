@@ -55,6 +55,7 @@ class AllPairsHeadConfig(RecurrentHeadConfig):
     auxiliary: str = "v2"  # the point tracker and the flow between keyframes that go with it; see `models.auxiliary`
 
     reads_displacements = True
+    preview_updates = 1  # the second enlarges the frames
     rules: ClassVar[Mapping[str, Rule]] = {
         "dynamics": SWITCH,
         "encoder_dim": between(2, LARGEST),
