@@ -15,6 +15,7 @@ from torch import Tensor
 from midway_hub._utils.parallel import interruptible, parallel_map
 from midway_hub._utils.progress import Progress
 from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.models.auxiliary import V2, auxiliary_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.background import Background
 from midway_hub.tracking.moving_objects import CELL, Appearance, MotionCues, MovingObjectModel
@@ -159,7 +160,10 @@ class MovingSection:
         for position, appearance in zip(cues, parallel_map(self._encode, cues), strict=True):
             appearances[position] = appearance
             self._progress("learning", len(appearances), len(cues))
-        return MovingObjectModel.fit([*appearances.values()], [each.saliency for each in cues.values()]), appearances
+
+        saliencies = [each.saliency for each in cues.values()]
+        keep_slow_parts = auxiliary_of(self._net) != V2  # earlier checkpoints keep their masks
+        return MovingObjectModel.fit([*appearances.values()], saliencies, keep_slow_parts=keep_slow_parts), appearances
 
     def _encode(self, position: int) -> Appearance:
         pixels = self._net.image_processor.normalisation(resize_image(self._frames[position], self._input_size))
