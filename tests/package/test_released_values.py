@@ -3,9 +3,8 @@
 import numpy as np
 import pytest
 from locations import TESTS
-from task_values import TASKS, VALUES
+from task_values import RECORDED, VALUES
 
-FOLDER = TESTS / "data/values/7fe6ccca"
 MAX_ERROR = 0.01  # relative to the norm of the stored values
 MIN_OVERLAP = 0.98  # in every frame
 
@@ -17,10 +16,13 @@ def overlap(labels, expected):
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize("task", TASKS)
-def test_values_are_the_released_ones(task):
-    values = {f"{task.__name__}.{name}": np.asarray(array) for name, array in task(FOLDER).items()}
-    with np.load(FOLDER / VALUES) as file:
+@pytest.mark.parametrize(
+    ("release", "task"), [(release, task) for release, tasks in RECORDED.items() for task in tasks]
+)
+def test_values_are_the_released_ones(release, task):
+    folder = TESTS / "data/values" / release
+    values = {f"{task.__name__}.{name}": np.asarray(array) for name, array in task(folder).items()}
+    with np.load(folder / VALUES) as file:
         stored = {name: file[name] for name in file if name.startswith(f"{task.__name__}.")}
     assert values.keys() == stored.keys()
 

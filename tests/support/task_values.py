@@ -1,6 +1,7 @@
 """Small outputs of every task on the sample clip, with named checkpoints.
 
 Run it with a release on the PYTHONPATH to record that release: `python tests/support/task_values.py FOLDER`.
+The folder is named after the commit, which selects the checkpoints.
 """
 
 import json
@@ -25,11 +26,18 @@ from midway_hub.retrieval.descriptors import WindowSettings, describe_moment
 from midway_hub.retrieval.index import TABLE, MomentIndex
 from midway_hub.retrieval.search import search
 
-FULL = {"model": "midway_dinov2_v2", "progress": False}
-FAST = {"model": "midway_pico_flow_v2", "progress": False}
+CHECKPOINTS = {"7fe6ccca": "v2", "916cf52e": "v3"}
 CLASSIFIER = "classifier.safetensors"
 VALUES = "values.npz"
 WINDOWS = WindowSettings(length=0.2, step=0.2, apart=0.04)
+
+
+def full_model(folder):
+    return {"model": f"midway_dinov2_{CHECKPOINTS[folder.name]}", "progress": False}
+
+
+def flow_model(folder):
+    return {"model": f"midway_pico_flow_{CHECKPOINTS[folder.name]}", "progress": False}
 
 
 @cache
@@ -62,25 +70,29 @@ def walking():
 
 
 def flow(folder):
-    fast = mh.flow(*walking()[:2], bidirectional=True, **FAST)
-    full = mh.flow(*walking()[:2], size=112, **FULL)
+    fast = mh.flow(*walking()[:2], bidirectional=True, **flow_model(folder))
+    full = mh.flow(*walking()[:2], size=112, **full_model(folder))
     return {"fast": fast.flow[::8, ::8], "backward": fast.backward[::8, ::8], "full": full.flow[::8, ::8]}
 
 
 def segment(folder):
-    result = mh.segment(frames(150, 153), size=140, keyframes=2, confidence=True, **FULL)
+    result = mh.segment(frames(150, 153), size=140, keyframes=2, confidence=True, **full_model(folder))
     return {"labels": result.labels, "confidence": result.confidence[:, ::8, ::8]}
 
 
+def segment_all_classes(folder):
+    return {"labels": mh.segment(frames(150, 152), size=140, classes="all", **full_model(folder)).labels}
+
+
 def track(folder):
-    result = mh.track(walking(), grid=8, size=112, **FULL)
+    result = mh.track(walking(), grid=8, size=112, **full_model(folder))
     return {"moves": result.tracks - result.tracks[0], "visible": result.visible, "confidence": result.confidence}
 
 
-def follow(clip, outline, **options):
+def follow(folder, clip, outline, **options):
     mask = Image.new("L", (320, 136))
     ImageDraw.Draw(mask).polygon(outline, 1)
-    return mh.propagate(clip, np.array(mask), **FULL | {"size": 112} | options).labels[1:]
+    return mh.propagate(clip, np.array(mask), **full_model(folder) | {"size": 112} | options).labels[1:]
 
 
 CYCLIST = [214, 22, 228, 22, 232, 42, 250, 54, 250, 76, 212, 90, 204, 50]
@@ -90,9 +102,9 @@ LEGS = [76, 0, 112, 0, 112, 50, 126, 110, 108, 118, 96, 72, 66, 100, 56, 88, 86,
 
 def propagate(folder):
     return {
-        "occluded": follow(frames(80, 116, 4), CYCLIST),
-        "deforming": follow(walking(), LEGS),
-        "protocol": follow(walking()[:3], LEGS, protocol="dino"),
+        "occluded": follow(folder, frames(80, 116, 4), CYCLIST),
+        "deforming": follow(folder, walking(), LEGS),
+        "protocol": follow(folder, walking()[:3], LEGS, protocol="dino"),
     }
 
 
@@ -101,51 +113,51 @@ def defences_against_drift(folder):
     toy = {"model": "midway_pico", "size": 96}
     twins, labels = disc_frames([{3: (95, 48)} | ({1: (40 + 4 * time, 48)} if time < 3 else {}) for time in range(7)])
     return {
-        "colours": follow(frames(36, 48, 2), [144, 57, 195, 57, 195, 97, 144, 97], **toy),
-        "look_alikes": follow(frames(80, 118, 3), [value + 4 for value in CYCLIST], **toy),
-        "memory": follow(frames(150, 186, 2), CAR, **toy),
+        "colours": follow(folder, frames(36, 48, 2), [144, 57, 195, 57, 195, 97, 144, 97], **toy),
+        "look_alikes": follow(folder, frames(80, 118, 3), [value + 4 for value in CYCLIST], **toy),
+        "memory": follow(folder, frames(150, 186, 2), CAR, **toy),
         "twin": mh.propagate(twins, labels[0] == 1, progress=False, **toy).labels,
     }
 
 
 def segment_motion(folder):
-    options = {"size": 112, "flow": FAST["model"], **FULL}
+    options = {"size": 112, "flow": flow_model(folder)["model"], **full_model(folder)}
     return {
         method: mh.segment_motion(walking(), method=method, **options).labels for method in ("background", "features")
     }
 
 
 def embed(folder):
-    return {"cls": mh.embed(walking()[:2], size=56, **FULL)}
+    return {"cls": mh.embed(walking()[:2], size=56, **full_model(folder))}
 
 
 def motion(folder):
     return {
-        "warping": mh.motion(*walking()[::3], size=84, **FULL),
+        "warping": mh.motion(*walking()[::3], size=84, **full_model(folder)),
         "attention": mh.motion(*walking()[::3], size=64, model="midway_dino_s16", progress=False),
     }
 
 
 def embed_clip(folder):
-    appearance, moves = np.split(np.asarray(mh.embed_clip(walking(), size=112, **FULL)), [768])
+    appearance, moves = np.split(np.asarray(mh.embed_clip(walking(), size=112, **full_model(folder))), [768])
     tokens = mh.embed_clip(walking(), part="motion", size=64, model="midway_pico", progress=False)
     return {"appearance": appearance, "motion": moves, "motion_of_tokens": tokens}
 
 
-def fit_classifier(**options):
+def fit_classifier(folder, **options):
     starts = {"cycling": (30, 36), "driving": (140, 156), "walking": (188, 204)}
     examples = {name: [frames(start, start + 6, 2) for start in some] for name, some in starts.items()}
-    return mh.classify(walking(), examples=examples, size=56, **FULL, **options)
+    return mh.classify(walking(), examples=examples, size=56, **full_model(folder), **options)
 
 
 def classify(folder):
     saved = mh.classify([walking(), frames(80, 86, 2)], classifier=folder / CLASSIFIER, progress=False)
-    return {"saved": np.log(saved.probabilities), "fitted": np.log(fit_classifier().probabilities)}
+    return {"saved": np.log(saved.probabilities), "fitted": np.log(fit_classifier(folder).probabilities)}
 
 
 def index(folder):
     """The scores of a saved index; and a query of the full model, whose index would be too large to store."""
-    net = mh.MidwayNetwork.from_pretrained(FULL["model"])
+    net = mh.MidwayNetwork.from_pretrained(full_model(folder)["model"])
     with frame_folder(walking()) as clip:
         query, _, _ = describe_moment(
             net, clip, None, windows=WINDOWS, processor=net.image_processor.with_short_side(56)
@@ -182,9 +194,11 @@ TASKS = (
 )
 
 
-def record(folder):
-    folder.mkdir(parents=True, exist_ok=True)
-    fit_classifier(save_classifier=folder / CLASSIFIER)
+V3_TASKS = (flow, segment, segment_all_classes, track, propagate, segment_motion, embed, motion, embed_clip, classify)
+RECORDED = {"7fe6ccca": TASKS, "916cf52e": V3_TASKS}
+
+
+def record_index(folder):
     with frame_folder(frames(110, 230, 2)) as clip:
         net = mh.MidwayNetwork.from_pretrained("midway_pico")
         table = build_index(net, clip, clip / "index", model="midway_pico", windows=WINDOWS).table
@@ -193,7 +207,15 @@ def record(folder):
             tensors[name] = tensors[name][:, -16:].contiguous()
         save_file(tensors, folder / TABLE, read_metadata(table) | {"videos": json.dumps(["clip"])})
 
-    values = {f"{task.__name__}.{name}": np.asarray(array) for task in TASKS for name, array in task(folder).items()}
+
+def record(folder):
+    tasks = RECORDED[folder.name]
+    folder.mkdir(parents=True, exist_ok=True)
+    fit_classifier(folder, save_classifier=folder / CLASSIFIER)
+    if index in tasks:
+        record_index(folder)
+
+    values = {f"{task.__name__}.{name}": np.asarray(array) for task in tasks for name, array in task(folder).items()}
     np.savez_compressed(folder / VALUES, **values)
 
 
