@@ -23,6 +23,7 @@ from midway_hub.inference.collecting import total_memory
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.sizes import Size, short_side
+from midway_hub.inference.stored_models import name_to_store
 from midway_hub.media.clip import Reading
 from midway_hub.media.files import need_folder, whole_file
 from midway_hub.models.network import MidwayNetwork
@@ -192,10 +193,8 @@ class ClipClassifier:
 
 def _source_of(net: MidwayNetwork) -> str:
     """Return the path that a network was loaded from, where it may be saved again after training; else its name."""
-    report = net.load_report
-    if report is not None and report.kind in ("directory", "file"):
-        return str(Path(report.name).resolve())
-    return model_name(net)
+    path = name_to_store(net) if net.load_report and net.load_report.is_local else None
+    return path or model_name(net)
 
 
 def _hashes(net: MidwayNetwork) -> dict[str, list[str]]:

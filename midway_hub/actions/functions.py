@@ -17,11 +17,11 @@ from midway_hub.actions.examples import read_examples
 from midway_hub.actions.result import ClassificationResult
 from midway_hub.inference.collecting import reporter
 from midway_hub.inference.keywords import StrPath
-from midway_hub.inference.loading import FINETUNED, Device, Dtype, Model, get_model
+from midway_hub.inference.loading import Device, Dtype, Model, model_for
 from midway_hub.inference.results import ArrayResult
 from midway_hub.inference.sizes import Size
+from midway_hub.inference.stored_models import StoredModel
 from midway_hub.media.clip import Reading
-from midway_hub.registry import EMBEDDING_MODEL
 
 
 def embed_clip(
@@ -73,7 +73,7 @@ def embed_clip(
     check_window(window)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clips = read_collection(source, skip_missing=skip_broken)
-    net, name = get_model(model, device, dtype=dtype, offline=offline, default=EMBEDDING_MODEL)
+    net, name = model_for("embed", model, device=device, dtype=dtype, offline=offline)
     encoder = ClipEncoder(net, size, batch)
 
     origins = []
@@ -147,9 +147,8 @@ def classify(
     labelled = None if examples is None else read_examples(examples)
     if classifier is not None:
         classifier = classifier if isinstance(classifier, ClipClassifier) else ClipClassifier.load(classifier)
-        if model is None:  # its hashes tell whether the parts that it reads were finetuned
-            model = classifier.model.removesuffix(FINETUNED)
-    net, name = get_model(model, device, dtype=dtype, offline=offline, default=EMBEDDING_MODEL)
+    stored = None if classifier is None else StoredModel(classifier.model)
+    net, name = model_for("embed", model, stored, device=device, dtype=dtype, offline=offline)
 
     if labelled is not None:
         with reporter(progress) as report:

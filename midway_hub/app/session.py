@@ -25,7 +25,7 @@ from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
 from midway_hub.app.figures import Pair, Place, choose_moment, finest_classes, has_real_classes
 from midway_hub.app.html import escape, jpeg
 from midway_hub.app.selection import Selection
-from midway_hub.inference.loading import Device, get_model
+from midway_hub.inference.loading import Device, get_model, model_for
 from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
 from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.watching import SHORT_SIDE, LiveMethod
@@ -168,7 +168,7 @@ class Model:
     def load(cls, name: str | None, device: Device, *, offline: bool, warn: Callable[[str], None]) -> Model:
         """Load a network that nobody shares. None is the default checkpoint; without its encoder, that of flow."""
         notices: list[str] = []
-        net, name = get_model(name, device, offline=offline, fallback=FLOW_MODEL, warn=notices.append, keep=False)
+        net, name = model_for("app", name, device=device, offline=offline, warn=notices.append, keep=False)
         for notice in notices:
             warn(notice)
         return cls(name, net, " ".join(notices) or None)

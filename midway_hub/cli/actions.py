@@ -7,7 +7,6 @@ from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
-from midway_hub.registry import EMBEDDING_MODEL, TOY_MODEL
 
 MAX_ROWS = 20  # of the printed table
 
@@ -28,7 +27,7 @@ def classify(
         list[Path] | None,
         opt.out_option("A .csv table, a .png chart or a captioned .mp4. Can be repeated.", default="classes.csv"),
     ] = None,
-    model: Annotated[str | None, opt.model_option(default=EMBEDDING_MODEL)] = None,
+    model: opt.EmbeddingModel = None,
     size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
     batch: opt.Batch = None,
     *,
@@ -49,6 +48,7 @@ def classify(
     from midway_hub.actions.collection import read_collection
     from midway_hub.actions.examples import read_examples
     from midway_hub.actions.result import ClassificationResult
+    from midway_hub.inference.stored_models import StoredModel
     from midway_hub.media.outputs import check_places
 
     opt.check_last_input(inputs)
@@ -62,8 +62,7 @@ def classify(
         ClassificationResult.check_suffix(path, is_one_video=len(clips.entries) == 1)
 
     saved = None if classifier is None else ClipClassifier.load(classifier)
-    model = model or (saved.model if saved else None)
-    name, net = runtime.load_or_default(model, fallback=TOY_MODEL, default=EMBEDDING_MODEL)
+    name, net = runtime.model_for("embed", model, StoredModel(saved.model) if saved else None)
     with console.step_bars() as bars:
         result = functions.classify(
             clips,

@@ -1,5 +1,6 @@
 """The commands that train on a single video: `adapt-flow` and `fit-video`."""
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -8,7 +9,7 @@ from typer import Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import FLOW_MODEL, TOY_MODEL, RegisteredName
+from midway_hub.registry import FLOW_MODEL, RegisteredName
 
 
 def adapt_flow(
@@ -107,17 +108,15 @@ def fit_video(
       midway-hub track clip.mp4 --from fitted
     """
     from midway_hub.experimental import fitting
-    from midway_hub.experimental.fitting.video import is_fitted_with
-    from midway_hub.models.auxiliary import V2
+    from midway_hub.experimental.fitting.video import RECORD, is_fitted_with
+    from midway_hub.inference.stored_models import StoredModel
 
     (source,) = opt.fetched([video])
     side = opt.short_side(size) or opt.original_side(source, reading.reader)
-    net = runtime.flow_estimator(flow)
-    if isinstance(flow, RegisteredName) and out.is_dir():
-        for name in (V2.flow_model, TOY_MODEL):  # the defaults of earlier releases, whose fits must resume
-            if is_fitted_with(out, former := runtime.estimator(name)):
-                flow, net = name, former
-                break
+    if isinstance(flow, RegisteredName) and (out / RECORD).is_file():  # it was not typed
+        flow, net = runtime.model_for("flow", None, StoredModel(matches=partial(is_fitted_with, out)))
+    else:
+        net = runtime.flow_estimator(flow)
     settings = fitting.FitSettings(steps=steps, seed=seed)
     with console.step_bars() as bars:
         facts = fitting.fit_video(

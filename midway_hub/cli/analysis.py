@@ -9,7 +9,6 @@ from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.features import SmallModel, load_or_small
 from midway_hub.cli.results import show
-from midway_hub.registry import TOY_MODEL
 
 PCA_SIDE = 448  # pixels; limits the default model's input, since attention grows with the square of the area
 SCENES = 192  # per kind of motion in an audit
@@ -26,7 +25,7 @@ def perturb(
     ],
     at: Annotated[list[str], Option("--at", help="Query point X,Y in the first frame, in pixels. Can be repeated.")],
     out: OutputImage = Path("perturbation.png"),
-    model: opt.BestModel = None,
+    model: Annotated[str | None, opt.task_model_option("perturb")] = None,
     pair: Annotated[str | None, Option(help="For a video: the two frames to use, as I,J.", show_default="0,1")] = None,
     level: Annotated[str, Option(help="Level of the dynamics: an encoder block such as 2, or all.")] = "all",
     draws: Annotated[int, Option(max=opt.MAX_DRAWS, help="Random perturbations per point.")] = 16,
@@ -66,7 +65,7 @@ def perturb(
     check_places(files, [out])
     images = read_pair(files, pair=numbers, reader=reader, stretch=stretch)
     side = opt.short_side(size, default=min(opt.INPUT_SIDE, *images[0].size))
-    name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
+    name, net = runtime.model_for("perturb", model)
     with console.step_bars() as bars:
         options: dict[str, Any] = {"names": names, "draws": draws, "exact": exact, "size": side, "progress": bars}
         options["level"] = None if level == "all" else int(level)
@@ -108,7 +107,7 @@ def pca(
             "For images: .png, .jpg or .webp. For a video: .mp4, .webm or .gif.", default="pca.png or pca.mp4"
         ),
     ] = None,
-    model: opt.BestEncoder = None,
+    model: Annotated[str | None, opt.task_model_option("pca", opt.ANY_ENCODER)] = None,
     layer: Annotated[int, Option(help="Encoder block, from 0; -1 is the last.")] = -1,
     attention: Annotated[bool, Option("--attention", help="Also draw the CLS token's attention per head.")] = False,
     size: Annotated[str | None, opt.size_option(f"at most {PCA_SIDE}; with --model, {opt.ORIGINAL}")] = None,
@@ -152,7 +151,7 @@ def pca(
     if size is None and model is None:
         largest = max(opt.original_side(path, frames.reader) for path in ([clip] if clip else images))
         side = PCA_SIDE if largest > PCA_SIDE else None
-    name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
+    name, net = runtime.model_for("pca", model)
 
     with console.step_bars() as bars:
         options: dict[str, Any] = {"layer": layer, "attention": attention, "size": side, "progress": bars}

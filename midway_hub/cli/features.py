@@ -1,21 +1,24 @@
 """The `embed`, `features` and `motion` commands."""
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures, show
-from midway_hub.registry import DEFAULT_CHECKPOINT, EMBEDDING_MODEL, TOY_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT, TOY_MODEL
+
+if TYPE_CHECKING:
+    from midway_hub.inference.stored_models import StoredModel
 
 LONG_RUN = 75  # seconds; a longer extraction is announced
 MAX_MINUTES = 90  # a longer extraction is stated in hours
 
 Output = Annotated[Path, opt.out_option("Output folder. For a single input, also a .npy or .npz file.")]
-Encoder = Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=TOY_MODEL)]
-SmallModel = Annotated[str | None, opt.model_option(default=TOY_MODEL)]
+Encoder = Annotated[str | None, opt.task_model_option("features", opt.ANY_ENCODER)]
+SmallModel = Annotated[str | None, opt.task_model_option("features")]
 
 
 def embed(
@@ -30,7 +33,7 @@ def embed(
             default="embeddings.npy or embeddings.parquet",
         ),
     ] = None,
-    model: Annotated[str | None, opt.model_option(opt.ANY_ENCODER, default=EMBEDDING_MODEL)] = None,
+    model: Annotated[str | None, opt.task_model_option("embed", opt.ANY_ENCODER)] = None,
     size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
     batch: opt.Batch = None,
     skip_broken: Annotated[
@@ -55,7 +58,7 @@ def embed(
     """
     from midway_hub.inference import functions
     from midway_hub.inference.feature_files import check_own_columns
-    from midway_hub.inference.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings
+    from midway_hub.inference.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings, model_of_table
     from midway_hub.inference.results import ArrayResult
     from midway_hub.media.outputs import check_places
 
@@ -64,7 +67,8 @@ def embed(
     if shard or (out and out.suffix == TABLE_SUFFIX) or _has_several_videos(files, among_images=out is None):
         out = out or Path(f"embeddings{TABLE_SUFFIX}")
         check_table(out)
-        name, net = runtime.load_or_default(model, fallback=TOY_MODEL, default=EMBEDDING_MODEL)
+        stored = None if model or overwrite else model_of_table(out, files, clips=False)
+        name, net = runtime.model_for("embed", model, stored)
         with console.extraction_bars() as progress:
             result = extract_embeddings(
                 net,
@@ -85,7 +89,7 @@ def embed(
     check_places(files, [out])
     if not overwrite:
         check_own_columns(out)
-    name, net = runtime.load_or_default(model, fallback=TOY_MODEL, default=EMBEDDING_MODEL)
+    name, net = runtime.model_for("embed", model)
     with console.step_bars() as bars:
         options = {"size": opt.size_value(size), "batch": batch, "skip_broken": skip_broken, **vars(frames)}
         embeddings = functions.embed(files[0] if len(files) == 1 else files, model=net, progress=bars, **options)
@@ -118,7 +122,7 @@ def embed_clip(
     out: Annotated[Path, opt.out_option("A .parquet table, with the file and start time of every row.")] = Path(
         "clips.parquet"
     ),
-    model: Annotated[str | None, opt.model_option(default=EMBEDDING_MODEL)] = None,
+    model: opt.EmbeddingModel = None,
     window: Annotated[
         float | None, Option(help="Cut each video into windows of this length.", metavar="SECONDS")
     ] = None,
@@ -141,12 +145,13 @@ def embed_clip(
       midway-hub embed-clip long.mp4 --window 3 -o windows.parquet
     """
     from midway_hub.inference.jobs.clip_embeddings import extract_clip_embeddings
-    from midway_hub.inference.jobs.embeddings import check_table
+    from midway_hub.inference.jobs.embeddings import check_table, model_of_table
 
     opt.check_last_input(inputs)
     check_table(out)
     files = opt.fetched(inputs)
-    name, net = runtime.load_or_default(model, fallback=TOY_MODEL, default=EMBEDDING_MODEL)
+    stored = None if model or overwrite else model_of_table(out, files, clips=True)
+    name, net = runtime.model_for("embed", model, stored)
     with console.extraction_bars() as progress:
         result = extract_clip_embeddings(
             net,
@@ -212,6 +217,9 @@ def features(
     """
     from midway_hub.inference import extract_features, extract_lerobot
     from midway_hub.inference.feature_files import check_own_columns, save_table, table_path
+    from midway_hub.inference.jobs.arrays import outputs_of
+    from midway_hub.inference.stored_models import model_of_files
+    from midway_hub.media.sources import find_sources
 
     # Check the options before anything is loaded.
     plain = (layers, keep, output_format, network, table) == ("", "last,cls", "grid", "teacher", None)
@@ -234,11 +242,17 @@ def features(
         raise ValueError(f"--layers must be block numbers such as 2,5,8 or -1, got {layers!r}") from None
     side = opt.short_side(size)
 
-    name, net = load_or_small(runtime, model)
     if format != "lerobot":
         inputs = opt.fetched(inputs)
-        if size is None and not runtime.compiled:
-            _announce_long_run(net, inputs, out, batch=batch, **vars(frames))
+    stored = None
+    if model is None and not overwrite and out.is_dir():
+        is_dataset = format == "lerobot"
+        stored = model_of_files(
+            out.glob("data/*/*.parquet") if is_dataset else outputs_of(find_sources(inputs), out, format)
+        )
+    name, net = load_or_small(runtime, model, stored)
+    if format != "lerobot" and size is None and not runtime.compiled:
+        _announce_long_run(net, inputs, out, batch=batch, **vars(frames))
 
     processor = net.image_processor if size is None else net.image_processor.with_short_side(side)
     with console.extraction_bars() as progress:
@@ -290,13 +304,20 @@ def motion(
       midway-hub motion a.png b.png -o motion.npz
     """
     from midway_hub.inference import extract_motion
+    from midway_hub.inference.jobs.arrays import outputs_of
+    from midway_hub.inference.stored_models import model_of_files
+    from midway_hub.media.sources import find_motion_sources
 
     side = opt.short_side(size)
-    name, net = load_or_small(runtime, model)
+    inputs = opt.fetched(inputs)
+    stored = None
+    if model is None and not overwrite and out.is_dir():
+        stored = model_of_files(outputs_of(find_motion_sources(inputs), out, format))
+    name, net = load_or_small(runtime, model, stored)
     with console.extraction_bars() as progress:
         result = extract_motion(
             net,
-            opt.fetched(inputs),
+            inputs,
             out,
             processor=net.image_processor if size is None else net.image_processor.with_short_side(side),
             format=format,  # type: ignore[arg-type]  # checked by extract_motion
@@ -309,14 +330,14 @@ def motion(
     _report(result, out, model=name, unit="pair", as_json=as_json)
 
 
-def load_or_small(runtime: opt.Runtime, model: str | None) -> tuple[str, Any]:
-    """Return the name and network of a checkpoint; of None, the small default, whose shapes programs rely on."""
-    if model is None:
-        model = TOY_MODEL
+def load_or_small(runtime: opt.Runtime, model: str | None, stored: "StoredModel | None" = None) -> tuple[str, Any]:
+    """Return the name and network for `features`, with a warning if that is the toy and nobody asked for it."""
+    name, net = runtime.model_for("features", model, stored)
+    if model is None and name == TOY_MODEL:
         console.warning(
-            f"{model} is a tiny model trained on synthetic scenes; for real footage use -m {DEFAULT_CHECKPOINT}"
+            f"{name} is a tiny model trained on synthetic scenes; for real footage use -m {DEFAULT_CHECKPOINT}"
         )
-    return model, runtime.load(model)
+    return name, net
 
 
 def _announce_long_run(net: Any, inputs: list[str], out: Path, **options: Any) -> None:

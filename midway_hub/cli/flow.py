@@ -10,7 +10,7 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import FLOW_MODEL, list_models, offline_flow_models
+from midway_hub.registry import FLOW_MODEL
 
 COMPARISON_HEADER = ("estimator", "seconds per pair", "mean flow (px)", "distance to the first (px)")
 
@@ -132,6 +132,7 @@ def flow(
     from midway_hub.inference.inputs import first_frames, open_source
     from midway_hub.inference.jobs.records import recorded_request
     from midway_hub.inference.loading import get_estimator
+    from midway_hub.inference.stored_models import model_of_record
     from midway_hub.inference.writers import write_flow_pair, write_flow_video
     from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix
@@ -191,13 +192,13 @@ def flow(
     )
     reading = frames.reading()
 
-    default = None
-    if model is None and "network_sha256" in recorded:
-        candidates = dict.fromkeys([FLOW_MODEL, *offline_flow_models(), *list_models(task="flow")])
-        default = runtime.load_matching(recorded["network_sha256"], candidates)
+    if model is None and recorded and (stored := model_of_record(out / RECORD)):
+        name, net = runtime.model_for("flow", model, stored)
+        net = opt.with_flow_head(net)
     elif model is None and not (to_folder or runtime.compiled) and runtime.dtype == "float32":
-        default = name, get_estimator(None, runtime.device)[0]  # the head alone; a folder records the whole checkpoint
-    name, net = default or (name, runtime.flow_estimator(name))
+        net, name = get_estimator(None, runtime.device)  # the head alone; a folder records the whole checkpoint
+    else:
+        net = runtime.flow_estimator(name)
     nets = {name: net, **{other: runtime.flow_estimator(other) for other in others}}
     for each, estimator in nets.items():
         if runtime.compiled and hasattr(estimator, "flow_head") and not estimator.flow_head.layers:

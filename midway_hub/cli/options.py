@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import csv
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
@@ -12,9 +11,17 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from typer import Argument, BadParameter, CallbackParam, Context, Option
 
 from midway_hub._utils import console
-from midway_hub.registry import DEFAULT_CHECKPOINT, ENCODERS, RegisteredName, best_first, get_entry, list_models
+from midway_hub.registry import (
+    DEFAULTS,
+    ENCODERS,
+    RegisteredName,
+    best_first,
+    get_entry,
+    list_models,
+)
 
 if TYPE_CHECKING:
+    from midway_hub.inference.stored_models import StoredModel
     from midway_hub.media.clip import Reading
     from midway_hub.models.heads.flow import Tile
 
@@ -58,6 +65,11 @@ def model_option(more: str = "", *, default: str | bool = True) -> Any:
         show_default=default,
         rich_help_panel=MODEL_PANEL,
     )
+
+
+def task_model_option(task: str, more: str = "") -> Any:
+    """Return a --model option whose default of None stands for that of a task."""
+    return model_option(more, default=DEFAULTS[task].model)
 
 
 def size_option(default: str | bool = True) -> Any:
@@ -106,8 +118,7 @@ ClassNames = Annotated[
         show_default="the head's groups",
     ),
 ]
-BestModel = Annotated[str | None, model_option(default=DEFAULT_CHECKPOINT)]
-BestEncoder = Annotated[str | None, model_option(ANY_ENCODER, default=DEFAULT_CHECKPOINT)]
+EmbeddingModel = Annotated[str | None, task_model_option("embed")]
 Device = Annotated[str | None, Option(help="cpu, cuda, cuda:1 or mps.", show_default="the fastest available")]
 Offline = Annotated[bool, Option("--offline", help="Use cached files only; do not download anything.")]
 CacheDir = Annotated[Path | None, Option(help="Folder for downloads.", show_default="the Hugging Face cache")]
@@ -202,22 +213,11 @@ class Runtime:
         """Do as `estimator`; a checkpoint without a flow head gets its default one."""
         return with_flow_head(self.estimator(name))
 
-    def load_or_default(self, name: str | None, *, fallback: str, default: str = DEFAULT_CHECKPOINT) -> tuple[str, Any]:
-        """Return the name and network of a checkpoint; for None, `default`, or offline `fallback`."""
+    def model_for(self, task: str, name: str | None, stored: StoredModel | None = None) -> tuple[str, Any]:
+        """Return the name and the network that `loading.model_for` chooses."""
         if name is not None:
             return name, self.load(name)
-        return _load(None, default=default, fallback=fallback, **vars(self))
-
-    def load_matching(self, digest: str, candidates: Iterable[str]) -> tuple[str, Any] | None:
-        """Return the name and network of the first candidate whose weights have a digest, without any download."""
-        from midway_hub.inference.jobs.provenance import network_digest
-
-        for name in candidates:
-            with suppress(OSError):  # not in the cache
-                net = load_network(name, **{**vars(self), "offline": True})
-                if network_digest(net) == digest:
-                    return name, net
-        return None
+        return _load(None, task=task, stored=stored, **vars(self))
 
 
 @dataclass(frozen=True)
@@ -360,13 +360,14 @@ def load_network(model: str, **options: Any) -> Any:
 def _load(
     model: str | None, *, device: str | None, dtype: str = "float32", compiled: bool = False, **options: Any
 ) -> tuple[str, Any]:
-    """Return the name and the network that `get_model` chooses, and show the progress of downloads."""
-    from midway_hub.inference.loading import get_model
+    """Return the name and the network of a model, or for None of a `task`, and show the progress of downloads."""
+    from midway_hub.inference.loading import get_model, model_for
     from midway_hub.models.precision import checked_precision
 
     precision = checked_precision(dtype, "--dtype")
+    load: Callable[..., tuple[Any, str]] = model_for if model is None else get_model
     with console.download_lines():
-        net, name = get_model(model, device, dtype=precision, warn=console.warning, keep=False, **options)
+        net, name = load(model=model, device=device, dtype=precision, warn=console.warning, keep=False, **options)
     if compiled:
         net.compile()
     return name, net

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -11,7 +11,6 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures
-from midway_hub.registry import TOY_MODEL
 
 MAX_RESULTS = 300  # rows of the image of search results; a JPEG is at most 65,535 pixels high
 MAX_ROWS = 12  # of the table of removed videos
@@ -25,7 +24,7 @@ def index(
     out: Annotated[Path, opt.out_option("Folder of the index. New videos are added to an existing one.")] = Path(
         "index"
     ),
-    model: opt.BestEncoder = None,
+    model: Annotated[str | None, opt.task_model_option("index", opt.ANY_ENCODER)] = None,
     length: Annotated[float, Option(help="Length of a moment in seconds.")] = 2.0,
     step: Annotated[float, Option(help="Seconds between the starts of consecutive moments.")] = 1.0,
     frame_interval: Annotated[
@@ -50,15 +49,19 @@ def index(
     Examples:
       midway-hub index videos/
     """
+    from midway_hub.inference.stored_models import model_of_record
     from midway_hub.retrieval.building import build_index
     from midway_hub.retrieval.descriptors import WindowSettings
-    from midway_hub.retrieval.index import MomentIndex
+    from midway_hub.retrieval.index import RECORD, MomentIndex
 
     windows = WindowSettings(length, step, frame_interval)
     side = opt.short_side(size)
     files = opt.fetched(inputs)
-    resumed = _load_recorded(runtime, out) if model is None and not overwrite else None
-    name, net = resumed or runtime.load_or_default(model, fallback=TOY_MODEL)
+    stored = model_of_record(out / RECORD) if model is None and not overwrite else None
+    if stored is not None and stored.name is None:
+        with suppress(OSError, ValueError):  # earlier releases have the name only in a finished table
+            stored = replace(stored, name=MomentIndex.open(out).about["model"])
+    name, net = runtime.model_for("index", model, stored)
 
     with console.extraction_bars() as progress:
         result = build_index(
@@ -94,23 +97,6 @@ def index(
             console.error(f"{item['video']}: {item['reason']}")
     if failed:
         exit_after_failures()
-
-
-def _load_recorded(runtime: opt.Runtime, folder: Path) -> tuple[str, Any] | None:
-    """Return the name and network that an index was started with, if they are known."""
-    from midway_hub.inference.jobs.records import recorded_default, recorded_request
-    from midway_hub.retrieval.index import RECORD, MomentIndex
-
-    name = None
-    with suppress(OSError, ValueError):  # a new or unfinished index, or a damaged one, which is rebuilt
-        name = MomentIndex.open(folder).about["model"]
-    if name is not None:
-        return name, runtime.load(name)
-    digest = recorded_request(folder, RECORD).get("network_sha256")
-    likeliest = recorded_default(folder, RECORD)
-    if digest is None or likeliest is None:
-        return None
-    return runtime.load_matching(digest, dict.fromkeys([likeliest, TOY_MODEL]))
 
 
 def search(

@@ -13,12 +13,10 @@ from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.registry import (
     DEFAULT_CHECKPOINT,
+    DEFAULTS,
     FLOW_MODEL,
     MOTION_SEGMENTER,
-    TOY_MODEL,
     RegisteredName,
-    get_entry,
-    list_models,
 )
 
 CLASSES_PANEL = "Your own classes"
@@ -35,7 +33,7 @@ def segment(
             default="segmentation.png, segmentation.mp4 or segmentation/",
         ),
     ] = None,
-    model: opt.BestEncoder = None,
+    model: Annotated[str | None, opt.task_model_option("segment", opt.ANY_ENCODER)] = None,
     examples: Annotated[
         Path | None,
         Option(
@@ -107,11 +105,11 @@ def segment(
       midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
       midway-hub segment other.mp4 --head my_head
     """
-    from midway_hub.inference.jobs.records import recorded_default
     from midway_hub.inference.jobs.segmentation import RECORD, run_segmentation_job
     from midway_hub.inference.labels import SegmentOptions
-    from midway_hub.inference.loading import check_head_options, prepared_for, segmentation_default, with_head
+    from midway_hub.inference.loading import check_head_options, prepared_for, with_head
     from midway_hub.inference.segmentation import write_segmentation
+    from midway_hub.inference.stored_models import model_of_head, model_of_record
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_sources
     from midway_hub.media.video.writer import VIDEO_ENDINGS
@@ -142,11 +140,14 @@ def segment(
         raise ValueError(f"-o {out} is one file, but there are {len(sources)} inputs; use a folder: -o {out.stem}")
 
     # Load the model, and give it the user's classes.
-    recorded = recorded_default(out, RECORD) if model is None and to_folder and not overwrite else None
+    stored = None
+    if model is None and to_folder and not overwrite:
+        stored = model_of_record(out / RECORD, has_other_head=bool(head or examples))
+    if model is None and stored is None:
+        with console.download_lines():
+            stored = model_of_head(head, offline=runtime.offline)
     eager = replace(runtime, compiled=False)  # compiled below, together with the new head
-    resumed = _load_recorded(eager, out, recorded) if recorded and examples is None and head is None else None
-    default = recorded or segmentation_default(head)  # with a user's head, no checkpoint has the recorded digest
-    name, net = resumed or eager.load_or_default(model, fallback=TOY_MODEL, default=default)
+    name, net = eager.model_for("segment", model, stored)
     with console.download_lines(), console.step_bars(enabled=examples is not None) as bars:
         fitting: dict[str, Any] = {"examples": examples, "save_head": save_head, "progress": partial(bars, "examples")}
         net = with_head(net, head=head, offline=runtime.offline, **fitting)
@@ -165,18 +166,6 @@ def segment(
         else:
             facts = write_segmentation(net, sources[0], out, options, reading, **output)
     show({**used, **facts}, as_json=as_json)
-
-
-def _load_recorded(runtime: opt.Runtime, folder: Path, likeliest: str) -> tuple[str, Any] | None:
-    """Return the name and network of the bundled checkpoint that a folder of overlays was started with, if any."""
-    from midway_hub.inference.jobs.records import recorded_request
-    from midway_hub.inference.jobs.segmentation import RECORD
-
-    digest = recorded_request(folder, RECORD).get("network_sha256")
-    if digest is None:
-        return None
-    candidates = [name for name in list_models(task="segmentation") if get_entry(name).bundled]
-    return runtime.load_matching(digest, dict.fromkeys([likeliest, *candidates]))
 
 
 def propagate(
@@ -211,7 +200,7 @@ def propagate(
     out: Annotated[Path, opt.out_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")] = Path(
         "propagation.mp4"
     ),
-    model: opt.BestEncoder = None,
+    model: Annotated[str | None, opt.task_model_option("propagate", opt.ANY_ENCODER)] = None,
     binary_masks: Annotated[
         bool, Option("--binary-masks", help="Read --mask as one object, white on black, with soft edges.")
     ] = False,
@@ -302,7 +291,7 @@ def propagate(
     look = LabelStyle(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
         is_tracked = options.protocol_mask(clip) is None
-        name, net = runtime.load_or_default(model, fallback=TOY_MODEL)
+        name, net = runtime.model_for("propagate", model)
         with console.download_lines(), console.step_bars() as bars:
             results = predict_propagated(net, clip, options, bars)
             facts = write_objects(results, clip, out, look, tracks_out=tracks or (), fps=fps, progress=bars)
@@ -321,7 +310,7 @@ def segment_motion(
         opt.model_option(
             f"Experimental: a motion segmenter, which is adapted to the video: the toy {MOTION_SEGMENTER}, or one from "
             "`midway-hub train segment_motion`.",
-            default=DEFAULT_CHECKPOINT,
+            default=DEFAULTS["segment_motion"].model,
         ),
     ] = None,
     flow: opt.FlowEstimator = FLOW_MODEL,
@@ -368,7 +357,7 @@ def segment_motion(
 
     With a fixed camera, it subtracts the background. Otherwise optical flow shows roughly what moves in a few frames,
     and the model's features find it in all of them. explained.png shows how much of the flow the masks explain.
-    With an earlier checkpoint or another encoder, the default flow is that of midway_pico_flow_v2.
+    The default flow is the fast one that was released with the model.
 
     Examples:
       midway-hub segment-motion clip.mp4

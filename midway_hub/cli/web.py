@@ -10,14 +10,13 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import DEFAULT_CHECKPOINT
 
 if TYPE_CHECKING:
     from midway_hub.app.session import PageOptions
 
 MAX_PORT = 65535
 Port = Annotated[int, Option(max=MAX_PORT, help="Port to listen on.")]
-Model = Annotated[str | None, opt.model_option(default=DEFAULT_CHECKPOINT)]
+Model = Annotated[str | None, opt.task_model_option("app")]
 OpenBrowser = Annotated[bool, Option("--open/--no-open", help="Open the web app in the browser.")]
 
 

@@ -22,6 +22,7 @@ from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.layers.flow import occluded, resize_flow
 from midway_hub.models.layers.flow_losses import census_distance, estimate_losses, photometric, smoothness
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import FLOW_MODEL
 from midway_hub.visualization.flow import common_scale
 
 RECORD = "adaptation.json"
@@ -97,8 +98,7 @@ def adapt_flow(
     if not net.flow_head.reads_pixels:
         kind = net.flow_head.config.kind
         raise ValueError(
-            f"adaptation needs a flow head that uses pixels, but this checkpoint has a {kind!r} head; use "
-            "midway_pico_flow_v3"
+            f"adaptation needs a flow head that uses pixels, but this checkpoint has a {kind!r} head; use {FLOW_MODEL}"
         )
     if (steps is None and not minutes > 0) or (steps is not None and steps < 1):
         raise ValueError(f"minutes must be positive and steps at least 1, got {minutes} and {steps}")

@@ -28,19 +28,19 @@ from midway_hub.inference.loading import (
     check_head_options,
     get_estimator,
     get_model,
+    model_for,
     prepared_for,
-    segmentation_default,
     with_head,
 )
 from midway_hub.inference.results import ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, of_one_clip
+from midway_hub.inference.stored_models import model_of_head
 from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.heads.flow import Tile
 from midway_hub.processing.validation import need_finite
-from midway_hub.registry import EMBEDDING_MODEL, FLOW_MODEL
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.propagation_protocols import FeatureSource
 
@@ -225,8 +225,8 @@ def segment(
     clip = open_clip(
         source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream, collection=True
     )
-    default = segmentation_default(head)
-    net, name = get_model(model, device, dtype=dtype, offline=offline, default=default)
+    stored = model_of_head(head, offline=offline) if model is None else None
+    net, name = model_for("segment", model, stored, device=device, dtype=dtype, offline=offline)
     is_ours = net is not model  # the caller may change their own network between calls
     net = with_head(
         net, head=head, examples=examples, save_head=save_head, offline=offline, verbose=bool(progress), keep=is_ours
@@ -332,8 +332,8 @@ def track(
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
     if clip.count == 1:
         raise ValueError("track needs a video or several frames, got one image")
-    loading: dict[str, Any] = {"device": device, "dtype": dtype, "offline": offline, "task": "flow"}
-    net, name = get_model(model, fallback=FLOW_MODEL, **loading)
+    loading: dict[str, Any] = {"device": device, "dtype": dtype, "offline": offline, "precision_for": "flow"}
+    net, name = model_for("track", model, **loading)
     if method == "flow":
         net, name = prepared_for("flow", net, name)
     encoder = None if features is None else get_model(features, **loading)[0]
@@ -446,7 +446,7 @@ def propagate(
         batch=batch,
     )
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
-    net, name = get_model(model, device, dtype=dtype, offline=offline)
+    net, name = model_for("propagate", model, device=device, dtype=dtype, offline=offline)
     with reporter(progress) as report:
         objects = masks.predict_propagated(net, clip, options, report)
     results = _named(_reported(objects, clip, "propagate", progress), name)
@@ -521,7 +521,7 @@ def segment_motion(
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=stream and not moving.uses_segmenter(model, options))
     net, name = moving.get_motion_model(model, options, device, dtype=dtype, offline=offline)
-    estimator, _ = get_estimator(flow, device, offline=offline, default=auxiliary_of(net))
+    estimator, _ = get_estimator(flow, device, offline=offline, default=auxiliary_of(net).flow_model)
     with reporter(progress) as report:
         fitted = moving.fit_segmentation(net, estimator, clip, options, report)
     results = _reported(fitted.predict(name), clip, "segment_motion", progress)
@@ -570,7 +570,7 @@ def embed(
 
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=True, collection=True)  # no frame is kept
-    net, name = get_model(model, device, dtype=dtype, offline=offline, default=EMBEDDING_MODEL)
+    net, name = model_for("embed", model, device=device, dtype=dtype, offline=offline)
     batcher = _batcher(net, batch, clip, stream)
     compute = partial(features_of_frames, net, feature_processor(net, size), FeatureOptions(), batcher)
     embeddings = (_row(frame, rows, "the embedding", name) for frame, rows in batcher.map_clip(compute, clip))
@@ -630,7 +630,7 @@ def motion(
 
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     firsts, sequences = open_pairs(source, target, reading, task="motion", stream=True)  # no frame is kept
-    net, name = get_model(model, device, dtype=dtype, offline=offline, default=EMBEDDING_MODEL)
+    net, name = model_for("embed", model, device=device, dtype=dtype, offline=offline)
     batcher = _batcher(net, batch, firsts, stream)
     compute = partial(motion_of_frames, net, feature_processor(net, size), batcher)
     latents = (

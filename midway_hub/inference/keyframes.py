@@ -26,7 +26,7 @@ from midway_hub.inference.labels import Labelling, SegmentOptions, restore_label
 from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.sizes import of_one_clip
 from midway_hub.media.clip import Clip, Frame, VideoClip, check_integer, size_of
-from midway_hub.models.auxiliary import V2, Auxiliary, auxiliary_of
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import constant, inverted, resize_flow, resized, warp
@@ -34,6 +34,7 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.pixel_flow import pixel_flow
 from midway_hub.processing import IMAGENET, Geometry, load_frame
 from midway_hub.processing.arrays import pixels_from_array
+from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.tracking.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
 from midway_hub.tracking.propagation_protocols import PropagationProtocol
 
@@ -82,7 +83,7 @@ def segment_frames(net: MidwayNetwork, frames: Iterable[Any], options: SegmentOp
     """Segment consecutive frames at constant memory. Labels come once their batch of keyframes has been read.
 
     Args:
-        net: A network with a segmentation head. The flow comes from the fast head of its `Auxiliary`.
+        net: A network with a segmentation head. The flow comes from the fast head of its `Release`.
         frames: Each anything that `load_frame` takes; of one size, unless every frame is a keyframe.
         options: The encoder runs on every `keyframes`-th frame, on the last one, and on both sides of a cut or of
             unreliable flow. Default: `keyframe_interval`'s choice.
@@ -183,7 +184,7 @@ def propagate_by_keyframes(
     interval: int,
     device: torch.device | str = "cpu",
     batcher: Batcher | None = None,
-    auxiliary: Auxiliary = V2,
+    auxiliary: Release = FIRST_RELEASE,
 ) -> Iterator[np.ndarray]:
     """Do as `propagate_labels` on keyframes, at most `interval` apart; an interval of 1 is the protocol itself.
 
@@ -271,7 +272,7 @@ def _spans(
 # -- flow --------------------------------------------------------------------------------------------------------------
 
 
-def _steps(batcher: Batcher, auxiliary: Auxiliary, frames: Iterable[Marked[Frame]]) -> Iterator[_Step]:
+def _steps(batcher: Batcher, auxiliary: Release, frames: Iterable[Marked[Frame]]) -> Iterator[_Step]:
     """Yield the step that leads to every frame."""
     estimator = FlowEstimator(pixel_flow(batcher.device, auxiliary))
 
@@ -296,7 +297,7 @@ def _steps(batcher: Batcher, auxiliary: Auxiliary, frames: Iterable[Marked[Frame
 
 
 def carry_between(
-    batcher: Batcher, spans: Iterable[tuple[Sequence[Tensor], Tensor, Tensor]], auxiliary: Auxiliary = V2
+    batcher: Batcher, spans: Iterable[tuple[Sequence[Tensor], Tensor, Tensor]], auxiliary: Release = FIRST_RELEASE
 ) -> Iterator[list[Tensor] | None]:
     """Carry maps from the first and the last of some frames to those between them.
 

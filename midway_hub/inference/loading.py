@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias, Union, cast
@@ -16,15 +17,26 @@ import torch
 
 import midway_hub
 from midway_hub.inference.jobs.records import fingerprint_files
+from midway_hub.inference.stored_models import StoredModel
 from midway_hub.media.finding import files_below
-from midway_hub.models.auxiliary import V2, V3, Auxiliary
 from midway_hub.models.cache import ModelCache, warn_caller
 from midway_hub.models.default_heads import name_with_default_heads, with_default_head
 from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
 from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.models.precision import best_precision, checked_precision
-from midway_hub.registry import DEFAULT_CHECKPOINT, TOY_MODEL, get_entry, is_name
+from midway_hub.registry import (
+    DEFAULTS,
+    FULL_DEFAULT,
+    RELEASES,
+    Default,
+    RegisteredName,
+    UnknownModelError,
+    best_first,
+    get_entry,
+    is_name,
+    list_models,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -41,15 +53,56 @@ Device: TypeAlias = str | torch.device | None
 Dtype: TypeAlias = str | torch.dtype | None
 
 
+def model_for(task: str, model: Model, stored: StoredModel | None = None, **options: Any) -> tuple[MidwayNetwork, str]:
+    """Return the network that a task runs, and its name.
+
+    It is the first of: the model that was named, the stored name, a checkpoint with the stored digest, the task's
+    default, and its fallback.
+
+    Args:
+        task: A key of `DEFAULTS`.
+        model: What the user passed.
+        stored: The model of the folder, head or classifier that the task continues.
+        **options: For `get_model`, which also describes the errors.
+    """
+    default = DEFAULTS[task]
+    if model is not None or stored is None:
+        return get_model(model, default=default, **options)
+    if not stored.name:
+        return _find_by_digest(stored, default, options) or get_model(None, default=default, **options)
+
+    name = stored.name.removesuffix(FINETUNED)  # the caller checks the weights that it depends on
+    try:
+        return get_model(RegisteredName(name) if name in list_models() else name, **options)
+    except (OSError, UnknownModelError) as error:
+        if match := _find_by_digest(stored, default, options):
+            return match
+        error.args = (f"{error} This continues what {name} made; --model (model=) names its new location.",)
+        raise
+
+
+def _find_by_digest(stored: StoredModel, default: Default, options: dict[str, Any]) -> tuple[MidwayNetwork, str] | None:
+    """Return the registered checkpoint that has a stored digest, without any download."""
+    if stored.matches is None:
+        return None
+    tasks = get_entry(default.model).task
+    alike_first = sorted(best_first(list_models()), key=lambda name: get_entry(name).task != tasks)
+    for name in dict.fromkeys([default.model, *alike_first]):
+        with suppress(OSError, ValueError):  # it is not in the cache, or lacks this precision
+            net, _ = get_model(RegisteredName(name), **options | {"offline": True, "keep": False})
+            if stored.matches(net):
+                return net, name
+    return None
+
+
 def get_model(
     model: Model,
     device: Device = None,
     *,
     dtype: Dtype = None,
     offline: bool = False,
-    task: str | None = None,
-    default: str = DEFAULT_CHECKPOINT,
-    fallback: str = TOY_MODEL,
+    precision_for: str | None = None,
+    default: Default = FULL_DEFAULT,
     warn: Callable[[str], None] = warn_caller,
     keep: bool = True,
 ) -> tuple[MidwayNetwork, str]:
@@ -61,10 +114,9 @@ def get_model(
         device: Where to run; default: the fastest available, or where a loaded network is.
         dtype: The precision, or `"best"`; default: float32, or that of a loaded network.
         offline: Use cached files only.
-        task: As for `best_precision`.
-        default: The checkpoint that None stands for.
-        fallback: The checkpoint to use while the default cannot be downloaded.
-        warn: Called with a message if `fallback` is used; default: issues a `FallbackWarning`.
+        precision_for: The task of `best_precision`.
+        default: What None stands for.
+        warn: Called with a message if the default's fallback is used; default: issues a `FallbackWarning`.
         keep: Share the network with later calls. Otherwise it is loaded anew, and the caller may change it.
 
     Raises:
@@ -74,7 +126,7 @@ def get_model(
     """
     model = _without_peft(model)
     if isinstance(model, midway_hub.MidwayNetwork):
-        _check_loaded(model, device, _precision(dtype, model.device, task) if dtype else None)
+        _check_loaded(model, device, _precision(dtype, model.device, precision_for) if dtype else None)
         return model, model_name(model)
     if model is not None and not isinstance(model, str | os.PathLike):
         hint = "; pass the network inside it, model.module" if hasattr(model, "module") else ""
@@ -82,9 +134,11 @@ def get_model(
 
     networks = _networks if keep else ModelCache(1, _version)
     device = choose_device(device)
-    options: dict[str, Any] = {"dtype": _precision(dtype, device, task), "local_files_only": offline}
+    options: dict[str, Any] = {"dtype": _precision(dtype, device, precision_for), "local_files_only": offline}
     if model is None:
-        return networks.get_default(device, fallback, warn, default, **options)
+        if default.offline is not None:
+            return networks.get_default(device, default.offline, warn, default.model, **options)
+        model = default.model
     if isinstance(model, str) and is_name(model):
         return networks.get(model, device, **options), get_entry(model).name
     name = os.path.expanduser(model)  # noqa: PTH111  # a Path would drop the ./ of ./name
@@ -97,15 +151,17 @@ def get_estimator(
     *,
     dtype: Dtype = None,
     offline: bool = False,
-    default: Auxiliary = V3,
+    default: str = DEFAULTS["flow"].model,
 ) -> tuple[Estimator, str]:
     """Do as `get_model` for flow, whose default is the fast head, and where baselines such as DIS count too."""
     if model is None and _precision(dtype, choose_device(device), "flow") == PixelFlow.dtype:
-        return pixel_flow(choose_device(device), default), default.flow_model
+        for release in RELEASES.values():
+            if release.flow_model == default:
+                return pixel_flow(choose_device(device), release), default
     is_baseline = is_peer(model) if isinstance(model, str) else hasattr(model, "settings")
     if not is_baseline:
-        named = cast(Model, default.flow_model if model is None else model)
-        net, name = get_model(named, device, dtype=dtype, offline=offline, task="flow")
+        named = cast(Model, default if model is None else model)
+        net, name = get_model(named, device, dtype=dtype, offline=offline, precision_for="flow")
         return prepared_for("flow", net, name)
     if dtype not in (None, "float32", torch.float32):
         raise ValueError(f"dtype={dtype!r} applies only to Midway checkpoints, not to baselines; leave it out")
@@ -121,16 +177,6 @@ def prepared_for(task: str, net: MidwayNetwork, name: str, **options: Any) -> tu
     """
     view = with_default_head(net, task, **options)
     return view, name if view is net else name_with_default_heads(view, name)
-
-
-def segmentation_default(head: str | os.PathLike[str] | None) -> str:
-    """Return the default checkpoint of `segment`. A saved head stays on the default that it was fitted on."""
-    if head is None:
-        return DEFAULT_CHECKPOINT
-    from midway_hub.hub.credits import read_credits
-
-    origins = read_credits(Path(head).expanduser())  # the first is the network that saved it
-    return V3.full_model if origins and origins[0].name == V3.full_model else V2.full_model
 
 
 def with_head(

@@ -21,8 +21,9 @@ from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.trackers import ObjectTracker
 from midway_hub.inference.tracking import query_positions
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
-from midway_hub.models.auxiliary import V2, Auxiliary, auxiliary_of
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.segmentation.labels.prompts import ObjectMask, Planes, read_stored_ids
 from midway_hub.tracking.object_detection import is_scattered
 from midway_hub.tracking.object_prompts import Prompt, checked_mask, load_sam
@@ -243,7 +244,7 @@ def propagate_mask(
     *,
     device: torch.device | str,
     model: str,
-    auxiliary: Auxiliary = V2,
+    auxiliary: Release = FIRST_RELEASE,
 ) -> Iterator[SegmentationResult]:
     """Propagate the mask of the first frame with any encoder function and protocol; by default, on every frame.
 

@@ -27,7 +27,7 @@ from midway_hub.hub.local_files import is_segmenter, segmenter_folder
 from midway_hub.inference.flow import FlowOptions, predict_pairs
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import carry_between, keyframe_interval
-from midway_hub.inference.loading import Device, Dtype, Estimator, Model, get_model, is_network
+from midway_hub.inference.loading import Device, Dtype, Estimator, Model, is_network, model_for
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.inference.writers import OVERLAY, Facts, joined_notes, numbered_files, write_label_video
@@ -105,7 +105,7 @@ def get_motion_model(
         ValueError: They ask to train a loaded network.
     """
     if not uses_segmenter(model, options):
-        return get_model(model, device, dtype=dtype, offline=offline, warn=warn)
+        return model_for("segment_motion", model, device=device, dtype=dtype, offline=offline, warn=warn)
     if options.method is not None:
         raise ValueError(f"method={options.method!r} does not apply to a segmenter; leave it out")
     if dtype not in (None, "float32", torch.float32):

@@ -8,13 +8,12 @@ import numpy as np
 import torch
 
 from midway_hub.inference.inputs import read_frame
-from midway_hub.inference.loading import Device, Dtype, Model, get_model, prepared_for
+from midway_hub.inference.loading import Device, Dtype, Model, get_model, model_for, prepared_for
 from midway_hub.inference.results import SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.media.clip import size_of
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.heads import IGNORE
-from midway_hub.registry import FLOW_MODEL
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
 from midway_hub.tracking.object_flow import ObjectFlow
 from midway_hub.tracking.object_prompts import Prompt, PromptSegmenter, load_sam
@@ -51,7 +50,7 @@ class PointTracker(BasePointTracker):
         offline: bool = False,
         bgr: bool = False,
     ) -> None:
-        net, self._model = get_model(model, device, dtype=dtype, offline=offline, task="flow", fallback=FLOW_MODEL)
+        net, self._model = model_for("track", model, device=device, dtype=dtype, offline=offline, precision_for="flow")
         if method == "flow":
             net, self._model = prepared_for("flow", net, self._model)
         self._options = TrackOptions(method=method, when_lost=when_lost, keyframes=keyframes).for_network(net)
@@ -113,7 +112,7 @@ class ObjectTracker:
         bgr: bool = False,
     ) -> None:
         short_side(size)
-        self._net, self._model = get_model(model, device, dtype=dtype, offline=offline)
+        self._net, self._model = model_for("propagate", model, device=device, dtype=dtype, offline=offline)
         self._flow = ObjectFlow(get_model(auxiliary_of(self._net).flow_model, self._net.device)[0])
         self._size = size
         self._offline = offline

@@ -12,6 +12,7 @@ from midway_hub.media.drawing import INK, PAPER, font_for
 from midway_hub.media.files import IrregularFileError
 from midway_hub.media.picture_files import opened_picture, upright, upright_pixels
 from midway_hub.models.heads import IGNORE
+from midway_hub.registry import DEFAULT_CHECKPOINT
 
 _LOSSLESS = ("BMP", "PNG", "PPM", "TIFF")  # no GIF: writers sort its colours, which changes the numbers
 _MANY = 64
@@ -252,7 +253,8 @@ def classes_note(classes: Sequence[str]) -> str | None:
         return None
     return (
         f"This model knows only the classes of synthetic scenes: planes ({', '.join(WORLD_PLANES)}) and flat shapes "
-        f"({', '.join(WORLD_SHAPES)}). Its labels are not meaningful on real footage; use midway_dinov2_v3 for that."
+        f"({', '.join(WORLD_SHAPES)}). Its labels are not meaningful on real footage; "
+        f"use {DEFAULT_CHECKPOINT} for that."
     )
 
 

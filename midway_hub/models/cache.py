@@ -13,7 +13,7 @@ import torch
 
 import midway_hub
 from midway_hub._utils.warnings import warn_user
-from midway_hub.registry import DEFAULT_CHECKPOINT, get_entry, is_name
+from midway_hub.registry import get_entry, is_name
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
@@ -54,7 +54,7 @@ class ModelCache:
         device: torch.device,
         fallback: str,
         warn: Callable[[str], None],
-        default: str = DEFAULT_CHECKPOINT,
+        default: str,
         **options: Any,
     ) -> tuple[MidwayNetwork, str]:
         """Return the default network and its name; as long as it cannot be downloaded, warn and return `fallback`."""

@@ -43,10 +43,20 @@ class LoadReport:
     kind: str = ""
     name: str = ""
 
+    @property
+    def is_local(self) -> bool:
+        """Whether `name` is a path."""
+        return self.kind in ("directory", "file")
+
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "seconds": 0.0}  # so that caches which hash a pickle, as `datasets.map` does, are reused
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         # Pickles of earlier releases have the kind and the name only in `source`
-        parts = re.match(r"(?P<kind>registry name|Hub repo|\w+) (?P<name>.*)", state["source"], re.DOTALL)
-        vars(self).update({"heads": {}, **(parts.groupdict() if parts else {}), **state})
+        vars(self).update({"heads": {}, **split_source(state["source"]), **state})
+
+
+def split_source(source: str) -> dict[str, str]:
+    """Return the `kind` and the `name` in the `source` of a report; empty for any other text."""
+    parts = re.match(r"(?P<kind>registry name|Hub repo|directory|file|encoder) (?P<name>.*)", source, re.DOTALL)
+    return parts.groupdict() if parts else {}

@@ -4,7 +4,8 @@ A saved head is a folder with `model.safetensors`, whose keys are those of a who
 
 - `flow_head` or `segmentation_head`: the head's configuration;
 - `head_normalisation`: the mean and standard deviation of the frames that it was trained on;
-- `reads`: the hashes of the encoder, dynamics and decoder whose features it reads; empty for a pixel-only head.
+- `reads`: the hashes of the encoder, dynamics and decoder whose features it reads; empty for a pixel-only head;
+- `model`: the checkpoint that runs it unless another is named.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from midway_hub.hub.local_files import beside
 from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import CONFIG, HEAD_TYPE, INDEX, WEIGHTS, read_object, stored_type, weight_files
 from midway_hub.media.files import some_of, whole_file, write_json
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.heads.base import Head, build_head, head_config
 from midway_hub.models.states import below, stored_form
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
@@ -158,8 +160,11 @@ def write_head(net: MidwayNetwork, task: str, directory: Path) -> None:
     check_head_folder(directory)
     head = net.heads[task]
     trunk = Trunk.of_network(net)
+    report = net.load_report
     config = {
         "model_type": HEAD_TYPE,
+        # A head is shared, and a path would mean nothing on another machine.
+        "model": auxiliary_of(net).full_model if report is None or report.is_local else report.name,
         f"{task}_head": head.config.to_dict(),
         "head_normalisation": {task: trunk.head_normalisation(task).to_dict()},
         "reads": trunk.hashes(task, head.config.requires),

@@ -8,11 +8,11 @@ from torch import Tensor
 
 from midway_hub import registry
 from midway_hub.media.files import hash_file
-from midway_hub.models.auxiliary import V2, Auxiliary
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.all_pairs import AllPairsHead, AllPairsHeadConfig
 from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.layers.initialisation import SkipMetaInitialisation
+from midway_hub.registry import FIRST_RELEASE, Release
 
 NO_ENCODER = FeatureInfo(
     embed_dim=0, depth=0, patch_size=1, num_channels=3, levels=(), motion_dim=0, backward=False, decoder_dim=None
@@ -20,7 +20,7 @@ NO_ENCODER = FeatureInfo(
 
 
 class PixelFlow:
-    """What a `FlowEstimator` needs of an `Auxiliary`'s flow model. Frames have ImageNet's normalisation.
+    """What a `FlowEstimator` needs of a `Release`'s flow model. Frames have ImageNet's normalisation.
 
     Raises:
         OSError: The bundled weights are missing or damaged.
@@ -29,7 +29,7 @@ class PixelFlow:
     dtype = torch.float32
     config = NO_ENCODER
 
-    def __init__(self, device: torch.device, auxiliary: Auxiliary = V2) -> None:
+    def __init__(self, device: torch.device, auxiliary: Release = FIRST_RELEASE) -> None:
         entry = registry.get_entry(auxiliary.flow_head)
         file = registry.bundled_folder(entry) / "model.safetensors"
         if hash_file(file) != entry.sha256:
@@ -55,6 +55,6 @@ class PixelFlow:
 
 @cache
 @torch.inference_mode(False)
-def pixel_flow(device: torch.device, auxiliary: Auxiliary = V2) -> PixelFlow:
+def pixel_flow(device: torch.device, auxiliary: Release = FIRST_RELEASE) -> PixelFlow:
     """Return the head on a device, where it is loaded once."""
     return PixelFlow(device, auxiliary)

@@ -1,4 +1,6 @@
-"""The names of the default checkpoints, of external encoders and of flow baselines."""
+"""Which checkpoint each task uses by default, and the names of external encoders and of flow baselines."""
+
+from dataclasses import dataclass
 
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_STD = (0.229, 0.224, 0.225)
@@ -10,15 +12,75 @@ class RegisteredName(str):
     __slots__ = ()
 
 
+@dataclass(frozen=True)
+class Release:
+    """Networks that were trained on the same images, and that the video tasks run together.
+
+    Attributes:
+        flow_model: The checkpoint whose flow links keyframes, follows objects and finds moving ones.
+        flow_head: Its head, which reads only pixels.
+        full_model: The checkpoint that does every task. Its flow head is that one, finetuned to read features too.
+        point_tracker: The file of the point tracker's weights, in the package.
+    """
+
+    flow_model: str
+    flow_head: str
+    full_model: str
+    point_tracker: str
+
+
+@dataclass(frozen=True)
+class Default:
+    """The checkpoint of a task if none is named, and the one that stands in while that cannot be downloaded."""
+
+    model: str
+    offline: str | None = None
+
+
 TOY_MODEL: str = RegisteredName("midway_pico")  # tiny, offline, and trained on synthetic scenes
-DEFAULT_CHECKPOINT: str = RegisteredName("midway_dinov2_v3")  # does every task on real footage
-FLOW_MODEL: str = RegisteredName("midway_pico_flow_v3")  # the default for flow, which is faster
-# The default of `embed`, `motion`, `embed_clip` and `classify`. It is fixed, to keep stored vectors comparable.
-EMBEDDING_MODEL: str = RegisteredName("midway_dinov2_v2")
+
+RELEASES = {  # oldest first; a released row never changes
+    "v2": Release(
+        flow_model=RegisteredName("midway_pico_flow_v2"),
+        flow_head="all_pairs_flow_head",
+        full_model=RegisteredName("midway_dinov2_v2"),
+        point_tracker="weights/point_tracker/model.safetensors",
+    ),
+    "v3": Release(
+        flow_model=RegisteredName("midway_pico_flow_v3"),
+        flow_head="all_pairs_flow_head_v3",
+        full_model=RegisteredName("midway_dinov2_v3"),
+        point_tracker="weights/point_tracker_v3/model.safetensors",
+    ),
+}
+FIRST_RELEASE = RELEASES["v2"]  # also that of networks and files that name none
+CURRENT = [*RELEASES.values()][-1]
+
+FULL_DEFAULT = Default(CURRENT.full_model, offline=TOY_MODEL)
+DEFAULTS = {
+    "flow": Default(CURRENT.flow_model),  # also of `live`, `adapt-flow` and `fit-video`
+    "segment": FULL_DEFAULT,
+    "propagate": FULL_DEFAULT,
+    "segment_motion": FULL_DEFAULT,
+    "index": FULL_DEFAULT,
+    "pca": FULL_DEFAULT,
+    "perturb": FULL_DEFAULT,
+    "track": Default(CURRENT.full_model, offline=CURRENT.flow_model),
+    "app": Default(CURRENT.full_model, offline=CURRENT.flow_model),  # also of `demo`
+    # Also of `mh.motion`, `embed_clip` and `classify`. It is fixed, to keep stored vectors comparable.
+    "embed": Default(RELEASES["v2"].full_model, offline=TOY_MODEL),
+    # Also of the commands `motion` and `trajectories`. It is fixed, because programs rely on its shapes.
+    "features": Default(TOY_MODEL),
+}
+
+DEFAULT_CHECKPOINT = CURRENT.full_model
+FLOW_MODEL = DEFAULTS["flow"].model
+EMBEDDING_MODEL = DEFAULTS["embed"].model
+ALL_PAIRS_HEAD = RELEASES["v2"].flow_head
+ALL_PAIRS_HEAD_V3 = RELEASES["v3"].flow_head
+
 MOTION_MODEL = "midway_dinov2_small"  # the encoder and the dynamics of midway_dinov2
 FLOW_HEAD = "affine_flow_head"  # of midway_dinov2; it reads pixels only
-ALL_PAIRS_HEAD = "all_pairs_flow_head"  # of midway_pico_flow_v2; it reads pixels only
-ALL_PAIRS_HEAD_V3 = "all_pairs_flow_head_v3"  # of midway_pico_flow_v3; the same architecture
 SEGMENTATION_HEAD = "coco_segmentation_head"  # 27 classes of real scenes; it reads DINOv2-small
 MOTION_SEGMENTER = "motion_segmenter_pico"  # bundled, but no `MidwayNetwork`, and so without an entry
 
@@ -26,8 +88,14 @@ TASKS = ("features", "motion", "flow", "segmentation")
 HEAD_TASKS = ("flow", "segmentation")  # the tasks that a head does
 FLOW_BASELINES = ("dis", "raft_large", "raft_small")  # flow estimators of other libraries, beside `ptlflow:NAME`
 
+_SUPERSEDED = [
+    name
+    for release in RELEASES.values()
+    for name in (release.full_model, release.flow_model)
+    if all(name != default.model for default in DEFAULTS.values())
+]
 RECOMMENDED = (DEFAULT_CHECKPOINT, FLOW_MODEL, "midway_vits_bdd100k")  # as in the README
-PREDECESSORS = ("midway_dinov2", MOTION_MODEL, "midway_vits_flow", "midway_pico_flow", "midway_pico_flow_v2")
+PREDECESSORS = ("midway_dinov2", MOTION_MODEL, "midway_vits_flow", "midway_pico_flow", *_SUPERSEDED)
 TOYS = (TOY_MODEL, "midway_pico_fast", "midway_pico_synthetic", "midway_pico_untrained")
 
 COMPLETED = {

@@ -17,6 +17,7 @@ from midway_hub.inference.jobs.arrays import ArrayJob, Settings
 from midway_hub.inference.jobs.merging import STATE, merge_outputs
 from midway_hub.inference.jobs.records import claim_folder, recorded_request
 from midway_hub.inference.jobs.runner import Extraction, Progress
+from midway_hub.inference.stored_models import name_to_store
 from midway_hub.media.clip import Reading
 from midway_hub.media.files import no_empty_folder, read_json
 from midway_hub.media.outputs import output_folder
@@ -75,7 +76,14 @@ def build_index(
     with no_empty_folder(folder):
         paths_by_name = {source.name: str(source.paths[0]) for source in sources.items}
         request = {**settings.request, **job.request}
-        claim_folder(output_folder(folder), RECORD, paths_by_name, request, overwrite=overwrite)
+        claim_folder(
+            output_folder(folder),
+            RECORD,
+            paths_by_name,
+            request,
+            overwrite=overwrite,
+            model=model or name_to_store(net),
+        )
         parts = ArrayJob(job, settings, sources, folder / PARTS, overwrite=overwrite)
         result = parts.run(rank=rank, world_size=world_size, progress=progress)
 

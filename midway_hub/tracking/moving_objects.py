@@ -147,8 +147,8 @@ class MovingObjectModel:
     ceiling: float = math.inf  # of the regression's predictions
 
     @classmethod
-    def fit(cls, frames: Sequence[Appearance], saliencies: Sequence[Tensor], *, keep_slow_parts: bool = False) -> Self:
-        """Fit to some frames of a video and their `MotionCues.saliency`; `keep_slow_parts` sets a `ceiling`."""
+    def fit(cls, frames: Sequence[Appearance], saliencies: Sequence[Tensor]) -> Self:
+        """Fit to some frames of a video and their `MotionCues.saliency`."""
         saliency = F.interpolate(torch.stack(list(saliencies))[:, None], frames[0].classes.shape[1:], mode="bilinear")
 
         # Ridge regression from the features of a patch to the saliency inside it
@@ -171,8 +171,6 @@ class MovingObjectModel:
         is_moving = scores > threshold
         if not (threshold > 0 and saliency[:, 0][is_moving].mean() > MIN_SALIENCY):
             return replace(model, threshold=math.inf)
-        if not keep_slow_parts:
-            return replace(model, threshold=threshold)
 
         # The fastest parts of a body would raise the threshold above its slower parts, so they count as typical ones.
         typical = torch.stack([*map(model._regression, frames)])[is_moving].median()

@@ -15,7 +15,6 @@ from torch import Tensor
 from midway_hub._utils.parallel import interruptible, parallel_map
 from midway_hub._utils.progress import Progress
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.models.auxiliary import V2, auxiliary_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.background import Background
 from midway_hub.tracking.moving_objects import CELL, Appearance, MotionCues, MovingObjectModel
@@ -162,8 +161,7 @@ class MovingSection:
             self._progress("learning", len(appearances), len(cues))
 
         saliencies = [each.saliency for each in cues.values()]
-        keep_slow_parts = auxiliary_of(self._net) != V2  # earlier checkpoints keep their masks
-        return MovingObjectModel.fit([*appearances.values()], saliencies, keep_slow_parts=keep_slow_parts), appearances
+        return MovingObjectModel.fit([*appearances.values()], saliencies), appearances
 
     def _encode(self, position: int) -> Appearance:
         pixels = self._net.image_processor.normalisation(resize_image(self._frames[position], self._input_size))

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from midway_hub._utils.parallel import parallel_map
 from midway_hub._utils.transfer import to_device
-from midway_hub.models.auxiliary import V2, Auxiliary
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.point_candidates import Points
 from midway_hub.tracking.point_features import CarriedFeatures, FeatureMap
@@ -76,7 +76,7 @@ class OnlineTracker:
         *,
         encoder: MidwayNetwork | None = None,
         when_lost: str = "search",
-        auxiliary: Auxiliary = V2,
+        auxiliary: Release = FIRST_RELEASE,
     ) -> None:
         self.size = size
         self.number = -1

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from safetensors.torch import load
 from torch import Tensor, nn
 
-from midway_hub.models.auxiliary import V2, Auxiliary
+from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.tracking.patch_matching import MIN_LOGIT
 from midway_hub.tracking.point_candidates import CANDIDATE_CUES, CANDIDATES, POINT_CUES
 
@@ -86,7 +86,7 @@ class PointNetwork(nn.Module):
 
 
 @cache
-def bundled_network(device: torch.device, auxiliary: Auxiliary = V2) -> PointNetwork:
+def bundled_network(device: torch.device, auxiliary: Release = FIRST_RELEASE) -> PointNetwork:
     """Return a trained network."""
     with torch.device("meta"):
         network = PointNetwork()

@@ -75,5 +75,5 @@ def test_slow_parts_count_beside_fast_ones():
     frame = Appearance(features, torch.stack([body, 1 - body]), pixels)
 
     saliency = sum(speed * part for speed, part in zip((0.25, 0.45, 0.45, 1.0), parts, strict=True))
-    model = MovingObjectModel.fit([frame], [saliency], keep_slow_parts=True)
+    model = MovingObjectModel.fit([frame], [saliency])
     assert torch.equal(F.avg_pool2d(model.soft_mask(frame), 2)[0, 0] > 0.5, body > 0)

@@ -322,21 +322,21 @@ def reproduce_tracker(
 
     Example: reproduce-tracker --photographs data/photographs
     """
-    from midway_hub.models.auxiliary import V2, V3
+    from midway_hub.registry import FIRST_RELEASE, RELEASES
     from midway_hub.training.data.collages.materials import Materials
     from midway_hub.training.tracker.training import TrackerSettings, train_tracker
 
     # An earlier release may have prepared the data, or started the folder.
     settings = TrackerSettings.for_folder(out)
-    is_earlier = settings.encoder == V2.full_model
+    release = next((each for each in RELEASES.values() if each.full_model == settings.encoder), FIRST_RELEASE)
+    is_earlier = settings.encoder == FIRST_RELEASE.full_model
     if things is None and (is_earlier or (EARLIER_TRACKER_THINGS.is_dir() and not TRACKER_THINGS.is_dir())):
         things = EARLIER_TRACKER_THINGS
     materials = Materials(photographs, things) if things else Materials(photographs, TRACKER_THINGS, THING_CLASSES)
 
     with console.step_bars() as bars:
         weights = train_tracker(materials, out, settings, progress=bars)
-    bundled = (V2 if is_earlier else V3).point_tracker
-    console.say(f"{weights}: to track with it, copy it to midway_hub/{bundled}")
+    console.say(f"{weights}: to track with it, copy it to midway_hub/{release.point_tracker}")
 
 
 @command(more, panel="More")

@@ -15,14 +15,14 @@ from PIL import Image, ImageDraw
 
 from midway_hub import MidwayNetwork, propagate
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL
+from midway_hub.inference.stored_models import DAMAGE, StoredModel
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.drawing import strip
 from midway_hub.media.files import read_json
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.models.auxiliary import V2
 from midway_hub.models.global_state import quiet_loading
-from midway_hub.registry import DEFAULT_CHECKPOINT
+from midway_hub.models.load_report import split_source
 from midway_hub.tracking.object_prompts import SAM, SAM_SIDE, load_sam, sam_folder, sam_input
 from midway_hub.tracking.regions import as_image, box_extent, box_of
 from midway_hub.training.data.sources.videos import hash_files
@@ -102,14 +102,14 @@ class BoxTracker:
     track: Callable[[list[np.ndarray], np.ndarray], Boxes]
 
 
-def default_model(out: Path | None) -> str:
-    """Return the default checkpoint, or the former one for a folder of results that was started with it."""
+def model_of_results(out: Path | None) -> StoredModel | None:
+    """Return the model that a folder of results was started with."""
     if out is not None:
-        with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # `evaluate` reports a damaged record
-            trackers = read_json(out.expanduser() / CONFIGURATION)["measured"].values()
-            if any(settings.get("weights") == f"registry name {V2.full_model}" for settings in trackers):
-                return V2.full_model
-    return DEFAULT_CHECKPOINT
+        with suppress(*DAMAGE):  # `evaluate` reports it
+            for settings in read_json(out.expanduser() / CONFIGURATION)["measured"].values():
+                if name := split_source(settings.get("weights", "")).get("name"):
+                    return StoredModel(name)
+    return None
 
 
 def make_tracker(name: str, net: MidwayNetwork) -> BoxTracker:

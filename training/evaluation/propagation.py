@@ -21,12 +21,13 @@ from midway_hub.media.drawing import strip
 from midway_hub.media.files import whole_file
 from midway_hub.media.labels import label_map, object_numbers
 from midway_hub.models import encoders
-from midway_hub.models.auxiliary import V2, Auxiliary, auxiliary_of
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.devices import checked_device
 from midway_hub.models.encoders.conv import ConvNetwork
 from midway_hub.models.encoders.libraries import ANY_SIZE, load_timm
 from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.processing.processor import normalisation
+from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.segmentation.labels.prompts import ObjectMask
 from midway_hub.tracking.propagation import (
     Encoder,
@@ -76,7 +77,7 @@ class MeasuredEncoder:
     device: torch.device
     keyframes: int = 1  # see `propagate_by_keyframes`
     tracker: MidwayNetwork | None = None  # if set, `propagate` runs with it instead of the protocol
-    auxiliary: Auxiliary = V2  # whose flow links the keyframes
+    auxiliary: Release = FIRST_RELEASE  # whose flow links the keyframes
 
     def on_keyframes(self, interval: int) -> Self:
         """Return the encoder that runs on keyframes only, as in `midway-hub propagate`."""

@@ -50,7 +50,7 @@ class TrackerSettings:
     steps: int = 250  # per round
     batch_size: int = 96  # tracks
     lr: float = 5e-3  # it decays linearly in the second half
-    encoder: str = DEFAULT_CHECKPOINT  # the flow is that of its `Auxiliary`
+    encoder: str = DEFAULT_CHECKPOINT  # the flow is that of its `Release`
 
     def __post_init__(self) -> None:
         for name in ("clips", "rounds", "rollouts", "points", "steps", "batch_size"):

@@ -362,10 +362,15 @@ def names_a_file(output: Path) -> bool:
     return suffix[1:] in FILE_FORMATS
 
 
-def output_of(name: str, folder: Path, format: Format) -> Path:
+def output_of(name: str, folder: Path, format: str) -> Path:
     """Return the path of the output for a source of that name."""
     below, slash, last = name.rpartition("/")
     return folder / (below + slash + fitting(last, f".{format}", folder))
+
+
+def outputs_of(sources: Sources, folder: Path, format: str) -> Iterator[Path]:
+    """Yield the paths of the sources' outputs. The folder may also have those of other sources and models."""
+    return (output_of(source.name, folder, format) for source in sources.items)
 
 
 def _describe_files(source: Source) -> list[dict[str, int | str]]:

@@ -11,13 +11,14 @@ import numpy as np
 from midway_hub._utils.reuse import describe_mismatch
 from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays, read_metadata
 from midway_hub.inference.features import FeatureOptions, feature_processor
-from midway_hub.inference.jobs.arrays import ArrayJob, Extractor, Settings, output_of
+from midway_hub.inference.jobs.arrays import ArrayJob, Extractor, Settings, output_of, outputs_of
 from midway_hub.inference.jobs.features import FeatureExtractor
 from midway_hub.inference.jobs.merging import STATE, merge_outputs, table_receipt
 from midway_hub.inference.jobs.provenance import as_metadata
 from midway_hub.inference.jobs.records import OutputExistsError
 from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.inference.sizes import Size
+from midway_hub.inference.stored_models import StoredModel, model_of_files
 from midway_hub.media.clip import ALL_FRAMES, Reading
 from midway_hub.media.files import need_folder, some_of
 from midway_hub.media.sources import Source, Sources, StrPath, find_table_sources
@@ -88,6 +89,14 @@ def check_table(path: Path) -> None:
         )
     need_folder(path)
     import pyarrow.parquet  # noqa: F401
+
+
+def model_of_table(table: Path, inputs: Sequence[StrPath], *, clips: bool) -> StoredModel | None:
+    """Return the model that made a table's parts for some inputs; without any parts, the one that made the table."""
+    parts = table.with_suffix(PARTS_SUFFIX)
+    if not parts.is_dir():
+        return model_of_files([table])
+    return model_of_files(outputs_of(find_table_sources(inputs, clips=clips), parts, "safetensors"))
 
 
 def run_embedding_job(

@@ -20,6 +20,7 @@ from midway_hub.inference.jobs.records import LOOK, claim_sources, recorded_sour
 from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.jobs.truncation import is_readable
 from midway_hub.inference.results import FlowResult
+from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.files import read_json, write_json
@@ -254,6 +255,7 @@ class FlowJob:
             receipts | {name: task.receipt for name, task in tasks.items()},
             self.request | ({LOOK: self._look} if self._draws else {}),
             overwrite=self.overwrite,
+            model=name_to_store(self.net),
             others=[name for name in self._units if name not in tasks],
             unprocessed=[name for name, task in tasks.items() if not task.output.exists()],
             further=dict.fromkeys(lists, BY_PAIR),

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, without_identity
+from midway_hub.inference.stored_models import MODEL
 from midway_hub.media.files import changes, differences, need_keys, read_json, some_of, write_json
-from midway_hub.registry import TOY_MODEL
 
 if TYPE_CHECKING:
     from midway_hub.inference.jobs.receipts import Receipt
@@ -33,6 +33,7 @@ def claim_folder(
     request: Mapping[str, Any],
     *,
     overwrite: bool,
+    model: str | None = None,
     identity: Mapping[str, Any] | None = None,
     others: Collection[str] = (),
     copies: Collection[str] = (),
@@ -43,6 +44,7 @@ def claim_folder(
     Args:
         made_of: A fingerprint of each input, by name. A later run may add inputs.
         request: What the files depend on besides these, as plain data.
+        model: The name that a later run loads if it is given none. It is not compared.
         identity: As `midway_hub._utils.reuse` describes it.
         others: Names of the inputs that other processes record, perhaps at this moment. `overwrite` keeps them.
         copies: Names of the inputs that are the recorded ones if their `identity` is, whatever their fingerprint.
@@ -55,6 +57,8 @@ def claim_folder(
 
     file = folder / record
     contents: dict[str, Any] = {"request": dict(request), "sources": dict(made_of), IDENTITY: dict(identity or {})}
+    if model is not None:
+        contents[MODEL] = model
     with WeakFileLock(folder / f".{record}.lock") if others else nullcontext():
         if overwrite:
             write_json(file, _with_others(contents, file, others) | {OVERWRITTEN: True})
@@ -78,6 +82,7 @@ def claim_sources(
     request: Mapping[str, Any],
     *,
     overwrite: bool,
+    model: str | None,
     others: Collection[str],
     unprocessed: Collection[str],
     further: Mapping[str, str] | None = None,
@@ -105,6 +110,7 @@ def claim_sources(
         {**(further or {}), **made_of},
         without_identity(request),
         overwrite=overwrite,
+        model=model,
         identity={**request.get(IDENTITY, {}), "files": files},
         others=others,
         copies=[
@@ -152,22 +158,6 @@ def recorded_request(folder: Path, record: str) -> dict[str, Any]:
     with suppress(OSError, ValueError, TypeError):
         return dict(read_json(folder / record, keys=("request",))["request"])
     return {}
-
-
-def recorded_default(folder: Path, record: str) -> str | None:
-    """Return which default checkpoint, of this or an earlier release, fits the configuration in a folder's record.
-
-    No network is loaded, so the weights may still differ. A folder without a record gives None.
-    """
-    from midway_hub.models.auxiliary import V2, VERSIONS
-
-    if not (folder / record).is_file():
-        return None
-    with suppress(OSError, ValueError, KeyError, TypeError):  # an older record; or damage, which `claim_folder` reports
-        stored = read_json(folder / record)
-        config = (stored[IDENTITY] or stored["request"][IDENTITY])["network"]["config"]  # an index has it in the latter
-        return TOY_MODEL if config["encoder"] is None else VERSIONS[config["flow_head"]["auxiliary"]].full_model
-    return V2.full_model
 
 
 def recorded_sources(folder: Path, record: str) -> dict[str, str]:

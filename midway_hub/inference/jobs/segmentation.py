@@ -19,6 +19,7 @@ from midway_hub.inference.keyframes import keyframe_interval
 from midway_hub.inference.labels import SegmentOptions, caps_size
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.segmentation import predict_clips
+from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import write_label_image, write_label_video
 from midway_hub.media.clip import Clip, Reading
 from midway_hub.media.outputs import output_folder
@@ -196,6 +197,7 @@ class LabelJob:
             receipts,
             self.request,
             overwrite=self.overwrite,
+            model=name_to_store(self.net),
             others=[name for name in self.names if name not in receipts],
             unprocessed=[task.source.name for task in pending if not task.output.exists()],
         )

@@ -7,8 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
-from midway_hub.cli.options import Device
-from midway_hub.registry import DEFAULT_CHECKPOINT
+from midway_hub.cli.options import Device, PrecisionRuntime
+from midway_hub.registry import DEFAULTS
 from midway_hub.tracking.propagation_protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
 from midway_hub.training.commands._common import command, parsed_options
 from midway_hub.training.commands.evaluating.group import app
@@ -121,7 +121,10 @@ def objects(
     model: Annotated[
         str | None,
         typer.Option(
-            "--model", "-m", help="Checkpoint: name, Hub repo, folder or file.", show_default=DEFAULT_CHECKPOINT
+            "--model",
+            "-m",
+            help="Checkpoint: name, Hub repo, folder or file.",
+            show_default=DEFAULTS["propagate"].model,
         ),
     ] = None,
     trackers: Annotated[
@@ -139,16 +142,18 @@ def objects(
 
     Examples: evaluate objects --root /data/objects --trackers tracker,csrt -o results/objects
     """
+    from midway_hub.inference.stored_models import StoredModel
     from midway_hub.training.evaluation.objects import (
         BoxVideos,
-        default_model,
         evaluate_objects,
         make_tracker,
+        model_of_results,
         objects_table,
     )
 
     videos = BoxVideos(root)
-    net = place.network(model or default_model(results.out))
+    stored = model_of_results(results.out) or StoredModel(DEFAULTS["propagate"].model)  # never score the fallback
+    _, net = PrecisionRuntime(device=place.device, dtype=place.dtype).model_for("propagate", model, stored)
     methods = [make_tracker(name, net) for name in words_of(trackers)]
     with results.measuring() as options:
         result = evaluate_objects(videos, methods, **options)

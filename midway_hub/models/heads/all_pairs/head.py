@@ -12,7 +12,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from midway_hub._utils.records import TensorRecord
-from midway_hub.models.auxiliary import VERSIONS
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.all_pairs.matching import Evidence, MatchEncoder, MatchingNetwork
 from midway_hub.models.heads.all_pairs.refinement import CELL, LevelFeatures, RefinementNetwork, grey
@@ -26,6 +25,7 @@ from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, l
 from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.rules import LARGEST, SWITCH, Rule, between, one_of
 from midway_hub.models.windows import Size, pad_to, round_up
+from midway_hub.registry import RELEASES
 
 if TYPE_CHECKING:
     from midway_hub.outputs import Motion
@@ -63,7 +63,7 @@ class AllPairsHeadConfig(RecurrentHeadConfig):
         "hidden_dim": between(2, LARGEST),
         "iterations": between(1, 16),
         "refine_dim": between(2, LARGEST),
-        "auxiliary": one_of(*VERSIONS),
+        "auxiliary": one_of(*RELEASES),
     }
 
     @property

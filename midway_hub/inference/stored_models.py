@@ -1,0 +1,101 @@
+"""What folders, tables, heads and classifiers record about the model that made them, so that they continue with it.
+
+A damaged file counts as one that records nothing. The code that goes on to use it reports the damage.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from midway_hub._utils.reuse import IDENTITY
+from midway_hub.media.files import read_json
+from midway_hub.models.auxiliary import release_of_config
+from midway_hub.models.load_report import split_source
+from midway_hub.registry import RELEASES, TOY_MODEL
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
+
+MODEL = "model"  # key of the model's name, in records, heads and the metadata of files
+DAMAGE = (OSError, ValueError, KeyError, TypeError, AttributeError)  # what reading a damaged record may raise
+
+
+@dataclass(frozen=True)
+class StoredModel:
+    """The model that made a stored result.
+
+    Attributes:
+        name: Its name or path, if that was recorded.
+        matches: Tells whether a network has the recorded digest, if there is one.
+    """
+
+    name: str | None = None
+    matches: Callable[[MidwayNetwork], bool] | None = None
+
+
+def name_to_store(net: Any) -> str | None:
+    """Return the name or the absolute path that a network was loaded from; None for any other estimator."""
+    report = getattr(net, "load_report", None)
+    if report is None:
+        return None
+    return str(Path(report.name).resolve()) if report.is_local else report.name
+
+
+def model_of_record(file: Path, *, has_other_head: bool = False) -> StoredModel | None:
+    """Read the record of an output folder. With `has_other_head`, no checkpoint has the recorded digest."""
+    with suppress(*DAMAGE):
+        record = read_json(file)
+        if not has_other_head:
+            return _with_digest(record.get(MODEL), record["request"])
+
+        # Without a name, the configuration tells the defaults apart.
+        config = record.get(IDENTITY, {}).get("network", {}).get("config", {})
+        default = TOY_MODEL if config and config["encoder"] is None else release_of_config(config).full_model
+        return StoredModel(record.get(MODEL, default))
+    return None
+
+
+def model_of_files(files: Iterable[Path]) -> StoredModel | None:
+    """Read the metadata of the first that exists of some files of arrays, or tables."""
+    from midway_hub.inference.feature_files import read_metadata
+
+    for file in filter(Path.is_file, files):
+        with suppress(*DAMAGE):
+            metadata = read_metadata(file)
+            return _with_digest(split_source(metadata.get(MODEL, "")).get("name"), metadata)
+    return None
+
+
+def model_of_head(head: str | os.PathLike[str] | None, *, offline: bool) -> StoredModel | None:
+    """Read a saved head, or a checkpoint whose head is used. The errors are those of `attach_head`."""
+    if head is None:
+        return None
+    from midway_hub.hub.credits import read_credits
+    from midway_hub.hub.weight_files import CONFIG, read_object
+    from midway_hub.models.storage.resolving import resolve_part
+
+    folder = resolve_part(head, local_files_only=offline).directory
+    config = read_object(folder / CONFIG)
+    if isinstance(config.get(MODEL), str):
+        return StoredModel(config[MODEL])
+
+    # Without a name, it is the default that the credits or the flow head point to.
+    defaults = {release.full_model for release in RELEASES.values()}
+    credited = (origin.name for origin in read_credits(folder) if origin.name in defaults)
+    return StoredModel(next(credited, release_of_config(config).full_model))
+
+
+def _with_digest(name: object, request: Mapping[str, Any]) -> StoredModel:
+    return StoredModel(name if isinstance(name, str) else None, partial(_has_digest, request["network_sha256"]))
+
+
+def _has_digest(digest: str, net: MidwayNetwork) -> bool:
+    from midway_hub.inference.jobs.provenance import network_digest
+
+    return network_digest(net) == digest
