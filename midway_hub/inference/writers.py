@@ -6,7 +6,7 @@ Each checks its paths before it asks for the first result, and returns what the 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -160,7 +160,13 @@ def write_flow_video(
 
 
 def write_flow_files(
-    result: FlowResult, files: Mapping[Path, bool], backward: Sequence[Path], *, look: FlowStyle, largest: float
+    result: FlowResult,
+    files: Mapping[Path, bool],
+    backward: Sequence[Path],
+    *,
+    look: FlowStyle,
+    largest: float,
+    keep: Container[Path] = (),
 ) -> None:
     """Write the flow of one pair to files whose paths were checked.
 
@@ -170,8 +176,11 @@ def write_flow_files(
         backward: The `backward_files`, if the result has backward flow. It is an array if any of `files` is.
         look: How images are drawn.
         largest: Displacement in pixels at which the colours saturate.
+        keep: Files to leave as they are.
     """
     for path, is_array in files.items():
+        if path in keep:
+            continue
         if is_array:
             write_flow(path, result.flow)
         else:
@@ -180,11 +189,13 @@ def write_flow_files(
         return
 
     flow_file, occlusion_file = backward
-    if any(files.values()):
-        write_flow(flow_file, result.backward)
-    else:
-        save_picture(look.colours(result.backward, largest), flow_file)
-    save_picture(Image.fromarray(np.where(result.occluded, 255, 0).astype(np.uint8)), occlusion_file)
+    if flow_file not in keep:
+        if any(files.values()):
+            write_flow(flow_file, result.backward)
+        else:
+            save_picture(look.colours(result.backward, largest), flow_file)
+    if occlusion_file not in keep:
+        save_picture(Image.fromarray(np.where(result.occluded, 255, 0).astype(np.uint8)), occlusion_file)
 
 
 def backward_files(path: Path) -> list[Path]:
@@ -214,8 +225,12 @@ def write_label_image(
     look: LabelStyle,
     *,
     labels_out: StrPath | None = None,
+    keep: Container[Path] = (),
 ) -> Facts:
-    """Write the classes of one image as colours over it (.png .jpg .webp), and as an indexed PNG at `labels_out`."""
+    """Write the classes of one image as colours over it (.png .jpg .webp), and as an indexed PNG at `labels_out`.
+
+    The files in `keep` are left as they are.
+    """
     checked_picture(out)
     if labels_out is not None and Path(labels_out).suffix.lower() != ".png":
         raise ValueError(f"unsupported extension of {labels_out}; label maps are written as .png")
@@ -224,8 +239,9 @@ def write_label_image(
     (result,) = results
     labels = np.asarray(result.labels)
     classes = result._head
-    save_picture(LabelPainter(look).draw(result.frame, labels, classes), Path(out))
-    if labels_out is not None:
+    if Path(out) not in keep:
+        save_picture(LabelPainter(look).draw(result.frame, labels, classes), Path(out))
+    if labels_out is not None and Path(labels_out) not in keep:
         save_picture(classes.label_map(labels), Path(labels_out))
     return {
         "out": str(out),
@@ -247,6 +263,7 @@ def write_label_video(
     names: Sequence[str] | None = None,
     fps: float | None = None,
     progress: Progress = no_progress,
+    keep: Container[Path] = (),
 ) -> Facts:
     """Write the classes of a clip as colours over its frames, and as label maps.
 
@@ -259,6 +276,7 @@ def write_label_video(
         names: The stems of the label maps; default: the frame numbers.
         fps: Frame rate of the video; default: the clip's timing.
         progress: Called after every frame.
+        keep: Files to leave as they are.
     """
     check_video_ending(Path(out))
     check_places(clip.files, (out, labels_out))
@@ -275,19 +293,26 @@ def write_label_video(
     with no_empty_folder(Path(labels_out or Path(out).parent)):
         if labels_out is not None:
             names = names or [f"{number:0{Classes.digits}d}" for number in clip.numbers]
-            results = with_label_maps(results, numbered_files(Path(labels_out), names, ".png", clip.files))
-        images = map(draw, results)
-        done = (
-            clip.write_video(out, images, report) if fps is None else write_video(out, images, fps=fps, progress=report)
-        )
+            results = with_label_maps(results, numbered_files(Path(labels_out), names, ".png", clip.files), keep)
+        if Path(out) in keep:
+            done = 0
+            for done, _ in enumerate(results, start=1):
+                report(done)
+        elif fps is None:
+            done = clip.write_video(out, map(draw, results), report)
+        else:
+            done = write_video(out, map(draw, results), fps=fps, progress=report)
     written = {"out": str(out), "labels": _optional_path(labels_out), "frames": done, "fps": round(fps or clip.fps, 3)}
     return {**written, **joined_notes(clip.note), **meaning}
 
 
-def with_label_maps(results: Iterable[SegmentationResult], files: Sequence[Path]) -> Iterator[SegmentationResult]:
-    """Write the label map of every result to its file, and pass the results on."""
+def with_label_maps(
+    results: Iterable[SegmentationResult], files: Sequence[Path], keep: Container[Path] = ()
+) -> Iterator[SegmentationResult]:
+    """Write the label map of every result to its file unless that is in `keep`, and pass the results on."""
     for result, file in zip(results, files, strict=True):
-        save_picture(result._head.label_map(np.asarray(result.labels)), file)
+        if file not in keep:
+            save_picture(result._head.label_map(np.asarray(result.labels)), file)
         yield result
 
 

@@ -50,6 +50,11 @@ def output_folder(path: str | os.PathLike[str]) -> Path:
     return folder
 
 
+def resumable_folder(path: Path) -> Path:
+    """Do as `output_folder`, but leave a folder that has files: it may be finished, and then needs no write access."""
+    return path if path.is_dir() and any(path.iterdir()) else output_folder(path)
+
+
 def folder_of_one_run(folder: Path, names: Iterable[str], endings: Iterable[str] = ()) -> Path:
     """Make a folder for the numbered files of one run, which replaces files of these names and deletes nothing.
 

@@ -20,7 +20,7 @@ from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.media.clip import Reading
 from midway_hub.media.files import no_empty_folder, read_json
-from midway_hub.media.outputs import output_folder
+from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
@@ -77,7 +77,7 @@ def build_index(
         paths_by_name = {source.name: str(source.paths[0]) for source in sources.items}
         request = {**settings.request, **job.request}
         claim_folder(
-            output_folder(folder),
+            resumable_folder(folder),
             RECORD,
             paths_by_name,
             request,

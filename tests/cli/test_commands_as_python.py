@@ -60,7 +60,7 @@ def call(inputs, tmp_path, monkeypatch):
 
 def same(first, second):
     if first.is_dir():
-        names = {path.name for folder in (first, second) for path in folder.glob("[!.]*") if path.suffix != ".json"}
+        names = {path.name for folder in (first, second) for path in folder.iterdir() if path.suffix != ".json"}
         return bool(names) and all(same(first / name, second / name) for name in names)
     return first.read_bytes() == second.read_bytes()
 

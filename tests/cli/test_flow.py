@@ -159,7 +159,7 @@ def test_flow_has_a_place_for_everything(tmp_path, monkeypatch, model, clip, fra
     monkeypatch.chdir(tmp_path)
     assert facts_of("flow", *frames, "-m", model)["out"] == "flow.png"
     assert facts_of("flow", clip, "--format", "npy", "--every", 4, "-m", model)["out"] == "flow"
-    assert sorted(path.name for path in (tmp_path / "flow").glob("[!.]*")) == ["00000.npy", "00004.npy", "flow.json"]
+    assert sorted(path.name for path in (tmp_path / "flow").iterdir()) == ["00000.npy", "00004.npy", "flow.json"]
 
 
 def test_every_other_frame_makes_half_the_pairs_at_half_the_rate(tmp_path, model, clip):

@@ -12,7 +12,7 @@ import midway_hub as mh
 from midway_hub.hub import FallbackWarning, WeightsUnavailableError
 from midway_hub.inference import loading
 from midway_hub.models import cache
-from midway_hub.registry import DEFAULT_CHECKPOINT, EMBEDDING_MODEL, FLOW_MODEL, TOY_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT, DEFAULTS, EMBEDDING_MODEL, TOY_MODEL
 
 IMAGE = np.zeros((32, 32, 3), np.uint8)
 
@@ -49,7 +49,7 @@ def test_threads_share_one_load(loader):
 
 
 def test_spellings_share_one_network(loader, tmp_path, monkeypatch):
-    assert network() is network(fallback=FLOW_MODEL) is network("midway_dinov2_v3")
+    assert network() is network(default=DEFAULTS["track"]) is network("midway_dinov2_v3")
     assert network("midway_vits") is network("midway_vits_bdd100k")
     monkeypatch.chdir(tmp_path)
     Path("net").mkdir()

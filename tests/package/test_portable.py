@@ -66,7 +66,7 @@ def test_jobs_resume(folder, command):
     succeed(run_cli(*line))
     assert {path: path.stat().st_mtime_ns for path in first} == first != {}
     assert [*Path("out").rglob("more*")]
-    assert not [path for path in Path("out").rglob(".*") if ".receipts" not in path.parts]
+    assert not [*Path("out").rglob(".*")]
 
 
 def test_open_index_grows(folder):

@@ -1,11 +1,14 @@
 """Inputs and comparisons for the tests of feature extraction."""
 
+import json
+import shutil
 from pathlib import Path
 
 import av
 import numpy as np
 
 from midway_hub import MidwayImageProcessor
+from midway_hub.inference.jobs.receipt_store import RECEIPTS, ReceiptStore
 
 SMALL = {"processor": MidwayImageProcessor(fit="resize", size=(64, 96))}
 
@@ -35,3 +38,20 @@ def assert_same(found: dict[str, np.ndarray], wanted: dict[str, np.ndarray]) -> 
     for name, values in wanted.items():
         assert found[name].dtype == values.dtype
         np.testing.assert_allclose(found[name], values, rtol=1e-4, atol=1e-5, err_msg=name)
+
+
+def forget_cached_receipts(folder):
+    """Make an output folder, and those inside it, look as they do from another machine."""
+    for each in Path(folder).glob("**/"):
+        ReceiptStore(each, {})._cache.unlink(missing_ok=True)
+
+
+def forget_receipts(folder):
+    """Make them look as releases without receipts left them."""
+    forget_cached_receipts(folder)
+    for journals in [*Path(folder).rglob(RECEIPTS)]:
+        shutil.rmtree(journals)
+    for file in Path(folder).rglob("*.json"):
+        record = json.loads(file.read_bytes())
+        if record.pop("receipts", None):
+            file.write_text(json.dumps(record))

@@ -9,9 +9,8 @@ from typing import get_args
 
 import torch
 
-from midway_hub._utils.launch import current_launch
 from midway_hub.inference.jobs.runner import this_process
-from midway_hub.inference.jobs.sharing import ranks_to_do
+from midway_hub.inference.jobs.sharing import may_be_alone, ranks_to_do
 from midway_hub.media.video import available_readers
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.training.configuration.text import ConfigError
@@ -142,7 +141,7 @@ class FeatureCache:
         self.folder = folder
         self.videos = find_videos(Path(config.data.path), config.data.pattern)
         self.rank, self.processes = this_process(world_size=processes)
-        self._may_be_alone = processes is None and self.processes > 1 and current_launch().launcher == "srun"
+        self._may_be_alone = self.processes > 1 and may_be_alone(None, processes)
 
     def forecast(self) -> features.Forecast:
         """Estimate the cost of writing the features; see `forecast_features`."""

@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol, cast
 
@@ -13,7 +13,6 @@ import numpy as np
 import torch
 
 from midway_hub._utils.batching import Batcher, check_batch
-from midway_hub._utils.launch import current_launch
 from midway_hub._utils.reuse import IDENTITY, describe_mismatch, files_identity, network_identity
 from midway_hub._utils.version import __version__
 from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
@@ -21,6 +20,7 @@ from midway_hub.inference.features import Rows
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import as_json, as_metadata, network_request, reading_request
+from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt
 from midway_hub.inference.jobs.records import OutputExistsError, fingerprint_files
 from midway_hub.inference.jobs.runner import (
@@ -34,11 +34,12 @@ from midway_hub.inference.jobs.runner import (
     is_finished,
     run_job,
 )
+from midway_hub.inference.jobs.sharing import may_be_alone
 from midway_hub.inference.sizes import of_one_clip
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
 from midway_hub.media.files import changes, fitting
 from midway_hub.media.finding import files_in, is_hidden
-from midway_hub.media.sources import Source, Sources, StrPath
+from midway_hub.media.sources import Source, Sources
 from midway_hub.media.video import READERS
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
@@ -154,40 +155,21 @@ class ArrayTask(Task):
     request: Mapping[str, Any]  # includes the size and time of the source's files; empty if it is finished
     conflict: str = ""  # why an existing file may be replaced only with `overwrite`
 
-
-Make = Callable[[Any, Settings, ArrayTask, Path, Report], Written]
-"""Writes one output, given the extractor, the settings, the task, the output folder and a progress report."""
-
-
-def run(
-    job: Any,
-    settings: Settings,
-    sources: Sources,
-    output: StrPath,
-    *,
-    overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Callable[[Progress], None] | None = None,
-    make: Make | None = None,
-) -> Extraction:
-    """Write one file of arrays per source; `extract_features` describes the other arguments and the errors.
-
-    Args:
-        job: An `Extractor`. With `make`, only its `request` is needed.
-        make: Writes an output in its own way, in place of storing the extractor's rows.
-
-    Returns:
-        What this process did.
-    """
-    array_job = ArrayJob(job, settings, sources, Path(output), overwrite=overwrite, make=make)
-    return array_job.run(rank=rank, world_size=world_size, progress=progress)
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Keep the receipt of a block that writes the output."""
+        if self.receipt is None:
+            yield
+            return
+        with self.receipt.writing({self.output: ""}):
+            yield
+        self.receipt.finish([self.output])
 
 
 class ArrayJob:
     """A `Job` whose outputs each record their own request, so that only those that differ are replaced.
 
-    The arguments are those of `run`. `inputs` returns all files that a source's output is made from.
+    `extract_features` describes the arguments and the errors.
     """
 
     def __init__(
@@ -198,20 +180,17 @@ class ArrayJob:
         output: Path,
         *,
         overwrite: bool,
-        make: Make | None = None,
-        inputs: Callable[[Source], Sequence[Path]] = lambda source: source.paths,
     ) -> None:
         self._extractor = extractor
         self._settings = settings
         self._sources = sources.items
         self._left_out = sources.left_out
-        self._inputs = inputs
         self.overwrite = overwrite
         self.request = as_json({**settings.request, **extractor.request})
         self.names = [source.name for source in sources.items]
-        self._make = make
         self._file = output if names_a_file(output) else None
         self.folder = output.parent if self._file else output
+        self.receipts = ReceiptStore(self.folder, self.request)
         if self._file and len(self._sources) != 1:
             raise ValueError(
                 f"the output {output} is one file, but there are {len(self._sources)} inputs; name a folder: "
@@ -222,7 +201,7 @@ class ArrayJob:
         self, *, rank: int | None, world_size: int | None, progress: Callable[[Progress], None] | None
     ) -> Extraction:
         """Do as `run_job`."""
-        if self._file and rank is None and world_size is None and current_launch().launcher == "srun":
+        if self._file and may_be_alone(rank, world_size):
             world_size = 1  # one file is nothing to share
         result = run_job(self, rank=rank, world_size=world_size, progress=progress)
         result.left_out = self._left_out
@@ -241,7 +220,7 @@ class ArrayJob:
         output = self.output_of(source)
         if self._file:  # a file that the user names is replaced, as by every other command
             return ArrayTask(source, output, None, self._request_of(source))
-        receipt = Receipt(self.folder, f"{source.name}.{self._settings.format}", self._inputs(source), self.request)
+        receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", self._inputs(source))
         if receipt.is_finished():
             return ArrayTask(source, output, receipt, {})
 
@@ -250,7 +229,13 @@ class ArrayJob:
             return ArrayTask(source, output, receipt, request)
         conflict = _difference(output, request, receipt)
         receipt.trusts_unlisted = not conflict
+        if conflict:
+            receipt.start_over()
         return ArrayTask(source, output, receipt, request, conflict)
+
+    def _inputs(self, source: Source) -> Sequence[Path]:
+        """Return all files that a source's output is made from."""
+        return source.paths
 
     def _request_of(self, source: Source) -> dict[str, Any]:
         identity = {**self.request[IDENTITY], "files": {"": files_identity(source.paths)}}
@@ -295,8 +280,6 @@ class ArrayJob:
 
     def process(self, tasks: Sequence[ArrayTask]) -> Generator[Outcome]:
         extractor = self._extractor
-        if self._make is not None:
-            return (partial(self._make, extractor, self._settings, task, self.folder) for task in tasks)
         return batched_outcomes(
             tasks, open_task=self._open, read=extractor.read, compute=extractor.compute, write=self._store
         )
@@ -320,7 +303,8 @@ class ArrayJob:
                     spool.append(name, values)
                 done += 1
                 report(done=done, total=total)
-            spool.save(task.output, self._metadata(task, frames), cast(FileFormat, task.output.suffix[1:].lower()))
+            with task.writing():
+                spool.save(task.output, self._metadata(task, frames), cast(FileFormat, task.output.suffix[1:].lower()))
         return Written(task.source, task.output, done, frames.clip.note)
 
     def _metadata(self, task: ArrayTask, frames: Frames) -> dict[str, str]:

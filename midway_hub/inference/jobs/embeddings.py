@@ -105,7 +105,12 @@ def run_embedding_job(
     """Store an extractor's `VECTORS`, `frame_indices` and `timestamps`, and merge them; `options` are for `run_job`."""
     check_table(table)
     job = ArrayJob(extractor, settings, sources, table.with_suffix(PARTS_SUFFIX), overwrite=overwrite)
-    if table.exists() and not overwrite and (reason := _what_would_be_lost(table, job, sources)):
+    if (
+        table.exists()
+        and table.stat().st_size
+        and not overwrite
+        and (reason := _what_would_be_lost(table, job, sources))
+    ):
         raise OutputExistsError(
             f"{table} exists, and {reason}; choose another name, or replace it with --overwrite (overwrite=True)"
         )
@@ -143,7 +148,9 @@ def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
     # A row can be rebuilt from its part, or from the same input with the same request
     is_same_request = not describe_mismatch(request, job.request)
     asked = {_names_of(source) for source in sources.items} if is_same_request else set()
-    others = [row.get("file", "") for row in inputs if (row.get("file"), row.get("path")) not in asked]
+    asked_files = {(file, None) for file, _ in asked}  # the tables of earlier releases have no paths
+    known = asked | asked_files
+    others = [row.get("file", "") for row in inputs if (row.get("file"), row.get("path")) not in known]
     parts = {_names_of(source)[0]: source.name for source in sources.items}
     lost = [name for name in others if not output_of(parts.get(name, name), job.folder, "safetensors").exists()]
     return f"it has the only copy of its rows for {some_of(lost)}" if lost else ""

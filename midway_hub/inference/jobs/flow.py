@@ -15,7 +15,8 @@ from midway_hub.inference.flow import FlowEstimate, FlowOptions, FrameAfterGap, 
 from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import as_json, head_request, network_request, reading_request
-from midway_hub.inference.jobs.receipts import Receipt
+from midway_hub.inference.jobs.receipt_store import ReceiptStore
+from midway_hub.inference.jobs.receipts import Receipt, describe_edits
 from midway_hub.inference.jobs.records import LOOK, claim_sources, recorded_sources
 from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.jobs.truncation import is_readable
@@ -140,7 +141,12 @@ def run_flow_job(
         result=FlowFolder(Path(out)),
     )
     ran = run_job(job, rank=rank, world_size=world_size, progress=as_steps(progress))
-    finished = {written.source: job.receipts[written.source].summary for written in ran.skipped}
+    skipped = {written.source for written in ran.skipped}
+    finished = {
+        source: summary
+        for name in job.names
+        if (source := job.source_of(name)) in skipped and (summary := job.receipts.get(name).summary)
+    }
     return replace(
         job.result,
         skipped=job.result.skipped + sum(finished[written.source]["count"] for written in ran.skipped),
@@ -202,8 +208,6 @@ class FlowJob:
     overwrite: bool
     options: FlowOptions
     result: FlowFolder  # counts pairs as they are written, also those of a clip that fails later
-    receipts: dict[Source, Receipt] = field(default_factory=dict)  # of the tasks that have been planned
-    _written: dict[Source, _Pairs] = field(default_factory=dict)  # the clip that was just written
 
     @cached_property
     def request(self) -> dict[str, Any]:
@@ -230,6 +234,10 @@ class FlowJob:
                 units[str(PurePosixPath(source.name, _pair_name(position)))] = (source, position)
         return units
 
+    @cached_property
+    def receipts(self) -> ReceiptStore:
+        return ReceiptStore(self.folder, self.request, RECORD)
+
     @property
     def names(self) -> list[str]:
         return [*self._units]
@@ -239,7 +247,6 @@ class FlowJob:
         if not tasks:
             return []
         for task in tasks.values():
-            self.receipts[task.source] = task.receipt
             if task.output.resolve() in {parent.resolve() for parent in {file.parent for file in task.receipt.inputs}}:
                 raise ValueError(f"the output would overwrite the input folder {task.output}; choose another folder")
 
@@ -247,7 +254,7 @@ class FlowJob:
         lists = {task.origin.name: task.origin for task in tasks.values() if task.pair_name}
         recorded = recorded_sources(self.folder, RECORD) if lists and not self.overwrite else {}
         whole_lists = [name for name in lists if recorded.get(name, BY_PAIR) != BY_PAIR]
-        receipts = {name: Receipt(self.folder, name, lists[name].files, self.request) for name in whole_lists}
+        receipts = {name: Receipt(self.receipts, name, lists[name].files) for name in whole_lists}
 
         claim_sources(
             self.folder,
@@ -268,22 +275,28 @@ class FlowJob:
         origin, position = self._units[name]
         inputs = origin.files if position is None else origin.pairs[position]
         selection = repr([sorted(self.suffixes.items()), self._draws and self._look])
-        receipt = Receipt(self.folder, name, inputs, self.request, selection)
+        receipt = Receipt(self.receipts, name, inputs, selection)
+        pair_name = None if position is None else _pair_name(position)
+        return FlowTask(self.source_of(name), self.folder / origin.name, receipt, origin, pair_name)
+
+    def source_of(self, name: str) -> Source:
+        """Return the clip or the pair of one of `names`."""
+        origin, position = self._units[name]
         if position is None:
-            source = Source(origin.paths, name or origin.paths[0].resolve().name, "video")
-            return FlowTask(source, self.folder / name, receipt, origin)
-        source = Source(tuple(inputs), f"{inputs[0]} and {inputs[1]}", "pair")
-        return FlowTask(source, self.folder / origin.name, receipt, origin, _pair_name(position))
+            return Source(origin.paths, name or origin.paths[0].resolve().name, "video")
+        first, second = origin.pairs[position]
+        return Source((first, second), f"{first} and {second}", "pair")
 
     def outputs(self, task: FlowTask) -> Outputs:
         if task.pair_name is not None:
             return Outputs(self._variants(task.output, task.pair_name), count=1)
-        if (pairs := self._written.pop(task.source, None)) is None:
-            with open_source(task.source, self.reading) as clip:
-                pairs = _Pairs(clip, first_frames(clip, "flow").names(), ())
+        with open_source(task.source, self.reading) as clip:
+            return self._clip_outputs(task, _Pairs(clip, first_frames(clip, "flow").names(), ()))
+
+    def _clip_outputs(self, task: FlowTask, pairs: _Pairs) -> Outputs:
         files = {path: variant for name in pairs.names for path, variant in self._variants(task.output, name).items()}
         colours = task.output / COLOURS
-        if self._draws and (colours.exists() or task.receipt.lists(colours)):  # the first releases wrote none
+        if self._draws and (colours.exists() or task.receipt.lists(colours)):
             files[colours] = ""
         return Outputs(files, len(pairs.names), pairs.clip.note)
 
@@ -300,14 +313,17 @@ class FlowJob:
             names = first_frames(clip, "flow").names()
             self._prepare_folder(task.output, names)
             colours = task.output / COLOURS
-            has_lost_scale = self._draws and task.receipt.lists(colours) and not is_readable(colours)
-            missing = [position for position, name in enumerate(names) if has_lost_scale or not self._has(task, name)]
+            if self._draws and task.receipt.lists(colours) and not is_readable(colours):  # draw with a new scale
+                drawn = [path for name in names for path, look in self._variants(task.output, name).items() if look]
+                task.receipt.discard(path for path in drawn if not task.receipt.is_edited(path))
+            missing = [position for position, name in enumerate(names) if not self._has(task, name)]
             yield _Pairs(clip, names, [*_consecutive(missing)])
 
     def _store(self, task: FlowTask, pairs: _Pairs, results: Iterator[FlowResult], report: Report) -> Written:
         if task.pair_name is not None:
             (result,) = results
             self._write(task, task.pair_name, result, self.look.largest or common_scale([result.flow]))
+            self.outputs(task).finish(task.receipt)
             return Written(task.source, task.output, count=1)
 
         if pairs.clip.note:
@@ -318,13 +334,14 @@ class FlowJob:
         self.result.skipped += done
         report(done=done, total=total)
 
-        for run in pairs.missing:
-            estimated = islice(results, len(run))
-            for name, result, largest in self._with_scales(estimated, pairs.names, run, task.output / COLOURS):
-                self._write(task, name, result, largest)
-                done += 1
-                report(done=done, total=total)
-        self._written[task.source] = pairs
+        colours = task.output / COLOURS
+        with task.receipt.writing({colours: ""} if self._draws and (count or colours.exists()) else {}):
+            for run in pairs.missing:
+                for name, result, largest in self._with_scales(islice(results, len(run)), pairs.names, run, colours):
+                    self._write(task, name, result, largest)
+                    done += 1
+                    report(done=done, total=total)
+        self._clip_outputs(task, pairs).finish(task.receipt)
         return Written(task.source, task.output, count, pairs.clip.note)
 
     @property
@@ -358,8 +375,12 @@ class FlowJob:
     def _write(self, task: FlowTask, name: str, result: FlowResult, largest: float) -> None:
         forward, backward = self._files(task.output, name)
         look = replace(self.look, legend=self.look.legend and "corner")  # so that images keep the frames' size
-        write_flow_files(result, forward, list(backward), look=look, largest=largest)
-        task.receipt.add(self._variants(task.output, name))
+        files = self._variants(task.output, name)
+        missing = {path: variant for path, variant in files.items() if not task.receipt.has(path, variant)}
+        if edited := [*filter(task.receipt.is_edited, missing)]:  # it is asked for in another style
+            raise ValueError(describe_edits(edited))
+        with task.receipt.writing(missing):
+            write_flow_files(result, forward, list(backward), look=look, largest=largest, keep=files.keys() - missing)
         self.result.count(FlowEstimate(result.flow, result.max_displacement, out_of_reach=not result.reliable))
 
     def _prepare_folder(self, folder: Path, names: Sequence[str]) -> None:

@@ -14,9 +14,10 @@ from pathlib import Path
 
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.jobs.arrays import ArrayJob
-from midway_hub.inference.jobs.receipts import Receipt
+from midway_hub.inference.jobs.receipts import Receipt, describe_edits
 from midway_hub.inference.jobs.records import OutputExistsError
-from midway_hub.inference.jobs.runner import Extraction, describe_edits
+from midway_hub.inference.jobs.runner import Extraction
+from midway_hub.inference.jobs.truncation import is_readable
 from midway_hub.media.files import some_of, whole_file, write_text
 from midway_hub.media.sources import Source
 
@@ -73,28 +74,31 @@ def merge_outputs(
                 )
             return table
 
+        receipt = table_receipt(job)
         with whole_file(table) as partial:
             write(partial, {name: outputs[name] for name in stamps}, state)
-        receipt = table_receipt(job)
         receipt.add({table: state})
         receipt.finish([table], state=state)
+        job.receipts.fold()
         written = state
     return None
 
 
 def table_receipt(job: ArrayJob) -> Receipt:
     """Return the receipt of a job's table."""
-    return Receipt(job.folder, "table", (), {})
+    return Receipt(job.receipts, "table", ())
 
 
 def _is_up_to_date(table: Path, job: ArrayJob, state: str) -> bool:
     """Return whether a table can stay. An edited one does while its rows are current; see `merge_outputs`."""
     stored = _stored_state(table)
     receipt = table_receipt(job)
-    if receipt.summary.get("state") == stored and receipt.edited() and not job.overwrite:
-        if stored != state:
+    if receipt.summary.get("state") != stored or not receipt.lists(table):  # it was written on another machine
+        return stored == state and not job.overwrite and is_readable(table)
+    if receipt.edited():
+        if stored != state and not job.overwrite:
             raise OutputExistsError(describe_edits([table]))
-        return True
+        return not job.overwrite
     return stored == state and receipt.has(table, state)
 
 

@@ -1,100 +1,67 @@
 """Receipts: what a job has written for each source, from which input and with which request.
 
-A receipt is a hidden file of JSON lines. The first has the request and the input. Each further one is added after its
-files are safe, and the last says that the source is finished.
-
-A file counts as unchanged while its size and times are. Otherwise its checksum decides.
+A file counts as unchanged while its size and times are. Otherwise its checksum decides. `receipt_store` keeps them.
 """
 
-import hashlib
-import json
 import logging
 import os
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from midway_hub._utils.reuse import describe_mismatch, files_identity, is_sample_proof
+from midway_hub._utils.reuse import files_identity, is_sample_proof
+from midway_hub.inference.jobs.receipt_store import Entry, ReceiptData, ReceiptStore, hashed_name
 from midway_hub.inference.jobs.truncation import is_readable
-from midway_hub.media.files import IS_WINDOWS, explain_full_disk, whole_file
+from midway_hub.media.files import IS_WINDOWS, some_of
 from midway_hub.media.finding import files_in
 
-RECEIPTS = ".receipts"  # a folder among the outputs
 CHUNK_BYTES = 2**20
 KEPT_ENTRIES = 2  # that a receipt has in memory while it is not in use
+DISCARDED = Entry(size=-1, times="", checksum=0, variant="")  # of a file that is about to be replaced
 
 logger = logging.getLogger("midway_hub")
 
 
-class _Entry(NamedTuple):
-    """An output file as it was written."""
-
-    size: int  # bytes
-    times: str
-    checksum: int
-    variant: str
-
-
-class _Listing(NamedTuple):
-    """The files of a receipt, by their paths relative to the output folder."""
-
-    entries: dict[str, _Entry]  # all that were written
-    outputs: list[str]  # those with which the source was finished
-
-
 class Receipt:
-    """The receipt of one source.
+    """The receipt of one source. Only writing outputs needs write access.
 
     Args:
-        folder: The job's output folder.
+        store: The receipts of the job's output folder.
         name: The source's name in it.
         inputs: The source's files; a folder stands for its images.
-        request: What all of its outputs depend on besides these, as JSON values.
         selection: Which outputs are asked for, such as the formats. A later run may ask for more.
 
     Attributes:
         trusts_unlisted: Whether a readable file that the receipt lacks is known to be of this request and input. The
-            job sets it, since earlier releases recorded that in other ways.
+            job sets it, from the folder's record or from the file itself.
+        has_same_input: Whether the receipt is of an input with the same contents.
     """
 
-    def __init__(
-        self, folder: Path, name: str, inputs: Sequence[Path], request: Mapping[str, Any], selection: str = ""
-    ) -> None:
+    def __init__(self, store: ReceiptStore, name: str, inputs: Sequence[Path], selection: str = "") -> None:
         self.trusts_unlisted = False
         self.inputs = [file for path in inputs for file in (files_in(path) if path.is_dir() else [path])]
-        self._folder = folder
-        self._file = folder.joinpath(RECEIPTS, f".{hashed_name(name)}")
+        self._store = store
         self._name = name
-        self._request = request
         self._selection = selection
         self._stamp = _stamp(self.inputs)
+        self._is_changed = False  # since the store last got it
+        self._is_journaled = False  # whether its journal has every change
+        self._is_verified = False  # whether `is_finished` has held since the last change
 
-        self._stored, self._listing = self._read()
-        self._drop_long_listing()
-        stored_request = self._stored.pop("request", None)
-        self._exists = stored_request is not None
-        self._has_request = self._exists and (
-            stored_request == request or not describe_mismatch(stored_request, request)
-        )
+        data = self._data
+        self._exists = bool(data.request)
+        self._has_request = data.request == store.request
+        self.has_same_input = bool(self._stamp) and data.stamp == self._stamp
+        if not self.has_same_input and data.contents is not None and data.contents == self._contents:
+            self.has_same_input = True
+            if self._has_request:
+                self._change({"stamp": self._stamp})  # so that it is read only once
+        self.put_away()
 
     # Reading
-
-    @cached_property
-    def has_same_input(self) -> bool:
-        """Whether the receipt is of an input with the same contents."""
-        if not self._exists or not self._stamp:
-            return False
-        if self._stored["stamp"] == self._stamp:
-            return True
-        if self._contents is None or self._stored["contents"] != self._contents:
-            return False
-        if self._has_request:
-            self._append({"stamp": self._stamp, "contents": self._contents})  # so that it is read only once
-            self._drop_long_listing()
-        return True
 
     @property
     def may_be_copy(self) -> bool:
@@ -109,79 +76,98 @@ class Receipt:
     @property
     def summary(self) -> Mapping[str, Any]:
         """What was passed to `finish`."""
-        return self._stored.get("summary", {})
+        return self._data.summary
 
-    def is_finished(self, besides: Iterable[Path] = ()) -> bool:
-        """Return whether all outputs were written, and all `besides` some are as they were then."""
-        if not self.is_current or self._stored.get("finished") != self._selection:
-            return False
-        are_intact = all(map(self._is_intact, set(self._listing.outputs) - set(map(self._key, besides))))
-        self._drop_long_listing()
-        return are_intact
+    def is_finished(self) -> bool:
+        """Return whether all outputs were written, and are as they were then."""
+        if self.is_current and not self._is_verified:
+            self._is_verified = self._data.finished == self._selection and all(map(self._is_intact, self._data.outputs))
+            self.put_away()
+        return self.is_current and self._is_verified
 
     def lists(self, path: Path) -> bool:
         """Return whether a file was written for this request and input, whatever has become of it."""
-        return self.is_current and self._key(path) in self._listing.entries
+        return self.is_current and self._key(path) in self._data.files
 
     def has(self, path: Path, variant: str = "") -> bool:
-        """Return whether a file is there and intact; `variant` is as for `add`. One that is not listed is read."""
+        """Return whether a file can stay, as it is intact or edited. One that is not listed is read.
+
+        `variant` is as for `add`.
+        """
         if self.lists(path):
-            is_intact = self._listing.entries[self._key(path)].variant == variant and self._is_intact(self._key(path))
+            key = self._key(path)
+            can_stay = self._data.files[key].variant == variant and (self._is_intact(key) or self._is_edited(key))
         elif not self.trusts_unlisted or self._replaces_outputs:
             return False
-        elif is_intact := is_readable(path):
-            self.add({path: variant})
-        if not is_intact and path.exists():
+        elif can_stay := is_readable(path):
+            self._change(self._line_of({path: variant}))
+        if not can_stay and path.exists():
             logger.info("%s is damaged or outdated, and will be written again", path)
-        return is_intact
+        return can_stay
 
     def edited(self) -> list[Path]:
-        """Return the outputs that were changed on purpose: unlike damaged ones, they are valid at another size."""
-        resized = []
-        for key, entry in (
-            self._listing.entries.items() if self.is_current and self._stored.get("finished") is not None else ()
-        ):
-            with suppress(OSError):  # it is lost
-                if (self._folder / key).stat().st_size != entry.size:
-                    resized.append(self._folder / key)
-        return [*filter(is_readable, resized)]
+        """Return the outputs that were changed on purpose."""
+        return [self._store.folder / key for key in self._data.files if self.is_current and self._is_edited(key)]
+
+    def is_edited(self, path: Path) -> bool:
+        """Return whether a file is one of `edited`."""
+        return self.lists(path) and self._is_edited(self._key(path))
+
+    def foreign(self, paths: Iterable[Path]) -> list[Path]:
+        """Return those readable files that are no copies of a finished source's outputs, and that it does not list."""
+        if not self.is_current or self._data.finished is None:
+            return []
+        own = {entry.checksum for entry in self._data.files.values()}
+        return [path for path in paths if not self.lists(path) and is_readable(path) and _checksum(path) not in own]
 
     # Writing
 
     def start_over(self) -> None:
-        """Disregard all outputs so far. The stored receipt is replaced when the first new one is added."""
+        """Disregard all outputs so far, and any other files in their places."""
         self._has_request = False
-        self.trusts_unlisted = False
+        self._exists = True
 
-    def release(self) -> None:
-        """Note that outputs are about to be written, so that a run which is killed leaves none that look edited."""
-        if self._exists:
-            self._append({"finished": None})
+    def discard(self, paths: Iterable[Path] = ()) -> None:
+        """Note that files are about to be written, so that a killed run leaves none that look valid or edited."""
+        listed = {self._key(path): DISCARDED for path in paths if self.lists(path)}
+        if listed or (self._exists and not (self.is_current and self._data.finished is None)):
+            self._write({"files": listed, "finished": None})
+
+    @contextmanager
+    def writing(self, files: Mapping[Path, str]) -> Iterator[None]:
+        """Discard some files, and add them once the block has written them."""
+        self.discard(files)
+        yield
+        self.add(files)
 
     def add(self, files: Mapping[Path, str]) -> None:
         """Record files that are safe on the disk, each with its *variant*: what only this file depends on."""
-        if not self.is_current:
-            self._begin()
-        entries = {}
-        for path, variant in files.items():
-            status = path.stat()
-            key = self._key(path)
-            known = self._listing.entries.get(key)
-            if known is None or (known.size, known.times, known.variant) != (status.st_size, _times(status), variant):
-                entries[key] = _Entry(status.st_size, _times(status), _checksum(path), variant)
-        self._append({"files": entries, "finished": None})
+        self._write(self._line_of(files))
 
     def finish(self, files: Iterable[Path], **summary: Any) -> None:
-        """Record that these files, which have been added, are all outputs of the source."""
-        self._append({"finished": self._selection, "outputs": [*map(self._key, files)], "summary": summary})
-        self._drop_long_listing()
+        """Record that these files, which it lists, are all outputs of the source."""
+        line = {"finished": self._selection, "outputs": [*map(self._key, files)], "summary": summary}
+        (self._write if self._is_journaled else self._change)(line)
+        self.put_away()
+
+    def put_away(self) -> None:
+        """Hand any changes to the store, and free a long list of files until it is needed again."""
+        if self._is_changed:
+            self._store.put(self._name, self._data)
+            self._is_changed = False
+        if "_data" in vars(self) and len(self._data.files) > KEPT_ENTRIES:
+            del self._data
 
     # Helpers
+
+    @cached_property
+    def _data(self) -> ReceiptData:
+        return self._store.get(self._name)
 
     @property
     def _replaces_outputs(self) -> bool:
         """Whether there may be files of another request or input."""
-        return self._stored["replaces"] if self.is_current else self._exists
+        return self._data.replaces if self.is_current else self._exists
 
     @cached_property
     def _contents(self) -> str | None:
@@ -192,48 +178,34 @@ class Receipt:
                 return hashed_name(repr(checksums))
         return None
 
-    def _begin(self) -> None:
-        self._stored = {
-            "source": self._name,
-            "stamp": self._stamp,
-            "contents": self._contents,
-            "replaces": self._exists,
-        }
-        self._listing = _Listing({}, [])
-        self._file.parent.mkdir(exist_ok=True)
-        with whole_file(self._file, durable=False) as partial:
-            partial.write_text(json.dumps({**self._stored, "request": self._request}), encoding="ascii")
-        self._exists = self._has_request = self.has_same_input = True
+    def _line_of(self, files: Mapping[Path, str]) -> dict[str, Any]:
+        entries = {}
+        for path, variant in files.items():
+            status = path.stat()
+            entries[self._key(path)] = Entry(status.st_size, _times(status), _checksum(path), variant)
+        return {"files": entries, "finished": None}
 
-    def _append(self, line: dict[str, Any]) -> None:
-        with explain_full_disk(self._folder), self._file.open("ab") as file:
-            file.write(f"\n{json.dumps(line)}".encode())
-        _apply(line, self._stored, self._listing)
+    def _change(self, line: Mapping[str, Any]) -> None:
+        """Apply a line in memory. A receipt of another request or input is replaced."""
+        if not self.is_current:
+            self._data = ReceiptData(self._store.request, self._stamp, self._contents, replaces=self._exists)
+            self._exists = self._has_request = self.has_same_input = True
+        self._data.update(line)
+        self._is_changed = True
+        self._is_journaled = self._is_verified = False
 
-    def _read(self) -> tuple[dict[str, Any], _Listing]:
-        stored: dict[str, Any] = {}
-        listing = _Listing({}, [])
-        with suppress(FileNotFoundError, NotADirectoryError):
-            for line in self._file.read_bytes().splitlines():
-                with suppress(ValueError, TypeError, AttributeError):  # it was cut off
-                    _apply(json.loads(line), stored, listing)
-        return stored, listing
-
-    @cached_property
-    def _listing(self) -> _Listing:
-        return self._read()[1]
-
-    def _drop_long_listing(self) -> None:
-        """Free the list of files until it is needed again. A job has all of its receipts, and flow a file per frame."""
-        if len(self._listing.entries) > KEPT_ENTRIES:
-            del self._listing
+    def _write(self, line: Mapping[str, Any]) -> None:
+        can_append = self._is_journaled and self.is_current
+        self._change(line)
+        self._store.write_journal(self._name, self._data, line if can_append else None)
+        self._is_journaled = True
 
     def _is_intact(self, key: str) -> bool:
-        entry = self._listing.entries.get(key)
-        path = self._folder / key
+        entry = self._data.files.get(key, DISCARDED)
+        path = self._store.folder / key
         try:
             status = path.stat()
-            if entry is None or status.st_size != entry.size:
+            if status.st_size != entry.size:
                 return False
             if _times(status) == entry.times:
                 return True
@@ -241,11 +213,28 @@ class Receipt:
                 return False
         except OSError:
             return False
-        self._append({"files": {key: entry._replace(times=_times(status))}})
+        self._change({"files": {key: entry._replace(times=_times(status))}})
         return True
 
+    def _is_edited(self, key: str) -> bool:
+        """Unlike a damaged file, an edited one is valid at another size, or passes the checksums of a PNG."""
+        entry = self._data.files[key]
+        path = self._store.folder / key
+        if entry == DISCARDED or not path.is_file():
+            return False
+        is_changed = not self._is_intact(key) if path.suffix == ".png" else path.stat().st_size != entry.size
+        return is_changed and is_readable(path)
+
     def _key(self, path: Path) -> str:
-        return relative_name(path, self._folder)
+        return relative_name(path, self._store.folder)
+
+
+def describe_edits(files: Sequence[Path]) -> str:
+    """Say why files that somebody has edited are not written again."""
+    return (
+        f"{some_of([*map(str, files)])}: edited, or not written by this command; move it elsewhere, or replace it with "
+        "--overwrite (overwrite=True)"
+    )
 
 
 def relative_name(path: Path, folder: Path) -> str:
@@ -255,19 +244,6 @@ def relative_name(path: Path, folder: Path) -> str:
     with suppress(ValueError):  # they are on different drives
         return Path(os.path.relpath(path.resolve(), folder.resolve())).as_posix()
     return str(path.absolute())
-
-
-def hashed_name(text: str) -> str:
-    """Return a file name that stands for any text."""
-    return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:32]
-
-
-def _apply(line: dict[str, Any], stored: dict[str, Any], listing: _Listing) -> None:
-    """Add a line of a receipt to what the lines before it have said."""
-    listing.entries.update({key: _Entry(*entry) for key, entry in line.pop("files", {}).items()})
-    if "outputs" in line:
-        listing.outputs[:] = line.pop("outputs")
-    stored |= line
 
 
 def _times(status: os.stat_result) -> str:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
 LOOK = "look"  # key of a record's drawing options; absent if the run writes no images
 OVERWRITTEN = "overwritten"  # key of a record whose folder may still contain files of another request
+ARCHIVE = "receipts"  # key of a record's receipts; see `receipt_store`
 ADVICE = "use another folder, or replace everything with --overwrite (overwrite=True)"
 OPTION_NAMES = {"both": "bidirectional"}  # command-line options whose key in a record differs
 
@@ -53,13 +55,11 @@ def claim_folder(
     Raises:
         OutputExistsError: Its files were created with other settings, from other inputs, or by another program.
     """
-    from huggingface_hub.utils import WeakFileLock  # the default flow imports this module, and starts without it
-
     file = folder / record
     contents: dict[str, Any] = {"request": dict(request), "sources": dict(made_of), IDENTITY: dict(identity or {})}
     if model is not None:
         contents[MODEL] = model
-    with WeakFileLock(folder / f".{record}.lock") if others else nullcontext():
+    with record_lock(file if others else None):
         if overwrite:
             write_json(file, _with_others(contents, file, others) | {OVERWRITTEN: True})
         else:
@@ -75,6 +75,15 @@ def claim_folder(
             )
 
 
+def record_lock(record: Path | None) -> AbstractContextManager[Any]:
+    """Lock a record that several processes update. None needs no lock, nor does a folder without write access."""
+    from huggingface_hub.utils import WeakFileLock  # the default flow imports this module, and starts without it
+
+    if record is None or not os.access(record.parent, os.W_OK):
+        return nullcontext()
+    return WeakFileLock(record.with_name(f".{record.name}.lock"))
+
+
 def claim_sources(
     folder: Path,
     record: str,
@@ -86,13 +95,16 @@ def claim_sources(
     others: Collection[str],
     unprocessed: Collection[str],
     further: Mapping[str, str] | None = None,
-) -> None:
+) -> set[str]:
     """Do as `claim_folder` for the inputs of some receipts, and tell these what the record vouches for.
 
     Args:
         receipts: By the names of their sources.
         request: With its identity.
         further: Other fingerprints to record, by name.
+
+    Returns:
+        The names of the receipts that the record did not have before.
     """
     stored: dict[str, Any] = {}
     with suppress(OSError, ValueError):  # there is none yet; or it is damaged, which `claim_folder` reports
@@ -122,15 +134,19 @@ def claim_sources(
         receipt.trusts_unlisted = not stored.get(OVERWRITTEN)
         if overwrite:
             receipt.start_over()
+    return receipts.keys() - stored.get("sources", {})
 
 
 def _with_others(contents: dict[str, Any], file: Path, others: Collection[str]) -> dict[str, Any]:
-    """Add to a new record what the one that it replaces says about the inputs of other processes."""
-    if not others:
-        return contents
+    """Add to a new record the receipts of the one that it replaces, and the inputs of other processes."""
     try:
         stored = read_json(file, keys=("sources",))
     except (OSError, ValueError):  # there is none yet, or it is damaged
+        return contents
+
+    if ARCHIVE in stored:
+        contents = contents | {ARCHIVE: stored[ARCHIVE]}
+    if not others:
         return contents
 
     def kept(entries: Mapping[str, str]) -> dict[str, str]:

@@ -5,7 +5,7 @@ Features, motion, embeddings, flow and labels are each a `Job`; `run_job` runs a
 
 import logging
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -15,10 +15,11 @@ from midway_hub._utils import progress as reporting
 from midway_hub._utils.launch import current_launch
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub.inference.feature_files import StorageError
+from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt
-from midway_hub.inference.jobs.sharing import ranks_to_do
+from midway_hub.inference.jobs.sharing import may_be_alone, ranks_to_do, remove_markers
 from midway_hub.media.files import DiskFullError, no_empty_folder, some_of
-from midway_hub.media.outputs import output_folder
+from midway_hub.media.outputs import output_folder, resumable_folder
 from midway_hub.media.sources import LeftOut, Source
 from midway_hub.media.video import VideoError
 
@@ -108,9 +109,16 @@ class Outputs:
     count: int = 0
     note: str = ""
 
+    def finish(self, receipt: Receipt) -> None:
+        """Record that the source is finished with these files."""
+        receipt.finish(self.files, count=self.count, note=self.note)
+
 
 Outcome = Callable[[Report], Written]
-"""Writes the output of one task, or raises that task's error. Files appear atomically, since a process may die."""
+"""Writes the missing files of one task and finishes its receipt, or raises that task's error.
+
+Files appear atomically, since a process may die.
+"""
 
 TaskT = TypeVar("TaskT", bound=Task)
 
@@ -129,6 +137,10 @@ class Job(Protocol[TaskT]):
     @property
     def request(self) -> Mapping[str, Any]:
         """What all outputs depend on besides their sources, as JSON values."""
+
+    @property
+    def receipts(self) -> ReceiptStore:
+        """The receipts of the folder."""
 
     @property
     def names(self) -> Sequence[str]:
@@ -172,20 +184,23 @@ def run_job(
         OutputExistsError: From `Job.plan`, before any work.
         StorageError, DiskFullError: Outputs cannot be stored, which ends the run.
     """
-    may_be_alone = rank is None and world_size is None and current_launch().launcher == "srun"
+    is_srun = may_be_alone(rank, world_size)
     rank, world_size = this_process(rank, world_size)
     result = Extraction()
 
     # With several processes, an empty folder may be one that another is about to write to.
     with no_empty_folder(job.folder) if world_size == 1 else nullcontext():
-        output_folder(job.folder)
+        resumable_folder(job.folder)
         ranks: Iterable[int] = [rank]
-        if may_be_alone and world_size > 1:
+        if is_srun and world_size > 1:
             work = repr([job.request, job.names, job.overwrite])
             ranks = ranks_to_do(job.folder, work, rank, shares=min(world_size, len(job.names)))
+        elif not is_srun:
+            remove_markers(job.folder)
         done = []
         for each in ranks:
             _run_tasks(job, job.plan(slice(each, None, world_size)), result, progress)
+            job.receipts.fold(is_shared=min(world_size, len(job.names)) > 1)
             done.append(str(each + 1))
 
     if len(done) < world_size:
@@ -194,7 +209,7 @@ def run_job(
 
 
 def is_finished(job: Job[TaskT], task: TaskT) -> bool:
-    """Return whether all outputs of a task are there, intact, and made from its input by the job's request.
+    """Return whether all outputs of a task are there, intact or edited, and made from its input by the job's request.
 
     Its receipt says so. Files without one, as earlier releases wrote them, are read once and then get one.
     """
@@ -203,20 +218,19 @@ def is_finished(job: Job[TaskT], task: TaskT) -> bool:
         return False
     if receipt.is_finished():
         return True
-    if not job.overwrite and (edited := receipt.edited()):
-        logger.warning("keeping %s, edited since this command wrote it", some_of([*map(str, edited)]))
-        return receipt.is_finished(besides=edited)
-    if not task.output.exists():
-        return False
+    if edited := receipt.edited():
+        if job.overwrite:
+            receipt.discard(edited)
+        else:
+            logger.warning("keeping %s, edited since this command wrote it", some_of([*map(str, edited)]))
 
-    try:
-        outputs = job.outputs(task)
-    except (VideoError, OSError, ValueError):  # processing the task reports it
-        return False
-    if not all(receipt.has(path, variant) for path, variant in outputs.files.items()):
-        return False
-    receipt.finish(outputs.files, count=outputs.count, note=outputs.note)
-    return True
+    with suppress(VideoError, OSError, ValueError):  # processing the task reports it
+        outputs = job.outputs(task) if task.output.exists() else None
+        if outputs and all(receipt.has(path, variant) for path, variant in outputs.files.items()):
+            outputs.finish(receipt)
+            return True
+    receipt.put_away()
+    return False
 
 
 def _run_tasks(
@@ -224,13 +238,10 @@ def _run_tasks(
 ) -> None:
     """Process the tasks that are not finished, and add all of them to the result."""
     unfinished = {position: task for position, task in enumerate(tasks) if not is_finished(job, task)}
-    edited = {
-        position: files
-        for position, task in unfinished.items()
-        if task.receipt and not job.overwrite and (files := task.receipt.edited())
-    }
+    if unfinished:
+        output_folder(job.folder)
 
-    with closing(job.process([task for position, task in unfinished.items() if position not in edited])) as outcomes:
+    with closing(job.process([*unfinished.values()])) as outcomes:
         for position, task in enumerate(tasks):
             start = Progress(task.source, file=position + 1, files=len(tasks), done=0, total=0, state="working")
             report = partial(_report, progress, start)
@@ -238,17 +249,10 @@ def _run_tasks(
                 result.skipped.append(Written(task.source, task.output, count=0))
                 report(state="skipped")
                 continue
-            if position in edited:
-                result.failed.append(Failure(task.source, describe_edits(edited[position])))
-                report(state="failed")
-                continue
 
             write = next(outcomes)
             try:
-                if task.receipt is not None:
-                    task.receipt.release()
                 written = write(report)
-                _write_receipt(job, task)
             except Exception as error:
                 reason = _failure_reason(error)
                 if reason is None:
@@ -259,21 +263,8 @@ def _run_tasks(
             else:
                 result.done.append(written)
                 report(state="done", done=written.count, total=written.count)
-
-
-def _write_receipt(job: Job[TaskT], task: TaskT) -> None:
-    if task.receipt is not None:
-        outputs = job.outputs(task)
-        task.receipt.add(outputs.files)
-        task.receipt.finish(outputs.files, count=outputs.count, note=outputs.note)
-
-
-def describe_edits(files: Sequence[Path]) -> str:
-    """Say why files that somebody has edited are not written again."""
-    return (
-        f"{some_of([*map(str, files)])}: edited since this command wrote it; move it elsewhere, or replace it with "
-        "--overwrite (overwrite=True)"
-    )
+            if task.receipt is not None:
+                task.receipt.put_away()
 
 
 def _report(

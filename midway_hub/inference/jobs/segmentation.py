@@ -12,7 +12,8 @@ from midway_hub._utils.reuse import IDENTITY, network_identity
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import as_json, head_request, network_request, reading_request
-from midway_hub.inference.jobs.receipts import Receipt, relative_name
+from midway_hub.inference.jobs.receipt_store import ReceiptStore
+from midway_hub.inference.jobs.receipts import Receipt, describe_edits, relative_name
 from midway_hub.inference.jobs.records import LOOK, claim_sources, recorded_request
 from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.keyframes import keyframe_interval
@@ -22,7 +23,7 @@ from midway_hub.inference.segmentation import predict_clips
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import write_label_image, write_label_video
 from midway_hub.media.clip import Clip, Reading
-from midway_hub.media.outputs import output_folder
+from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.labels import DEFAULT_LOOK, Classes, LabelStyle
@@ -137,6 +138,7 @@ def run_segmentation_job(
 class LabelTask(Task):
     """An image or a video; `output` is its overlay."""
 
+    receipt: Receipt
     labels: Path | None  # an image's label map, or the folder of a video's
 
 
@@ -152,7 +154,6 @@ class LabelJob:
     reading: Reading
     look: LabelStyle
     overwrite: bool
-    _numbers: dict[str, Sequence[int]] = field(default_factory=dict)  # of the frames of the video that was just written
 
     @cached_property
     def request(self) -> dict[str, Any]:
@@ -172,6 +173,10 @@ class LabelJob:
             request["classes"] = self.options.classes
         return as_json(request)
 
+    @cached_property
+    def receipts(self) -> ReceiptStore:
+        return ReceiptStore(self.folder, self.request, RECORD)
+
     @property
     def names(self) -> list[str]:
         return [source.name for source in self.sources]
@@ -181,7 +186,7 @@ class LabelJob:
         tasks = []
         receipts = {}
         for file, source in [*self._sources_by_file().items()][share]:
-            receipts[source.name] = Receipt(self.folder, file, source.paths, self.request, selection)
+            receipts[source.name] = Receipt(self.receipts, file, source.paths, selection)
             labels = self.maps and self.maps / (
                 file if source.kind == "image" else file.removesuffix(SUFFIXES["video"])
             )
@@ -191,7 +196,7 @@ class LabelJob:
         if pending := [task for task in tasks if self.overwrite or not receipts[task.source.name].is_finished()]:
             self._refuse_overwriting_inputs(pending, self.sources if self.overwrite else self.sources[share])
 
-        claim_sources(
+        new = claim_sources(
             self.folder,
             RECORD,
             receipts,
@@ -202,19 +207,28 @@ class LabelJob:
             unprocessed=[task.source.name for task in pending if not task.output.exists()],
         )
         if self.maps is not None:
-            output_folder(self.maps)
-            for receipt in receipts.values():  # the record does not vouch for label maps that a receipt lacks
-                receipt.trusts_unlisted &= not receipt.is_current
+            resumable_folder(self.maps)
+
+        # The first run for a source replaces the label maps that are there, even if it is interrupted and resumed.
+        for task in pending:
+            if task.source.name in new and task.labels and task.labels.exists() and not task.receipt.is_current:
+                task.receipt.start_over()
+                task.receipt.discard()
         return tasks
 
     def outputs(self, task: LabelTask) -> Outputs:
-        numbers = self._numbers.pop(task.source.name, None)
         if task.labels is None or task.source.kind == "image":
-            return Outputs(dict.fromkeys(filter(None, (task.output, task.labels)), ""))
-        if numbers is None:
-            with open_source(task.source, self.reading) as clip:
-                numbers = clip.numbers
-        maps = [task.labels / f"{number:0{Classes.digits}d}.png" for number in numbers]
+            return self._outputs(task, ())
+        with open_source(task.source, self.reading) as clip:
+            return self._outputs(task, clip.numbers)
+
+    def _outputs(self, task: LabelTask, numbers: Sequence[int]) -> Outputs:
+        """List the files for some frames; a ValueError refuses a new folder of label maps that contains others."""
+        maps = [] if task.labels is None else [task.labels]
+        if task.labels is not None and task.source.kind == "video":
+            maps = [task.labels / f"{number:0{Classes.digits}d}.png" for number in numbers]
+        if foreign := task.receipt.foreign(maps):
+            raise ValueError(describe_edits(foreign))
         return Outputs(dict.fromkeys([task.output, *maps], ""))
 
     def process(self, tasks: Sequence[LabelTask]) -> Generator[Outcome]:
@@ -231,16 +245,23 @@ class LabelJob:
     def _write(self, task: LabelTask, clip: Clip, results: Iterator[SegmentationResult], report: Report) -> Written:
         for path in filter(None, (task.output, task.labels)):
             path.parent.mkdir(parents=True, exist_ok=True)
-        if task.source.kind == "image":
-            write_label_image(results, clip.files, task.output, self.look, labels_out=task.labels)
-            return Written(task.source, task.output, count=1)
+        outputs = self._outputs(task, clip.numbers)
+        keep = set(filter(task.receipt.has, outputs.files))
 
         def progress(step: str, done: int, total: int) -> None:
             report(done=done, total=total)
 
-        facts = write_label_video(results, clip, task.output, self.look, labels_out=task.labels, progress=progress)
-        self._numbers[task.source.name] = clip.numbers
-        return Written(task.source, task.output, facts["frames"], clip.note)
+        with task.receipt.writing({path: "" for path in outputs.files if path not in keep}):
+            if task.source.kind == "image":
+                write_label_image(results, clip.files, task.output, self.look, labels_out=task.labels, keep=keep)
+                written = Written(task.source, task.output, count=1)
+            else:
+                facts = write_label_video(
+                    results, clip, task.output, self.look, labels_out=task.labels, progress=progress, keep=keep
+                )
+                written = Written(task.source, task.output, facts["frames"], clip.note)
+        outputs.finish(task.receipt)
+        return written
 
     def _sources_by_file(self) -> dict[str, Source]:
         """Name the outputs; a ValueError refuses two of one name."""

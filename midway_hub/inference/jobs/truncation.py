@@ -34,7 +34,8 @@ def is_readable(path: Path) -> bool:
 def _decodes(path: Path) -> bool:
     match path.suffix:
         case ".safetensors":
-            return bool(read_metadata(path))  # which compares the header with the size
+            read_metadata(path)  # which compares the header with the size
+            return True
         case ".json":
             return isinstance(read_json(path), dict)
         case ".parquet":

@@ -195,7 +195,7 @@ def test_a_rerun_after_a_kill_has_each_video_once(net):
     results = [extract_embeddings(net, "videos", TABLE, size=32, rank=rank, world_size=3) for rank in range(3)]
     assert {each.source.name for result in results for each in result.done} == {"5.mp4", "9.mp4", "b.mp4"}
     assert column("file") == [name for name in (*names, *NAMES) for _ in range(4)]
-    assert [path.name for path in Path("embeddings.parts").glob(".*")] == [".receipts"]
+    assert not list(Path("embeddings.parts").glob(".*"))
 
 
 def test_only_copy_of_rows_is_not_replaced(run):

@@ -50,11 +50,7 @@ def write_frames(folder, numbers, size=(67, 101)):
 
 
 def names(folder):
-    return sorted(
-        path.relative_to(folder).as_posix()
-        for path in folder.rglob("*")
-        if path.is_file() and ".receipts" not in path.parts
-    )
+    return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
 
 
 def frames_of(clip):
@@ -213,7 +209,9 @@ def test_an_interrupted_run_goes_on_where_it_was(tmp_path, net, run, clip):
 
     with pytest.raises(KeyboardInterrupt):
         write_flow_folder(net, find_flow_sources([clip]), tmp_path / "out", progress=stop)
-    assert names(tmp_path / "out") == ["00000.flo", "00001.flo", "00002.flo", "flow.json"]
+    journal, *files = names(tmp_path / "out")
+    assert journal.startswith(".receipts/")  # while the job is unfinished
+    assert files == ["00000.flo", "00001.flo", "00002.flo", "flow.json"]
     _, facts, _ = run(clip, "-o", tmp_path / "out")
     assert (facts["pairs"], facts["finished_before"]) == (2, 3)
 

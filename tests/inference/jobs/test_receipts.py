@@ -7,18 +7,18 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from extraction import make_video
+from extraction import forget_cached_receipts, forget_receipts, make_video
 from network_commands import command_on
 from PIL import Image
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.reuse import files_identity
-from midway_hub.inference.jobs.receipts import RECEIPTS
+from midway_hub.inference.jobs import receipts
 
 
 @pytest.fixture(scope="module")
 def net():
-    return MidwayNetwork.from_pretrained("midway_pico_fast")
+    return MidwayNetwork.from_pretrained("midway_pico")
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def zero_the_middle(file):
 @pytest.mark.parametrize("format", ["kitti", "npz"])
 def test_files_without_a_receipt_are_read(run, format):
     run("flow", "--format", format)
-    shutil.rmtree(Path("out", RECEIPTS))
+    forget_receipts("out")
     zero_the_middle(next(Path("out").glob("00001.*")))
     _, facts, _ = run("flow", "--format", format)
     assert (facts["pairs"], facts["finished_before"]) == (1, 1)
@@ -48,7 +48,7 @@ def test_files_without_a_receipt_are_read(run, format):
 def test_files_without_a_receipt_are_not_trusted_after_overwriting(run):
     make_video(Path("videos/b.mp4"), frames=3, size=(32, 32))
     run("flow")
-    shutil.rmtree(Path("out", RECEIPTS))
+    forget_receipts("out")
     run("flow", "--iterations", 2, "--overwrite", "--shard", "0/2")
     _, facts, _ = run("flow", "--iterations", 2)
     assert (facts["pairs"], facts["finished_before"]) == (2, 2)
@@ -75,6 +75,9 @@ def test_edited_output_is_not_replaced(run):
 
     Path("out/00000.png").unlink()
     code, facts, _ = run("flow", "--format", "png")
+    assert (code, facts["pairs"], file.read_bytes()) == (0, 1, edited)
+
+    code, facts, _ = run("flow", "--format", "kitti")
     assert (code, file.read_bytes()) == (1, edited)
     assert file.name in str(facts["failed"])
 
@@ -93,3 +96,78 @@ def test_edit_between_the_samples_of_an_input_is_noticed(run):
     assert files_identity([file]) == sample
     code, _, err = run("features")
     assert (code, file.name in err) == (1, True)
+
+
+def correct(file):
+    with Image.open(file) as image:
+        image.paste(3, (0, 0, 20, 20))
+        image.save(file)
+    return file.read_bytes()
+
+
+@pytest.mark.parametrize("forget", [forget_receipts, forget_cached_receipts])
+@pytest.mark.parametrize("lost", ["maps/a/000002.png", "out/a.mp4"])
+def test_only_the_missing_file_is_written(run, forget, lost):
+    run("segment", "--labels", "maps")
+    forget("out")
+    file = Path("maps/a/000000.png")
+    corrected = correct(file)
+    for _ in range(2):  # the second time, the corrected map has a receipt
+        Path(lost).unlink()
+        assert run("segment", "--labels", "maps")[0] == 0
+        assert (file.read_bytes(), Path(lost).is_file()) == (corrected, True)
+
+
+def test_moved_label_maps_are_not_replaced(run):
+    run("segment", "--labels", "maps")
+    Path("maps").rename("moved")
+    assert run("segment", "--labels", "moved")[1]["finished_before"] == 1
+
+    file = Path("moved").rename("corrected") / "a/000000.png"
+    corrected = correct(file)
+    code, facts, _ = run("segment", "--labels", "corrected")
+    assert (code, file.read_bytes()) == (1, corrected)
+    assert file.name in str(facts["failed"])
+
+
+def test_a_new_folder_replaces_label_maps(run):
+    run("segment", "--labels", "maps")
+    file = Path("maps/a/000000.png")
+    written = file.read_bytes()
+    assert correct(file) != written
+    shutil.rmtree("out")
+    assert (run("segment", "--labels", "maps")[0], file.read_bytes()) == (0, written)
+
+
+def test_a_copied_folder_keeps_its_checksums(run):
+    run("flow")
+    forget_cached_receipts("out")
+    whole = zero_the_middle(Path("out/00000.flo"))
+    assert run("flow")[1]["pairs"] == 1
+    np.testing.assert_allclose(np.fromfile("out/00000.flo", "f"), np.frombuffer(whole, "f"), atol=1e-3)
+
+
+@pytest.mark.parametrize("command", ["features", "flow", "segment"])
+def test_a_rerun_reads_no_unchanged_file(run, command, monkeypatch):
+    run(command)
+    monkeypatch.setattr(receipts, "_checksum", lambda path: pytest.fail(f"read {path}"))
+    assert run(command)[0] == 0
+
+
+@pytest.mark.parametrize("forget", [forget_receipts, forget_cached_receipts])
+@pytest.mark.parametrize("command", ["features", "flow", "segment"])
+def test_a_finished_folder_needs_no_write_access(run, command, forget, monkeypatch):
+    def times():
+        return {path: path.stat().st_mtime_ns for path in (Path("out"), *Path("out").rglob("*"))}
+
+    run(command)
+    forget("out")
+    before = times()
+    monkeypatch.setattr(os, "access", lambda path, mode, **_: not mode & os.W_OK)  # permissions do not bind root
+    assert (run(command)[0], times()) == (0, before)
+
+
+def test_a_broken_input_leaves_no_receipts(run):
+    Path("videos/b.mp4").write_bytes(b"no video")
+    assert run("features")[0] == 1
+    assert [*Path("out").iterdir()] == [Path("out/a.mp4.safetensors")]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from extraction import SMALL, assert_same, make_video
+from extraction import SMALL, assert_same, forget_receipts, make_video
 from full_disk import file_size_limit
 from locations import MODULES
 from PIL import Image
@@ -30,11 +30,7 @@ def videos(tmp_path) -> Path:
 
 
 def files(folder: Path) -> list[str]:
-    return sorted(
-        path.relative_to(folder).as_posix()
-        for path in folder.rglob("*")
-        if path.is_file() and ".receipts" not in path.parts
-    )
+    return sorted(path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
 
 
 def times(folder: Path) -> dict[str, int]:
@@ -124,7 +120,7 @@ def test_overwriting_makes_anew_only_what_was_made_otherwise(minimal_net, videos
 def test_a_damaged_or_foreign_file_in_an_outputs_place_is_not_taken_for_it(minimal_net, videos, tmp_path, format):
     output = extract_features(minimal_net, videos / "a.mp4", tmp_path / "out", format=format).done[0].output
     whole = output.read_bytes()
-    shutil.rmtree(tmp_path / "out" / ".receipts")  # so nothing says that the file was ours
+    forget_receipts(tmp_path / "out")  # so nothing says that the file was ours
     for wrong in (whole[:-9], b"", b"notes of somebody"):
         output.write_bytes(wrong)
         with pytest.raises(OutputExistsError, match="it is damaged, or was not written"):
@@ -322,7 +318,7 @@ def test_killed_half_way_it_keeps_what_is_finished_and_the_next_run_does_the_res
     assert said == f"{6 - len(finished)} done {len(finished)} skipped 0 failed\n"
     assert sorted(after) == outputs(*(f"{seed}.mp4" for seed in range(6)))
     assert {name: after[name] for name in finished} == {name: before[name] for name in finished}
-    assert [path.name for path in (tmp_path / "out").iterdir() if path.is_dir()] == [".receipts"]
+    assert [path.name for path in (tmp_path / "out").iterdir() if path.is_dir()] == []
 
 
 # -- long names ----------------------------------------------------------------------------------------------------

@@ -67,11 +67,7 @@ def write_frames(folder, frames):
 
 def outputs(folder):
     """Modification times of the results in a folder, by name."""
-    files = (
-        path
-        for path in folder.rglob("*")
-        if path.is_file() and ".receipts" not in path.parts and path.suffix not in (".json", ".lock")
-    )
+    files = (path for path in folder.rglob("*") if path.is_file() and path.suffix not in (".json", ".lock"))
     return {path.relative_to(folder).as_posix(): path.stat().st_mtime_ns for path in files}
 
 

@@ -15,12 +15,15 @@ import numpy as np
 import pytest
 import torch
 from commands import run_cli
-from extraction import make_video
-from safetensors.numpy import load_file
+from extraction import forget_cached_receipts, forget_receipts, make_video
+from PIL import Image
+from safetensors.numpy import load_file, save_file
 from tiny_networks import make_minimal_net
 
 from midway_hub.cli import options
+from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.jobs.receipts import Receipt
+from midway_hub.inference.jobs.truncation import is_readable
 
 parquet = pytest.importorskip("pyarrow.parquet")
 
@@ -51,8 +54,10 @@ def networks():
 
 
 def results(folder):
-    """The visible files of a folder, without its record."""
-    return sorted(path for path in Path(folder).rglob("[!.]*.*") if path.is_file() and path.suffix != ".json")
+    """The files of a folder, without its record."""
+    return sorted(
+        path for path in Path(folder).rglob("*") if path.is_file() and path.suffix not in ("", ".json", ".lock")
+    )
 
 
 def contents(path):
@@ -74,6 +79,8 @@ class History:
         self.numbers = itertools.count(10)
         self.model = "old"
         self.may_refuse = False
+        self.is_damaged = False
+        self.lacks_receipts = False
         for _ in range(3):
             self.add_input()
 
@@ -147,15 +154,32 @@ class History:
             file = self.random.choice(files)
             data = file.read_bytes()
             start = self.random.randrange(len(data) + 1)
-            file.write_bytes(
-                self.random.choice([data[:start], (data[:start] + bytes(40) + data[start + 40 :])[: len(data)]])
-            )
+            zeroed = (data[:start] + bytes(40) + data[start + 40 :])[: len(data)]
+            file.write_bytes(data[: start // 2] if self.lacks_receipts else self.random.choice([data[:start], zeroed]))
+            self.is_damaged = True
             self.may_refuse |= self.command not in ("flow", "segment")  # without a receipt, it may be somebody else's
+
+    def lose_receipts(self):
+        if not self.is_damaged:  # only a checksum shows damage that leaves a file readable
+            self.random.choice([forget_receipts, forget_cached_receipts])("out")
+            self.lacks_receipts = True
+
+    def edit_output(self):
+        """Change a file as a user would, and return it; None if no file has a format that is edited here."""
+        files = [path for path in results("out") if path.suffix in (".png", ".safetensors") and is_readable(path)]
+        if not files:
+            return None
+        file = self.random.choice(files)
+        if file.suffix == ".png":
+            Image.new("L", (32, 32), 7).save(file)
+        else:
+            save_file({**load_file(file), "notes": np.zeros(3)}, file, read_metadata(file))
+        return file
 
 
 RUNS = [History.run, History.run_some_shards, History.run_and_stop]
 CHANGES = [History.add_input, History.remove_input, History.change_input, History.copy_inputs]
-LOSSES = [History.lose_output, History.damage_output]
+LOSSES = [History.lose_output, History.damage_output, History.lose_receipts]
 
 
 @pytest.mark.whole
@@ -185,3 +209,14 @@ def test_rerun_equals_a_clean_run_or_refuses(command, seed, networks, tmp_path, 
     assert len(results("clean")) >= 2
     for path in results("clean"):
         np.testing.assert_equal(contents("out" / path.relative_to("clean")), contents(path), err_msg=story)
+    assert not [*Path("out").rglob(".receipts")], story
+
+    # An edit survives whatever happens next, short of overwriting.
+    if edited := history.edit_output():
+        work = edited.read_bytes()
+        if edited.name != "windows.safetensors" and "overwrite" not in story and not last.exit_code:
+            history.lose_receipts()  # otherwise only its receipt tells the file from an outdated one
+        history.random.choice([path for path in results("out") if path != edited]).unlink()
+        history.random.choice(RUNS)(history)
+        history.call()
+        assert edited.read_bytes() == work, story
