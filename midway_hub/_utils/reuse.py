@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from midway_hub.media.files import changes, read_json, some_of, whole_file, write_json
+from midway_hub.media.files import as_json, changes, read_json, some_of, whole_file, write_json
 from midway_hub.media.finding import entries, files_in
 
 if TYPE_CHECKING:
@@ -181,7 +181,7 @@ def claim(
         DamagedFileError: The record cannot be read.
     """
     folder = record.parent
-    request = json.loads(json.dumps(request))
+    request = as_json(request)
 
     # Start a new folder. It is listed first, because another process writes its record before its files.
     others = entries(folder) if exclusive else []

@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import chain, tee
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -25,7 +26,11 @@ from midway_hub.media.flow import draw_arrows
 from midway_hub.media.labels import are_of_worlds
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.writer import write_video
+from midway_hub.models.base import MissingHeadError
+from midway_hub.models.default_heads import with_default_head
+from midway_hub.models.head_hint import default_head_name
 from midway_hub.models.heads.class_sets import ALL
+from midway_hub.models.heads.segmentation import SegmentationHeadConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Motion
 from midway_hub.registry import DEFAULT_CHECKPOINT, offline_flow_models
@@ -47,16 +52,37 @@ DRAWS = 6  # random perturbations per patch
 COARSE_DRAWS = 4  # the same, when all patches are perturbed
 OCCLUSION_COLOUR = (255, 60, 60)
 
+_default_configs: WeakKeyDictionary[MidwayNetwork, SegmentationHeadConfig | None] = WeakKeyDictionary()
+
 
 # -- what a model can show ---------------------------------------------------------------------------------------------
+def has_flow(net: MidwayNetwork) -> bool:
+    """Return whether a network has a flow head, or a default one."""
+    return net.has_flow_head or default_head_name(net, "flow") is not None
+
+
+def segmentation_config(net: MidwayNetwork) -> SegmentationHeadConfig | None:
+    """Return the configuration of a network's own or default segmentation head. The Hub is asked at most once."""
+    if default_head_name(net, "segmentation") is None:
+        return net.segmentation_head.config if net.has_segmentation_head else None
+    if net not in _default_configs:
+        try:
+            _default_configs[net] = with_default_head(net, "segmentation").segmentation_head.config
+        except MissingHeadError:
+            _default_configs[net] = None
+    return _default_configs[net]
+
+
 def has_real_classes(net: MidwayNetwork) -> bool:
     """Return whether a network segments real scenes; the classes of synthetic ones mean nothing elsewhere."""
-    return net.has_segmentation_head and not are_of_worlds(net.segmentation_head.config.classes)
+    config = segmentation_config(net)
+    return config is not None and not are_of_worlds(config.classes)
 
 
 def finest_classes(net: MidwayNetwork) -> str | None:
     """Return the value of `classes=` that gives the finest classes of a network's segmentation head."""
-    return ALL if net.segmentation_head.config.fine_classes else None
+    config = segmentation_config(net)
+    return ALL if config is not None and config.fine_classes else None
 
 
 def synthetic_note(model: str) -> str:
@@ -78,7 +104,7 @@ def choose_moment(net: MidwayNetwork, clip: Clip) -> None:
     last = len(clip) - 1
     clip.source = clip.liveliest(FILM_FRAMES + 1)
     near, far = (min(max(1, round(seconds * clip.fps)), last) for seconds in (0.2, 0.4))
-    if net.has_flow_head:
+    if has_flow(net):
         frames = [reduced(frame, 240) for frame in clip.frames(range(clip.source, clip.source + 2))]
         flow = mh.flow(*frames, model=net, progress=no_progress).flow
         moved = max(common_length(flow) / min(frames[0].size), 1e-4)

@@ -16,6 +16,7 @@ from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.labels import overlay_labels
 from midway_hub.media.video.writer import write_video
+from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.tracks import TrackedFrame
 from midway_hub.visualization.tracks import TrackStyle
@@ -60,7 +61,7 @@ class Predictions:
 
 def has_overview(net: MidwayNetwork) -> bool:
     """Return whether a network has a part for at least one of the panels."""
-    return figures.has_real_classes(net) or net.has_flow_head or net.config.dynamics
+    return figures.has_real_classes(net) or figures.has_flow(net) or net.config.dynamics
 
 
 def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress = no_progress) -> Predictions:
@@ -75,8 +76,9 @@ def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress =
         )
 
     flow = None
-    if net.has_flow_head:
-        flow = mh.flow(frames, model=net, iterations=net.flow_head.config.preview_updates, progress=progress)
+    if figures.has_flow(net):
+        iterations = with_default_head(net, "flow").flow_head.config.preview_updates
+        flow = mh.flow(frames, model=net, iterations=iterations, progress=progress)
 
     tracks = None
     if net.has_flow_head or net.config.dynamics:

@@ -15,7 +15,6 @@ from midway_hub.inference.object_files import ObjectFile
 from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
-from midway_hub.models.head_hint import default_head_name
 from midway_hub.registry import recommended_for
 from midway_hub.visualization.names import drawable_names
 
@@ -65,7 +64,7 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
     with session.lock:
         clip, model = session.clip, session.model
         numbers = figures.film_numbers(clip, *session.frames, 1 if estimator == COARSE else int(length) - 1)
-    if estimator == HEAD and not model.net.has_flow_head and not default_head_name(model.net, "flow"):
+    if estimator == HEAD and not figures.has_flow(model.net):
         raise ValueError(f"{model.name} has no flow head. Choose {' or '.join(recommended_for('flow'))}.")
 
     with session.uploads.result_folder("flow") as folder:

@@ -22,7 +22,7 @@ from torch import nn
 from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import Progress
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
-from midway_hub.app.figures import Pair, Place, choose_moment, finest_classes, has_real_classes
+from midway_hub.app.figures import Pair, Place, choose_moment, finest_classes, has_real_classes, segmentation_config
 from midway_hub.app.html import escape, jpeg
 from midway_hub.app.selection import Selection
 from midway_hub.inference.loading import Device, get_model, model_for
@@ -190,10 +190,8 @@ class Model:
     @property
     def class_names(self) -> list[str]:
         """The classes and groups that its segmentation can be asked for."""
-        if not self.net.has_segmentation_head:
-            return []
-        config = self.net.segmentation_head.config
-        return sorted({*config.classes, *config.fine_classes})
+        config = segmentation_config(self.net)
+        return [] if config is None else sorted({*config.classes, *config.fine_classes})
 
     @property
     def facts(self) -> dict[str, str]:

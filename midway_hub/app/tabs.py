@@ -14,6 +14,7 @@ import numpy as np
 from midway_hub._utils.progress import Progress
 from midway_hub.app import commands, figures, html, results
 from midway_hub.app.clips import VideoClip
+from midway_hub.app.figures import has_flow
 from midway_hub.app.results import ALL_CLASSES, COARSE, DIS, GROUPS, HEAD, METHODS
 from midway_hub.app.selection import ADD_PART, NEW_OBJECT, REMOVE_PART, Selection
 from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError, live_place
@@ -354,7 +355,7 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
 
     def watchers(session: Session, compared: str) -> tuple[Watcher, ...]:
         model, size = models.for_live_view(session.model), options.size
-        method = options.method if model.net.has_flow_head or options.method != "flow" else None
+        method = options.method if has_flow(model.net) or options.method != "flow" else None
         others = [] if compared == NONE else [Watcher(_estimator(compared, models), compared, size=size)]
         return Watcher(model.net, model.name, method=method, size=size), *others
 

@@ -150,8 +150,7 @@ class Published:
     def _open_own(self, converter: Converter) -> Resolved:
         """Do as `open` with the entry's own repository."""
         # Prefer an earlier conversion, then published safetensors, and convert only if there are neither.
-        trusts_cache = self.repository.is_commit and not self.repository.force_download
-        ready = self._already_converted(str(self.repository.revision)) if trusts_cache else None
+        ready = self._already_converted(str(self.repository.revision)) if self._has_conversion() else None
         if ready is not None:
             folder = ready
             commit = str(self.repository.revision)

@@ -85,11 +85,12 @@ def _find_by_digest(stored: StoredModel, default: Default, options: dict[str, An
     """Return the registered checkpoint that has a stored digest, without any download."""
     if stored.matches is None:
         return None
+    options = {**options, "offline": True, "keep": False}
     tasks = get_entry(default.model).task
     alike_first = sorted(best_first(list_models()), key=lambda name: get_entry(name).task != tasks)
     for name in dict.fromkeys([default.model, *alike_first]):
         with suppress(OSError, ValueError):  # it is not in the cache, or lacks this precision
-            net, _ = get_model(RegisteredName(name), **options | {"offline": True, "keep": False})
+            net, _ = get_model(RegisteredName(name), **options)
             if stored.matches(net):
                 return net, name
     return None

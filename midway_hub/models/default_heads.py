@@ -6,6 +6,7 @@ on a *view*, a shallow copy of the network that shares all its modules and has t
 
 from __future__ import annotations
 
+import copy
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -38,6 +39,7 @@ class _LoadedHead:
     files: Resolved
     attributes: dict[str, Any]  # of the view
     network_state: tuple[Any, ...]
+    replicas: dict[torch.device, Head] = field(default_factory=dict)  # copies for `nn.DataParallel`
 
 
 @dataclass
@@ -70,17 +72,23 @@ def with_default_head(net: N, task: str, *, offline: bool | None = None, warn: C
         return net
 
     network = cast("MidwayBase", net)
-    cache = _caches.setdefault(owner_of(network), _HeadCache())
+    original = network._replica_of or network  # a replica has no parameters to check a head against
+    cache = _caches.setdefault(owner_of(original), _HeadCache())
     key = (*network._default_heads, task)
     with cache.lock:
         loaded = cache.heads.get(key)
-        if loaded is None or loaded.network_state != _network_state(network, loaded.head):
-            loaded = cache.heads[key] = _load(network, task, name, loaded, offline=offline)
+        if loaded is None or loaded.network_state != _network_state(original, loaded.head):
+            loaded = cache.heads[key] = _load(original, task, name, loaded, offline=offline)
+        head = loaded.head
+        if original is not network and network.device != original.device:
+            if network.device not in loaded.replicas:
+                loaded.replicas[network.device] = copy.deepcopy(head).to(network.device)
+            head = loaded.replicas[network.device]
         should_warn = task == "flow" and not cache.has_warned
         cache.has_warned |= should_warn
 
     view = _view(network)
-    view._modules[f"{task}_head"] = loaded.head
+    view._modules[f"{task}_head"] = head
     view.__dict__.update(loaded.attributes, _default_heads={**network._default_heads, task: name})
     if should_warn:
         warn(
@@ -88,6 +96,14 @@ def with_default_head(net: N, task: str, *, offline: bool | None = None, warn: C
             "head: it reads only pixels, and its flow says nothing about the encoder or the dynamics."
         )
     return cast(N, view)
+
+
+def attach_default_head(net: MidwayBase, task: str) -> None:
+    """Make a checkpoint's default head a part of the network, if it needs one; errors are as in `with_default_head`."""
+    view = with_default_head(net, task)
+    if view is not net:
+        net.add_module(f"{task}_head", view.heads[task].requires_grad_(True))
+        net.__dict__.update({attribute: getattr(view, attribute) for attribute in CHANGED_BY_ATTACHING})
 
 
 def name_with_default_heads(net: Any, name: str) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.config import MidwayConfig, checked_precision
 from midway_hub.hub.weight_files import Shape
 from midway_hub.models.devices import checked_device, choose_device
@@ -93,7 +94,8 @@ def read_configuration(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayC
         return MidwayConfig.from_pretrained(place, return_unused_kwargs=True, **kwargs)
     except (AttributeError, TypeError, ValueError, RecursionError) as error:  # ours, or transformers' own
         raise ValueError(
-            f"the configuration in {place} is invalid: {error}. Correct config.json, or download it again"
+            f"the configuration in {place} is invalid: {error}. {UPGRADE_ADVICE} Otherwise correct config.json, or "
+            "download it again"
         ) from error
 
 

@@ -22,6 +22,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.connection import CorruptWeightsError
 from midway_hub.hub.local_files import beside
@@ -186,6 +187,12 @@ def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
     """
     config = read_object(files.directory / CONFIG)
     tasks = source.tasks([task for task in HEAD_TASKS if config.get(f"{task}_head") is not None])
+    for task in tasks:
+        try:
+            head_config(task, config[f"{task}_head"])
+        except ValueError as error:
+            error.args = (f"The {task} head of {source.name} is invalid: {error}. {UPGRADE_ADVICE}",)
+            raise
     if config["model_type"] == HEAD_TYPE:
         return [_read_saved_head(source, task, config, files) for task in tasks]
 

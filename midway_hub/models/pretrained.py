@@ -65,11 +65,22 @@ class MidwayPreTrainedModel(MidwayModule):
     origins: tuple[Origin, ...] = ()
     _loaded_samples: Mapping[str, Tensor] = MappingProxyType({})  # of the weights as they were loaded, by submodule
     _download_options: Mapping[str, Any] = MappingProxyType({})  # for default heads, which are loaded on first use
+    _replica_of: Any = None  # in `nn.DataParallel`, whose replicas have no parameters of their own
+
+    def _replicate_for_data_parallel(self) -> Self:
+        replica = super()._replicate_for_data_parallel()
+        vars(replica)["_replica_of"] = self
+        return replica
+
+    def _prepare_segmentation(self, classes: ClassSelection) -> None:
+        """Apply the `classes` of `from_pretrained`."""
+        if classes is not None:
+            self._with_heads()._select_classes(classes)
 
     def _is_finetuned(self) -> bool:
         """Return whether a sample of the weights differs from the loaded ones by more than their precision."""
         samples = self._loaded_samples
-        for name, part in self.named_children():
+        for name, part in (self._replica_of or self).named_children():
             loaded = samples.get("teacher" if name == "student" and getattr(self, "kept_teacher", False) else name)
             if loaded is not None:
                 sample = sample_weights(part, SAMPLED)
@@ -174,8 +185,6 @@ class MidwayPreTrainedModel(MidwayModule):
         # Attach heads while the weights that they are compared with are on the CPU.
         for head in sources:
             resolved = model._attach(head, resolve_part(head.name, **access), resolved)
-        if classes is not None:
-            model._with_heads()._select_classes(classes)
         if device is not None:
             model = model.to(device)
         if precision == "int8":
@@ -198,6 +207,7 @@ class MidwayPreTrainedModel(MidwayModule):
         )
         if cache_dir is not None or local_files_only:
             model._download_options = {"cache_dir": cache_dir, "local_files_only": local_files_only}
+        model._prepare_segmentation(classes)
         return cast("Self", (model, info)) if output_loading_info else model
 
     @classmethod

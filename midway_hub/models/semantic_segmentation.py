@@ -1,10 +1,15 @@
 """`MidwayForSemanticSegmentation`: a checkpoint's segmentation head behind the interface of transformers."""
 
+from contextlib import suppress
+
 import torch.nn.functional as F
 from torch import Tensor
 from transformers.modeling_outputs import SemanticSegmenterOutput
 
+from midway_hub.models.base import MissingHeadError
+from midway_hub.models.default_heads import attach_default_head
 from midway_hub.models.heads import IGNORE
+from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.network import MidwayNetwork
 
 
@@ -15,6 +20,12 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
         >>> segmenter = transformers.pipeline("image-segmentation", model="midway_dinov2_v3")
         >>> [segment["label"] for segment in segmenter("street.jpg")]
     """
+
+    def _prepare_segmentation(self, classes: ClassSelection) -> None:
+        """Attach the default head, since the pipeline reads the classes from `config.id2label`."""
+        with suppress(MissingHeadError):  # `forward` reports it, unless another head is attached by then
+            attach_default_head(self, "segmentation")
+        super()._prepare_segmentation(classes)
 
     def forward(  # type: ignore[override]
         self,

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from transformers import PreTrainedModel
 
+from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.weight_files import Shape, count_blocks
 
@@ -118,8 +119,8 @@ def check_keys(info: Mapping[str, Any], *, source: str, strict: bool) -> None:
 def _mismatch(source: str, problems: list[str]) -> WeightsMismatchError:
     return WeightsMismatchError(
         f"the weights from {source} do not fit the architecture in their config.json:\n" + "\n".join(problems) + "\n"
-        "The weights and config.json may come from different models. Correct config.json or download both again; to "
-        "ignore missing and unexpected keys, pass strict=False."
+        f"{UPGRADE_ADVICE} Otherwise the weights and config.json may come from different models, so download both "
+        "again. To ignore missing and unexpected keys, pass strict=False."
     )
 
 

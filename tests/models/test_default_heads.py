@@ -10,6 +10,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+import transformers
 from commands import run_cli, run_training
 from huggingface_hub import constants
 from PIL import Image
@@ -19,6 +20,7 @@ from video_clips import write_clip
 import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub._utils.reuse import network_identity
+from midway_hub.app import figures
 from midway_hub.export.writing import export_part
 from midway_hub.hub.completed import completed_folder
 from midway_hub.hub.registered import Published
@@ -203,3 +205,42 @@ def test_saved_copy_has_no_default_heads():
     Image.fromarray(FRAMES[0]).save("frame.png")
     with pytest.raises(MissingHeadError):
         mh.flow("frame.png", "frame.png", model="./copy")
+
+
+def test_loading_with_classes_attaches_the_default_head():
+    complete()
+    net = MidwayNetwork.from_pretrained("midway_vits", classes=["car"])
+    assert net.segment(torch.randn(1, 3, 48, 64)).classes == ("car", "other")
+    assert not net._is_finetuned()
+
+
+def test_pipeline_names_the_classes_of_the_default_head():
+    complete()
+    net = transformers.AutoModelForSemanticSegmentation.from_pretrained("midway_vits", config=make_minimal_net().config)
+    segmenter = transformers.pipeline("image-segmentation", model=net, image_processor=net.image_processor)
+    labels = {segment["label"] for segment in segmenter(Image.fromarray(FRAMES[0]))}
+    assert labels
+    assert labels <= {"road", "car"}
+
+
+def test_app_shows_the_default_heads_that_are_available():
+    net = MidwayNetwork.from_pretrained("midway_vits")
+    assert (figures.has_flow(net), figures.has_real_classes(net)) == (True, False)
+    complete()
+    assert figures.has_real_classes(MidwayNetwork.from_pretrained("midway_vits"))
+
+
+def test_replica_uses_the_default_head():
+    def replicate(module):  # as `nn.DataParallel` does, which needs GPUs
+        replica = module._replicate_for_data_parallel()
+        vars(replica).update(
+            {name: None if each is None else each.clone() for name, each in module._parameters.items()}
+        )
+        replica._modules = {name: None if each is None else replicate(each) for name, each in module._modules.items()}
+        return replica
+
+    complete()
+    net = MidwayNetwork.from_pretrained("midway_vits")
+    images = torch.randn(1, 3, 48, 64)
+    assert loading.model_name(replicate(net)) == "midway_vits_bdd100k"
+    torch.testing.assert_close(replicate(net).segment(images).logits, net.segment(images).logits)

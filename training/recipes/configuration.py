@@ -14,6 +14,7 @@ from pydantic import Field, PrivateAttr, ValidationError, model_validator
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
+from midway_hub.media.files import flatten
 from midway_hub.training.configuration.settings import (
     STORED,
     Settings,
@@ -89,13 +90,13 @@ class Configuration(Settings):
 
     def with_typed(self, values: Mapping[str, Any], overrides: Sequence[str]) -> Self:
         """Return a copy whose `typed_keys` are those of a user's values and overrides."""
-        keys = set(_leaf_keys(values))
+        keys = flatten(values)
         for override in overrides:
             if not override.startswith("~"):
                 with suppress(ConfigError):  # it sets an item of a list, of which nothing is ever replaced
-                    keys.update(_leaf_keys(overridden({}, [override], None)))
+                    keys.update(flatten(overridden({}, [override], None)))
         typed = self.model_copy()
-        typed._typed = _TypedKeys(frozenset(keys))
+        typed._typed = _TypedKeys(frozenset(key for key, value in keys.items() if value != {}))
         return typed
 
     def total_steps(self, per_epoch: int) -> int:
@@ -105,11 +106,6 @@ class Configuration(Settings):
     def told_steps(self, per_epoch: int) -> str:
         """Return a short explanation of `total_steps` for the user."""
         return "steps" if self.steps is not None else f"{self.epochs} epochs x {per_epoch}"
-
-
-def _leaf_keys(values: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
-    for name, value in values.items():
-        yield from _leaf_keys(value, f"{prefix}{name}.") if isinstance(value, Mapping) else [f"{prefix}{name}"]
 
 
 C = TypeVar("C", bound=Configuration)

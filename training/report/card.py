@@ -11,10 +11,10 @@ from typing import Any
 
 from midway_hub.hub.credits import read_credits
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
-from midway_hub.media.files import differences
+from midway_hub.media.files import differences, flatten
 from midway_hub.models.storage.cards import CARD, card_header, encoder_note, made_from
 from midway_hub.training.recipes.configuration import Configuration
-from midway_hub.training.report.record import RunRecord, flatten, without_folder
+from midway_hub.training.report.record import RunRecord, without_folder
 
 LoadRecipe = Callable[[str, Sequence[str]], Configuration]
 """Loads the configuration for one kind of run from a recipe name and dotted overrides."""

@@ -4,7 +4,6 @@ import json
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -174,17 +173,6 @@ def read_run(run_dir: str | Path) -> RunRecord:
         series=series,
         unreadable=problems,
     )
-
-
-def flatten(nested: Mapping[str, Any], separator: str = ".") -> dict[str, Any]:
-    """Join the keys of nested mappings: `{"a": {"b": 1}}` becomes `{"a.b": 1}`."""
-    flat: dict[str, Any] = {}
-    for name, value in nested.items():
-        if isinstance(value, Mapping) and value:
-            flat.update({f"{name}{separator}{inner}": leaf for inner, leaf in flatten(value, separator).items()})
-        else:
-            flat[str(name)] = value
-    return flat
 
 
 def _read_metrics(path: Path, problems: list[str]) -> tuple[list[int], dict[str, list[float]]]:

@@ -153,7 +153,14 @@ def build_task(config: AnyConfig, run_length: RunLength, *, model: MidwayNetwork
         return FlowTask(network, config.task, run_length, freeze=config.start.freeze)
 
     first_unlisted = None if config.data.cache is None else config.data.cache.first_unlisted
-    return SegmentationTask(network, config.task, run_length, freeze=config.start.freeze, first_unlisted=first_unlisted)
+    return SegmentationTask(
+        network,
+        config.task,
+        run_length,
+        freeze=config.start.freeze,
+        first_unlisted=first_unlisted,
+        has_group_labels=tuple(config.data.classes()[0]) == network.segmentation_head.config.classes,
+    )
 
 
 def head_of(config: AnyConfig) -> tuple[base.HeadName, HeadConfig]:

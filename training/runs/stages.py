@@ -1,13 +1,12 @@
 """The stages of a chain in their folders: whether each is finished, whether it can be kept or run, and running it."""
 
-import json
 import logging
 from pathlib import Path
 from typing import Any, Protocol
 
 from midway_hub import registry
 from midway_hub._utils.progress import told
-from midway_hub.media.files import differences, read_json, write_json
+from midway_hub.media.files import as_json, differences, read_json, write_json
 from midway_hub.models.devices import checked_device
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.training.data import mixed_clips
@@ -105,7 +104,7 @@ class TrainingStage:
         record = self.folder / "data.json"
         if record.is_file():
             stored = read_json(record, keys=("fingerprint",))["fingerprint"]
-            changes = differences(run.comparable(stored), run.comparable(_as_json(fingerprint)), "data")
+            changes = differences(run.comparable(stored), run.comparable(as_json(fingerprint)), "data")
             refuse_changes(changes, _SAMPLING_KEYS, what="dataset", where=self.folder, remedy=REMEDY)
 
     def run(self) -> str:
@@ -116,7 +115,7 @@ class TrainingStage:
         """Refuse changed settings, and return the keys of the changes that are allowed, such as paths."""
         run = self.training
         stored = run.complete(stored_config(self.folder))
-        current = _as_json(run.values())
+        current = as_json(run.values())
         for key in ("weights", "head") if self._follows else ():
             if _stage_of(stored["start"].get(key)) == _stage_of(current["start"].get(key)):
                 run.may_change = (*run.may_change, f"start.{key}")  # the chain's folder may have been moved
@@ -181,8 +180,3 @@ class ClipsStage:
 def _stage_of(weights: str | None) -> tuple[str, ...]:
     """Return the part of a path `OUT/STAGE/export` that does not depend on where the chain's folder is."""
     return Path(weights or "").parts[-2:]
-
-
-def _as_json(values: Any) -> Any:
-    """Return values as they would be read back from a JSON file, with lists for tuples."""
-    return json.loads(json.dumps(values))

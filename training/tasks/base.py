@@ -22,6 +22,7 @@ from midway_hub.media.files import some_of
 from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.heads.base import DEFAULT_KINDS, KIND_KEYS, Head, HeadConfig, head_classes
 from midway_hub.models.heads.flow import BaseFlowConfig
+from midway_hub.models.heads.segmentation import SegmentationHeadConfig
 from midway_hub.training.configuration.settings import KeywordsOf, Settings, from_home
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
 from midway_hub.training.methods.base import copy_for_export
@@ -179,6 +180,12 @@ class StartSettings(WeightsSettings):
                 raise ValueError(f"unfreeze_encoder={self.unfreeze_encoder} contradicts {key}; add start.{key}=false")
         return self
 
+    def trains_encoder(self, config: MidwayConfig) -> bool:
+        """Return whether a run trains a checkpoint's encoder. An external one has to be unfrozen, now or when saved."""
+        if self.freeze or self.freeze_encoder:
+            return False
+        return bool(config.encoder is None or config.encoder_unfrozen or self.unfreeze_encoder)
+
 
 # The network that a task trains
 
@@ -213,7 +220,7 @@ def starting_network(
             pretrained = pretrained.with_shared_encoder(start.encoder)
     if start.head is not None:
         pretrained.attach_head(start.head, task=which.removesuffix("_head"))
-    if start.unfreeze_encoder and start.drop_path and isinstance(pretrained.student, ExternalEncoder):
+    if start.trains_encoder(pretrained.config) and start.drop_path and isinstance(pretrained.student, ExternalEncoder):
         raise ValueError(
             f"start.drop_path={start.drop_path} cannot be applied to {pretrained.student.config}, a model of another "
             "library; set start.drop_path=0"
@@ -226,14 +233,14 @@ def starting_network(
     network = MidwayNetwork(config, pretrained.student if config.encoder else None)
     if start.dynamics == "reinitialised":
         initialise_dynamics(network, start.initial)
-    if config.encoder is not None:
-        if head.requires and not (start.freeze or start.freeze_encoder or start.unfreeze_encoder):
+    if config.encoder is not None and not start.trains_encoder(config):
+        if head.requires and not (start.freeze or start.freeze_encoder):
             _log.warning(
                 "the encoder %s stays frozen; start.unfreeze_encoder=true trains it, and start.freeze_encoder=true "
                 "confirms that it should not be trained",
                 network.student.config.source,
             )
-        elif not start.unfreeze_encoder:
+        else:
             _log.info("encoder: %s (frozen)", network.student.config)
 
     # Copy the weights that fit
@@ -252,11 +259,8 @@ def set_trainable(network: MidwayNetwork, start: StartSettings, which: HeadName)
     """Enable gradients only for the head `which` and the parts that `start` does not freeze; returns `network`."""
     if network.config.dynamics:
         network.dynamics.target_gradient = start.target_path == "shared"
-    is_encoder_frozen = start.freeze_encoder or (
-        network.config.encoder is not None and not network.config.encoder_unfrozen
-    )
     for part in network.children():
-        part.requires_grad_(not (start.freeze or (part is network.student and is_encoder_frozen)))
+        part.requires_grad_(start.trains_encoder(network.config) if part is network.student else not start.freeze)
     if start.unfreeze_encoder:
         network._unfreeze_encoder(None if start.unfreeze_encoder is True else start.unfreeze_encoder)
     for task, head in network.heads.items():
@@ -298,6 +302,9 @@ def config_with_head(
             keys = inherited_keys(config, which)
             head = dataclasses.replace(head, **{name: getattr(old_head, name) for name in keys if name not in named})
 
+    if isinstance(head, SegmentationHeadConfig) and isinstance(old_head, SegmentationHeadConfig):
+        head = _with_fine_classes(head, old_head)
+
     # Make sure that the parts which the head reads exist
     config = copy.deepcopy(config)
     config.update({"drop_path_rate": start.drop_path, "target_network": "shared"})
@@ -328,10 +335,24 @@ def config_with_head(
     return config
 
 
+def _with_fine_classes(head: SegmentationHeadConfig, old_head: SegmentationHeadConfig) -> SegmentationHeadConfig:
+    """Keep the classes of a checkpoint's head if the labels are their groups, so that its classifier is loaded."""
+    is_same_head = (head.kind, head.features, len(head.layers)) == (
+        old_head.kind,
+        old_head.features,
+        len(old_head.layers),
+    )
+    if head.fine_classes or head.classes != old_head.classes or not is_same_head:
+        return head
+    return dataclasses.replace(
+        head, fine_classes=old_head.fine_classes, fine_palette=old_head.fine_palette, fine_groups=old_head.fine_groups
+    )
+
+
 def changed_parts(config: MidwayConfig, start: StartSettings, head: HeadConfig) -> frozenset[str]:
     """Return which of `encoder`, `dynamics` and `decoder` a run changes: it trains only what its head reads."""
     changed = frozenset() if start.freeze else head.requires
-    if start.freeze_encoder or (config.encoder is not None and not start.unfreeze_encoder):
+    if not start.trains_encoder(config):
         changed -= {"encoder"}
     if start.dynamics == "reinitialised":
         changed |= {"dynamics"}

@@ -8,7 +8,7 @@ from typing import ClassVar, Literal, TypeAlias
 
 from pydantic import Field, model_validator
 
-from midway_hub.hub.weight_files import CONFIG, read_object
+from midway_hub import MidwayConfig
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.segmentation.crops import CROP
 from midway_hub.training.configuration.settings import Settings
@@ -248,7 +248,6 @@ def _trained_parts(start: StartSettings) -> Derived:
             files = resolve(start.weights, revision=start.revision, local_files_only=True)
         except (OSError, ValueError):  # it is not downloaded yet; or the run will report what is wrong with it
             return Derived("trains", "everything but an external encoder", reason)
-        stored = read_object(files.directory / CONFIG)
-        if stored.get("encoder") and not stored.get("encoder_unfrozen"):
+        if not start.trains_encoder(MidwayConfig.from_pretrained(files.directory)):
             return Derived("trains", "everything but the encoder", reason)
     return Derived("trains", "everything", "start.freeze=False")

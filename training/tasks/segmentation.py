@@ -78,16 +78,26 @@ class SegmentationNetwork(TaskNetwork):
         freeze: Keep everything but the head in eval mode.
         first_unlisted: For cached features, the first class that partly labelled images do not distinguish; see
             `crop_loss`.
+        has_group_labels: The labels are the groups of a head that predicts finer classes.
     """
 
     def __init__(
-        self, model: MidwayNetwork, settings: SegmentationSettings, *, freeze: bool, first_unlisted: int | None = None
+        self,
+        model: MidwayNetwork,
+        settings: SegmentationSettings,
+        *,
+        freeze: bool,
+        first_unlisted: int | None = None,
+        has_group_labels: bool = False,
     ) -> None:
         super().__init__(model, "segmentation_head", freeze=freeze)
         self.first_unlisted = first_unlisted
         self.settings = settings
 
-        num_classes = len(model.segmentation_head.config.trained_classes.names)
+        head = model.segmentation_head.config
+        self.classes = head.groups if has_group_labels else head.trained_classes
+
+        num_classes = len(self.classes.names)
         has_auxiliary = model.segmentation_head.has_auxiliary_loss and settings.auxiliary.weight > 0
         self.auxiliary = (
             AuxiliaryHead(model.config.embed_dim, num_classes, settings.auxiliary.channels) if has_auxiliary else None
@@ -115,7 +125,8 @@ class SegmentationNetwork(TaskNetwork):
 
         # Cached features skip the encoder; the layers are concatenated along the channels
         if "features" in batch:
-            logits = head.decode(head.pyramid(batch["features"].float().chunk(len(head.config.layers), dim=1)))
+            feature_maps = head.pyramid(batch["features"].float().chunk(len(head.config.layers), dim=1))
+            logits = head.decode_merged(feature_maps, self.classes)
             return StepOutput({"segmentation": crop_loss(logits, labels, batch["weights"], self.first_unlisted)})
 
         # `segmentation_features` would wait for the device to check the values; the engine catches a non-finite loss
@@ -124,7 +135,7 @@ class SegmentationNetwork(TaskNetwork):
         # Main loss, at the resolution of the labels
         pixels = self.model.head_pixels("segmentation", batch["image"])
         feature_maps = head.pyramid(features, pixels)
-        logits = _resize_to_labels(head.decode(feature_maps), labels)
+        logits = _resize_to_labels(head.decode_merged(feature_maps, self.classes), labels)
         losses = {"segmentation": self._cross_entropy(logits, labels)}
 
         # Auxiliary loss, on one level of the feature pyramid
@@ -157,8 +168,11 @@ class SegmentationTask(Task):
         *,
         freeze: bool = False,
         first_unlisted: int | None = None,
+        has_group_labels: bool = False,
     ) -> None:
-        network = SegmentationNetwork(model, settings, freeze=freeze, first_unlisted=first_unlisted)
+        network = SegmentationNetwork(
+            model, settings, freeze=freeze, first_unlisted=first_unlisted, has_group_labels=has_group_labels
+        )
         super().__init__(network, settings.optimization, run_length)
 
     def auxiliary_module(self) -> nn.Module | None:

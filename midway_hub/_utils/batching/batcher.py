@@ -231,7 +231,7 @@ class Batcher:
         error.__traceback__ = None  # its frames keep the tensors of every stage
         largest = max(self._largest.values(), default=1)
         if largest > 1:
-            logger.warning("Out of memory with batches of %d frames; starting again with %d.", largest, largest // 2)
+            logger.warning("Out of memory with batches of %d frames; reducing them to %d.", largest, largest // 2)
             self._fitting |= dict.fromkeys(self._largest, largest // 2)
         else:
             self._fitting.clear()

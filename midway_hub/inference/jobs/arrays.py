@@ -19,7 +19,7 @@ from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spoo
 from midway_hub.inference.features import Rows
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
-from midway_hub.inference.jobs.provenance import as_json, as_metadata, network_request, reading_request
+from midway_hub.inference.jobs.provenance import as_metadata, network_request, reading_request
 from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt
 from midway_hub.inference.jobs.records import OutputExistsError, fingerprint_files
@@ -37,7 +37,7 @@ from midway_hub.inference.jobs.runner import (
 from midway_hub.inference.jobs.sharing import may_be_alone
 from midway_hub.inference.sizes import of_one_clip
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
-from midway_hub.media.files import changes, fitting
+from midway_hub.media.files import as_json, changes, fitting
 from midway_hub.media.finding import files_in, is_hidden
 from midway_hub.media.sources import Source, Sources
 from midway_hub.media.video import READERS

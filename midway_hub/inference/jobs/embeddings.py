@@ -2,6 +2,8 @@
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,6 +24,8 @@ from midway_hub.inference.stored_models import StoredModel, model_of_files
 from midway_hub.media.clip import ALL_FRAMES, Reading
 from midway_hub.media.files import need_folder, some_of
 from midway_hub.media.sources import Source, Sources, StrPath, find_table_sources
+from midway_hub.media.video.images import numbered_pictures
+from midway_hub.media.video.timing import IMAGE_TIMING
 from midway_hub.models.network import MidwayNetwork
 
 TABLE_SUFFIX = ".parquet"
@@ -56,22 +60,49 @@ def extract_embeddings(
     Args:
         output: A .parquet file.
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
-        reading: Which frames of each video are read, and how.
+        reading: Which frames of each video are read, and how. If all inputs are images, it selects among them.
 
     Returns:
         What this process did. Its `table` is None while other processes have work left, or if all sources failed.
     """
     settings = Settings(net, reading, batch, feature_processor(net, size), "safetensors")
+    sources, frames = _select_images(find_table_sources(inputs, clips=False), reading)
     return run_embedding_job(
         FeatureExtractor(settings, FeatureOptions(keep=(VECTORS,))),
         settings,
-        find_table_sources(inputs, clips=False),
+        sources,
         Path(output),
+        frames=frames,
         overwrite=overwrite,
         rank=rank,
         world_size=world_size,
         progress=progress,
     )
+
+
+def _select_images(sources: Sources, reading: Reading) -> tuple[Sources, Sequence[int] | None]:
+    """Select among inputs that are all images, as `midway_hub.embed` does.
+
+    Returns:
+        The sources, and their frame numbers. These are None for videos, and for a whole collection of photographs.
+    """
+    listed = sources.as_listed
+    if any(source.kind != "image" for source in listed):
+        return sources, None
+    numbers = reading.select(len(listed), "the list of images")
+    if len(numbers) == len(listed):
+        return sources, numbers if _are_frames([source.paths[0] for source in listed]) else None
+    chosen = tuple(listed[number] for number in numbers)
+    names = {source.name for source in chosen}
+    return replace(
+        sources, items=tuple(each for each in sources.items if each.name in names), as_listed=chosen
+    ), numbers
+
+
+def _are_frames(images: list[Path]) -> bool:
+    with suppress(OSError, ValueError):
+        return images == [*numbered_pictures(images[0].parent)]
+    return False
 
 
 def check_table(path: Path) -> None:
@@ -100,9 +131,19 @@ def model_of_table(table: Path, inputs: Sequence[StrPath], *, clips: bool) -> St
 
 
 def run_embedding_job(
-    extractor: Extractor, settings: Settings, sources: Sources, table: Path, *, overwrite: bool = False, **options: Any
+    extractor: Extractor,
+    settings: Settings,
+    sources: Sources,
+    table: Path,
+    *,
+    frames: Sequence[int] | None = None,
+    overwrite: bool = False,
+    **options: Any,
 ) -> Extraction:
-    """Store an extractor's `VECTORS`, `frame_indices` and `timestamps`, and merge them; `options` are for `run_job`."""
+    """Store an extractor's `VECTORS`, `frame_indices` and `timestamps`, and merge them.
+
+    `frames` numbers the listed sources, if they are the images of one clip. The `options` are for `run_job`.
+    """
     check_table(table)
     job = ArrayJob(extractor, settings, sources, table.with_suffix(PARTS_SUFFIX), overwrite=overwrite)
     if (
@@ -117,8 +158,8 @@ def run_embedding_job(
     result = job.run(**options)
 
     rows = sources.as_listed or sources.items
-    write = partial(_write_table, sources=rows, metadata=as_metadata(job.request))
-    label = repr([(source.name, str(source)) for source in rows])
+    write = partial(_write_table, sources=rows, frames=frames, metadata=as_metadata(job.request))
+    label = repr([(source.name, str(source)) for source in rows]) + ("" if frames is None else repr(frames))
     result.table = merge_outputs(table, job, result, sources=sources.items, write=write, label=label)
     return result
 
@@ -166,12 +207,25 @@ def _names_of(source: Source) -> tuple[str, str]:
 
 
 def _write_table(
-    path: Path, outputs: Mapping[str, Path], state: str, *, sources: Sequence[Source], metadata: Mapping[str, str]
+    path: Path,
+    outputs: Mapping[str, Path],
+    state: str,
+    *,
+    sources: Sequence[Source],
+    frames: Sequence[int] | None,
+    metadata: Mapping[str, str],
 ) -> None:
     """Write the Parquet file; a `WriteTable`. Only one row group is in memory."""
     from pyarrow import parquet
 
-    groups = _row_groups((source, outputs[source.name]) for source in sources if source.name in outputs)
+    def read(position: int, source: Source) -> tuple[Source, Mapping[str, np.ndarray]]:
+        arrays = read_arrays(outputs[source.name], lambda _: True)
+        if frames is not None:
+            arrays["frame_indices"] = np.array([frames[position]], dtype=np.int64)
+            arrays["timestamps"] = np.array([IMAGE_TIMING.time(frames[position])]).round(9)  # as in `origins`
+        return source, arrays
+
+    groups = _row_groups(read(position, source) for position, source in enumerate(sources) if source.name in outputs)
     first = next(groups)
     schema = first.schema.with_metadata({**metadata, STATE: state})
     with path.open("wb") as file, parquet.ParquetWriter(file, schema, use_dictionary=["file", "path"]) as writer:
@@ -180,12 +234,11 @@ def _write_table(
             writer.write_table(group)
 
 
-def _row_groups(outputs: Iterable[tuple[Source, Path]]) -> Iterator[Any]:
+def _row_groups(outputs: Iterable[tuple[Source, Mapping[str, np.ndarray]]]) -> Iterator[Any]:
     """Yield the rows of consecutive sources as Arrow tables."""
     group = []
     size = 0
-    for source, path in outputs:
-        arrays = read_arrays(path, lambda _: True)
+    for source, arrays in outputs:
         group.append((source, arrays))
         size += arrays[VECTORS].nbytes
         if size >= ROW_GROUP_BYTES or len(group) == ROW_GROUP_SOURCES:

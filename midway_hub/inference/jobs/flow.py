@@ -14,7 +14,7 @@ from midway_hub._utils.reuse import IDENTITY, network_identity
 from midway_hub.inference.flow import FlowEstimate, FlowOptions, FrameAfterGap, predict_clips
 from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
-from midway_hub.inference.jobs.provenance import as_json, head_request, network_request, reading_request
+from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt, describe_edits
 from midway_hub.inference.jobs.records import LOOK, claim_sources, recorded_sources
@@ -24,7 +24,7 @@ from midway_hub.inference.results import FlowResult
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
 from midway_hub.media.clip import Clip, Frame, Reading
-from midway_hub.media.files import read_json, write_json
+from midway_hub.media.files import as_json, read_json, write_json
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.sources import RECORD, FlowSource, Source

@@ -51,8 +51,3 @@ def as_metadata(request: Mapping[str, Any], **more: Any) -> dict[str, str]:
     texts = {name: fact if isinstance(fact, str) else json.dumps(fact) for name, fact in facts.items()}
     # Paths may contain bytes that are not UTF-8.
     return {name: text.encode(errors="backslashreplace").decode() for name, text in texts.items()}
-
-
-def as_json(request: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a request as it is read back from a file, with lists for tuples."""
-    return json.loads(json.dumps(request))

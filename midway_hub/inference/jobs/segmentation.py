@@ -11,7 +11,7 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, network_identity
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
-from midway_hub.inference.jobs.provenance import as_json, head_request, network_request, reading_request
+from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt, describe_edits, relative_name
 from midway_hub.inference.jobs.records import LOOK, claim_sources, recorded_request
@@ -23,6 +23,7 @@ from midway_hub.inference.segmentation import predict_clips
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import write_label_image, write_label_video
 from midway_hub.media.clip import Clip, Reading
+from midway_hub.media.files import as_json
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork

@@ -113,6 +113,11 @@ class SegmentationHeadConfig(HeadConfig):
         """The classes that the head's last layer predicts."""
         return ClassSet.unmerged(self.fine_classes or self.classes, self.fine_palette or self.palette)
 
+    @property
+    def groups(self) -> ClassSet:
+        """The groups of `trained_classes`; without `fine_classes`, each class is its own."""
+        return ClassSet(self.classes, self.palette, self.fine_groups or tuple(range(len(self.classes))))
+
     def class_set(self, classes: ClassSelection = None) -> ClassSet:
         """Return the classes that a value of `classes=` stands for; see `MidwayNetwork.segment`.
 
@@ -122,16 +127,14 @@ class SegmentationHeadConfig(HeadConfig):
                 is asked for all classes.
         """
         selection = checked_selection(self.selection if classes is None else classes)
-        trained = self.trained_classes
-        groups = ClassSet(self.classes, self.palette, self.fine_groups or trained.labels)
         if selection is None:
-            return groups
+            return self.groups
         if selection == ALL:
             if advice := self._advice_on_fine_classes():
                 raise ValueError(f"classes={ALL!r} needs a head with finer classes than its groups. {advice}")
-            return trained
+            return self.trained_classes
         try:
-            return listed_classes(selection, trained, groups)
+            return listed_classes(selection, self.trained_classes, self.groups)
         except UnknownClassError as error:
             raise UnknownClassError(f"{error} {self._advice_on_fine_classes()}".strip()) from None
 

@@ -5,13 +5,22 @@ import csv
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import product
 from pathlib import Path
 
 from midway_hub.media.path_lists import read_lines
 from midway_hub.models.heads import IGNORE
 
 CLASS_FILE = "classes.txt"
-TOOL_CLASS_FILES = ("labelmap.txt", "_classes.csv", "class_names.txt", "labels.txt", "label_colors.txt", "obj.names")
+TOOL_CLASS_FILES = (
+    "labelmap.txt",
+    "_classes.csv",
+    "class_dict.csv",
+    "class_names.txt",
+    "labels.txt",
+    "label_colors.txt",
+    "obj.names",
+)
 YOLO_CLASS_FILES = ("data.yaml", "data.yml", "dataset.yaml", "dataset.yml")
 
 UNLABELLED = "_unlabelled_"  # stands for the pixels that nobody painted: 0, black, or outside all shapes
@@ -22,6 +31,15 @@ GOLDEN_RATIO = 0.618034  # hues this far apart stay distinct
 _COMMENT = re.compile(r"#(\s|$|label:)")
 _TABLE_ROW = re.compile(r'"?\d+"?\s*([,;:\t]).*')
 _VALUE_HEADERS = ("pixel value", "pixel_value", "value", "id", "index")
+_COLUMN_HEADERS = {  # in order of precedence
+    "value": ("pixel value", "value", "id", "index", "class id", "label id", "class index", "category id"),
+    "name": ("name", "class name", "class names", "label name", "category name", "class", "label", "category"),
+    "red": ("r", "red"),
+    "green": ("g", "green"),
+    "blue": ("b", "blue"),
+    "colour": ("color", "colour", "hex", "rgb"),
+}
+_CHANNELS = ("red", "green", "blue")
 _COLOUR_LINES = (
     re.compile(r"(?P<name>.*?)[\s,;:]*#(?P<hex>[0-9a-fA-F]{6})"),  # road #804080
     re.compile(r"(?P<name>.*?)\s*:\s*(?P<rgb>\d+\s*,\s*\d+\s*,\s*\d+)\s*(:.*)?"),  # road:128,64,128:: (CVAT)
@@ -88,7 +106,7 @@ def read_class_file(path: Path) -> tuple[LabelClass, ...]:
     """Read one class file, whose format is recognised from its contents.
 
     Args:
-        path: A list of names with optional colours, a table of values and names, or YOLO's YAML file.
+        path: A list of names with optional colours, a table of names with values or colours, or YOLO's YAML file.
 
     Returns:
         The classes. In a list, they have the values 0, 1, 2, ...
@@ -100,6 +118,8 @@ def read_class_file(path: Path) -> tuple[LabelClass, ...]:
     lines = {number: line for number, line in lines.items() if not _COMMENT.match(line)}
     if path.suffix.lower() in (".yaml", ".yml"):
         classes = _parse_yaml(path)
+    elif header := _find_header(lines):
+        classes = _parse_columns(path, lines, header)
     elif path.suffix.lower() == ".csv" or _is_table([line for line in lines.values() if line]):
         classes = _parse_table(path, lines)
     else:
@@ -166,6 +186,67 @@ def _split_colour(line: str) -> tuple[str, Colour | None]:
     return line, None
 
 
+@dataclass(frozen=True)
+class _Header:
+    """The line of a table that names its columns."""
+
+    number: int
+    delimiter: str
+    width: int  # number of columns
+    columns: dict[str, int]  # positions, by the keys of `_COLUMN_HEADERS`
+
+
+def _cells(line: str, delimiter: str) -> list[str]:
+    return [cell.strip() for cell in next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))]
+
+
+def _find_header(lines: dict[int, str]) -> _Header | None:
+    """Find the first line that has the header of the names, and another known one."""
+    for (number, line), delimiter in product(lines.items(), ",;\t"):
+        titles = [cell.lower().replace("_", " ") for cell in _cells(line.rstrip(delimiter), delimiter)]
+        columns = {
+            key: titles.index(matches[0])
+            for key, headers in _COLUMN_HEADERS.items()
+            if (matches := [header for header in headers if header in titles])
+        }
+        if "name" in columns and len(columns) > 1:
+            return _Header(number=number, delimiter=delimiter, width=len(titles), columns=columns)
+    return None
+
+
+def _parse_columns(path: Path, lines: dict[int, str], header: _Header) -> list[LabelClass]:
+    """Parse the rows below a header. Without a column of values, they count from 0."""
+    classes: list[LabelClass] = []
+    for number, line in lines.items():
+        cells = _cells(line.rstrip(header.delimiter), header.delimiter)
+        if number <= header.number or not any(cells):
+            continue
+        if header.width == 2 and len(cells) > 2:  # a name with a comma is not always quoted
+            name = slice(header.columns["name"], header.columns["name"] + len(cells) - 1)
+            cells[name] = [", ".join(filter(None, cells[name]))]
+
+        row = {key: cells[column] if column < len(cells) else "" for key, column in header.columns.items()}
+        value = row.get("value", str(len(classes)))
+        colour = _colour_of_row(row)
+        if not (value.isdecimal() and row["name"]) or (colour is None and "value" not in row):
+            raise ValueError(
+                f"Line {number} of {path} is {line!r}. Expected the columns {lines[header.number]!r}, with a name and "
+                "a pixel value or a colour from 0 to 255."
+            )
+        classes.append(LabelClass(int(value), row["name"], colour))
+    if not classes:
+        raise ValueError(f"{path} lists no classes below its header {lines[header.number]!r}.")
+    return classes
+
+
+def _colour_of_row(row: dict[str, str]) -> Colour | None:
+    text = row.get("colour", "")
+    if all(channel in row for channel in _CHANNELS):
+        text = ",".join(row[channel] for channel in _CHANNELS)
+    colour = _split_colour(f":{text.strip('()[]')}")[1]
+    return colour if colour is not None and max(colour) <= 255 else None
+
+
 def _is_header(line: str) -> bool:
     return line.lstrip('"').lower().startswith(_VALUE_HEADERS)
 
@@ -179,14 +260,14 @@ def _is_table(lines: Sequence[str]) -> bool:
 
 
 def _parse_table(path: Path, lines: dict[int, str]) -> list[LabelClass]:
-    """Parse rows of a value and a name, such as Roboflow's `1, road`, after an optional title and header."""
+    """Parse rows of a value and a name, such as Roboflow's `1, road`, below a header that `_find_header` misses."""
     classes: list[LabelClass] = []
     header: list[str] = []
     for number, line in lines.items():
         if match := _TABLE_ROW.fullmatch(line):
-            value, *cells = next(csv.reader([line], delimiter=match[1], skipinitialspace=True))
+            value, *cells = _cells(line, match[1])
             cells = cells[:1] if len(header) > 2 else cells  # a name with a comma is not always quoted
-            if name := ", ".join(cell.strip() for cell in cells if cell.strip()):
+            if name := ", ".join(filter(None, cells)):
                 classes.append(LabelClass(int(value), name))
                 continue
         if match or ((classes or header) and line.strip(',;\t" ')):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from extraction import make_video
+from extraction import forget_receipts, make_video
 from network_commands import command_on
 from PIL import Image
 from processes import Python
@@ -263,3 +263,25 @@ def test_colon_in_the_path(run):
     table.parent.mkdir()
     assert [run("embed", "videos", "-o", table)[0] for _ in range(2)] == [0, 0]
     assert len(mh.load_features(table)) == 12
+
+
+@pytest.mark.parametrize("selection", [{}, {"start": 1, "every": 2}, {"end": 2}])
+def test_frames_have_the_rows_of_embed(net, run, selection):
+    Path("frames").mkdir()
+    for number in range(8, 12):
+        Image.new("RGB", (32, 32), (20 * number, 0, 0)).save(f"frames/{number}.png")
+    options = [f"--{name}={value}" for name, value in selection.items()]
+    assert run("embed", "frames", "-o", TABLE, *options)[0] == 0
+    expected = mh.embed("frames", model=net, size=32, progress=False, **selection)
+    assert [*zip(column("frame"), column("time"), strict=True)] == [(each.frame, each.time) for each in expected.origins]
+    np.testing.assert_allclose(column("vector"), expected, atol=1e-5)
+
+
+def test_a_table_is_written_where_nothing_is_lost(run):
+    TABLE.touch()
+    assert run("embed", "videos")[0] == 0
+    parquet.write_table(parquet.read_table(TABLE).drop_columns("path"), TABLE)  # as earlier releases wrote it
+    forget_receipts("embeddings.parts")
+    shutil.rmtree("embeddings.parts")
+    assert run("embed", "videos")[0] == 0
+    assert len(column("path")) == 12

@@ -65,3 +65,24 @@ def test_splits_must_agree(tmp_path):
         path.write_text(f"0, background\n1, {path.parent.name}")
     with pytest.raises(ValueError, match="valid"):
         read_classes(paths, ["_classes.csv"])
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "name,r,g,b\nroad,128,64,128\ncar,0,0,142",
+        "B; G; R; Class_Name\n128; 64; 128; road\n142; 0; 0; car",
+        'label\tcolor\tid\nroad\t#804080\t0\ncar\t"(0, 0, 142)"\t1',
+    ],
+)
+def test_columns_are_found_by_their_headers(tmp_path, text):
+    (tmp_path / "class_dict.csv").write_text(text)
+    classes = [(each.value, each.name, each.colour) for each in read_class_file(tmp_path / "class_dict.csv")]
+    assert classes == [(0, "road", (128, 64, 128)), (1, "car", (0, 0, 142))]
+
+
+@pytest.mark.parametrize("row", ["car,0,0,300", "car,0,0", ",0,0,142"])
+def test_a_malformed_row_below_headers_is_named(tmp_path, row):
+    (tmp_path / "class_dict.csv").write_text(f"name,r,g,b\n{row}")
+    with pytest.raises(ValueError, match=row):
+        read_class_file(tmp_path / "class_dict.csv")

@@ -2,9 +2,9 @@
 
 import pytest
 
+from midway_hub.media.files import flatten
 from midway_hub.training.configuration.text import dump_yaml
 from midway_hub.training.recipes import list_recipes, read_recipe
-from midway_hub.training.report.record import flatten
 from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.pretraining_config import load_config
 
