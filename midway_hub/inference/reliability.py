@@ -35,14 +35,16 @@ def unexplained_share(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
         (B,) the share of the textured blocks that do not match, from 0 to 1. It is 0 for frames without any texture,
         and 1 if the flow moves nearly everything out of the frame.
     """
-    # Reduce the frames to grey and the flow with them.
+    # Reduce the frames to grey and the flow with them. Warping comes first, because fine patterns alias when reduced.
     factor = max(1, round(min(flow.shape[-2:]) / SHORT_SIDE))
     height, width = (side // factor for side in flow.shape[-2:])
 
     def reduced(maps: Tensor) -> Tensor:
         return cell_means(maps[..., : height * factor, : width * factor].float(), factor)
 
-    source, target = (reduced(frame).mean(1, keepdim=True) for frame in (source, target))
+    source, target = (frame.float().mean(1, keepdim=True) for frame in (source, target))
+    warped = warp(target, flow.float(), outside="border")
+    source, target, warped = map(reduced, (source, target, warped))
     flow = reduced(flow) / factor
     block = (min(BLOCK, height), min(BLOCK, width))
 
@@ -56,7 +58,6 @@ def unexplained_share(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
     visible = F.avg_pool2d(inside.float(), block) > MIN_INSIDE
 
     # The residual of two unrelated blocks has the sum of their variances.
-    warped = warp(target, flow, outside="border")
     unrelated = variance(source) + variance(warped)
     frame_variance = torch.maximum(*(frame.var((-2, -1), correction=0, keepdim=True) for frame in (source, target)))
     textured = visible & (unrelated > MIN_CONTRAST**2 * frame_variance + EPSILON)

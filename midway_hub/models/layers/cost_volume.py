@@ -8,6 +8,10 @@ from midway_hub.models.layers.flow import constant, places
 from midway_hub.models.layers.modes import full_precision, stop_gradient
 
 SHARPNESS = 20.0  # inverse temperature of the cosines
+NEAR_RADIUS = 6  # cells, within which a nearer match is preferred
+NEAR_BONUS = 2.0  # cosines, which the dual softmax of a fully ambiguous cell gains from that radius to no motion
+UNIQUE_CONFIDENCE = 0.5  # of a match, from which it is not ambiguous
+REPEATED_MAXIMA = (0.96, 1.0)  # soft maxima between which a cell's matches begin to count as near-perfect copies
 
 
 class CostVolume:
@@ -24,8 +28,12 @@ class CostVolume:
         self._places = places(source)
         self._half_size = constant([width / 2, height / 2], self._cosines)
 
-    def best_matches(self) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    def best_matches(self, *, prefer_nearest: bool = False) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         """Match by a dual softmax (LoFTR), which favours cells that choose each other. It is not trained.
+
+        Args:
+            prefer_nearest: Where a cell has several near-perfect matches, as on a chessboard, choose a near one. Cells
+                with one clear match, or with only poor ones, still find large motion.
 
         Returns:
             The flow (B, 2, h, w) to each source cell's best match, in whole cells; that match's confidence
@@ -46,7 +54,39 @@ class CostVolume:
         flow = torch.stack([x, y], 1).unflatten(2, (height, width)) - self._places
         maps = [(best / by_source).sqrt(), by_source.log() / SHARPNESS, by_target.log() / SHARPNESS]
         confidence, source_maximum, target_maximum = (each.view(batch, 1, height, width) for each in maps)
+        if prefer_nearest:
+            low, high = REPEATED_MAXIMA
+            repetition = ((source_maximum - low) / (high - low)).clamp(0, 1)
+            ambiguity = repetition * (1 - confidence / UNIQUE_CONFIDENCE).clamp(min=0)
+            flow = self._nearer_matches(scores.flatten(2), best, flow, ambiguity)
         return flow, confidence, source_maximum, target_maximum
+
+    def _nearer_matches(self, scores: Tensor, best: Tensor, flow: Tensor, ambiguity: Tensor) -> Tensor:
+        """Replace matches by near ones that win with a bonus.
+
+        Args:
+            scores: (B, N, N), of all pairs of cells.
+            best: (B, N), the largest of each source cell.
+            flow: (B, 2, h, w), which leads to these.
+            ambiguity: (B, 1, h, w) from 0 to 1, which scales the bonus.
+        """
+        _, height, width = self._shape
+        span = range(1 - NEAR_RADIUS, NEAR_RADIUS)
+        offsets = constant([*span], scores)
+        bonus = constant(
+            [SHARPNESS * NEAR_BONUS * max(0, 1 - (x * x + y * y) ** 0.5 / NEAR_RADIUS) for y in span for x in span],
+            scores,
+        )
+
+        # A window around each cell. Beyond the frame it repeats the border, with a smaller bonus.
+        x, y = (self._places[0].flatten(1)[..., None] + offsets).unbind(0)
+        window = (width * y.clamp(0, height - 1)[:, :, None] + x.clamp(0, width - 1)[:, None]).flatten(1)
+        window = window.long().expand(scores.shape[0], -1, -1)
+        score, choice = (scores.detach().gather(2, window).log() + ambiguity.flatten(1)[..., None] * bonus).max(2)
+
+        cell = window.gather(2, choice[..., None]).view_as(ambiguity)
+        near = torch.cat([cell % width, cell // width], 1) - self._places
+        return torch.where((score > best.log()).view_as(ambiguity), near, flow)
 
     def at(self, candidates: Tensor) -> Tensor:
         """Return the cosines (B, K, h, w) that candidate flows (B, K, 2, h, w) lead to; 0 outside the frame."""

@@ -167,12 +167,12 @@ class AllPairsHead(RecurrentHead):
         if self.training and torch.rand((), device="cpu") >= COARSER_IN_TRAINING:
             levels = levels[1:]
 
-        # Match all pairs of cells
+        # Match all pairs of cells. Training keeps the wrong matches, which the iterations learn to repair.
         first, second = levels[0]
         assert first.descriptors is not None
         assert first.context is not None
         assert second.descriptors is not None
-        evidence = Evidence.of(first.descriptors, second.descriptors)
+        evidence = Evidence.of(first.descriptors, second.descriptors, prefer_nearest=not self.training)
         start = evidence.best if initial is None else resize_flow(initial.float(), _size(evidence.best))
         proposals = [evidence.best]
         if motion is not None:  # the dynamics have losses of their own

@@ -72,10 +72,10 @@ class Evidence:
     target_maximum: Tensor
 
     @classmethod
-    def of(cls, source: Tensor, target: Tensor) -> Evidence:
-        """Compare both frames' descriptors (B, C, h, w)."""
+    def of(cls, source: Tensor, target: Tensor, *, prefer_nearest: bool = False) -> Evidence:
+        """Compare both frames' descriptors (B, C, h, w); `prefer_nearest` is as for `CostVolume.best_matches`."""
         volume = CostVolume(source, target)
-        return cls(volume, *volume.best_matches())
+        return cls(volume, *volume.best_matches(prefer_nearest=prefer_nearest))
 
 
 class MatchingNetwork(nn.Module):
