@@ -27,6 +27,7 @@ VERIFIED = 0.7  # similarity of a probe's two ends that confirms its flow
 CONTINUOUS = 0.4  # mean correlation of the textured probes below which there is a cut or a blank frame
 NOISE_MARGIN = 1.5  # variance of a probe, relative to that of the flattest quarter, up to which it may be noise
 MIN_SIGNAL = 0.01  # weight of such a probe, for frames with the same texture everywhere
+MIN_ROLL = 0.01  # radians per frame; aligning the templates follows a slower roll by itself
 REACH = 24.0  # pixels of distance to a probe that count like one pixel of difference in motion
 
 
@@ -71,6 +72,7 @@ class FrameMotion:
     is_anchor: Tensor  # (K,) bool, the probes that are textured and whose flow is confirmed
     continuity: float  # about 1 if the flow explains the target, about 0 if the frames are unrelated or blank
     exposure: ExposureChange | None = None
+    roll: Tensor | None = None  # (2, 2), the rotation of most of the frame, if there is one
 
     @classmethod
     def measure(cls, source: Tensor, target: Tensor, flow: Tensor | None) -> Self:
@@ -106,12 +108,13 @@ class FrameMotion:
 
         # The decisions about each pair need only a few numbers per probe, and are made on the host.
         scores = torch.stack([weights, similarity.correlation], 2)
-        statistics = torch.cat([scores, before.mean((3, 4)), after.mean((3, 4))], 2).cpu()
+        statistics = torch.cat([scores, starts, ends, before.mean((3, 4)), after.mean((3, 4))], 2).cpu()
         motions = []
         for index, of_pair in enumerate(statistics):
             weight, correlation = of_pair[:, :2].T
             continuity = float((weight * correlation).sum() / weight.sum().clamp_min(1e-6))
-            exposure = ExposureChange.fit(*of_pair[correlation > VERIFIED, 2:].chunk(2, 1))
+            exposure = ExposureChange.fit(*of_pair[correlation > VERIFIED, 6:].chunk(2, 1))
+            roll = _roll(*of_pair[correlation > CONTINUOUS, 2:6].chunk(2, 1))
 
             # Everything else compares brightness too, so bring the source to the exposure of the target.
             source = sources[index, None]
@@ -129,6 +132,7 @@ class FrameMotion:
                 is_anchor=is_anchor,
                 continuity=continuity,
                 exposure=exposure,
+                roll=None if roll is None else to_device(roll, device),
             )
             motions.append(motion)
         return motions
@@ -168,3 +172,16 @@ class FrameMotion:
         differs = (own - nearby).square().sum(1) > 1 + 0.01 * (own.square() + nearby.square()).sum(1)
         covered = differs & self.is_anchor.any() & ((nearby - velocity).norm(dim=1) < (own - velocity).norm(dim=1))
         return torch.where(covered[:, None], nearby, own), covered
+
+
+def _roll(starts: Tensor, ends: Tensor) -> Tensor | None:
+    """Return the rotation (2, 2) that most lines between points (K, 2) agree on; None if it is slight."""
+    if len(starts) < MIN_PROBES:
+        return None
+    # Reversing the rows of a grid pairs points across its centre, so the lines have all directions.
+    before, after = (torch.complex(*(points - points.flip(0)).T) for points in (starts, ends))
+    angles = (after * before.conj()).angle()
+    angle = float(angles.median())
+    if abs(angle) < max(MIN_ROLL, 2 * float((angles - angle).abs().median())):
+        return None
+    return starts.new_tensor([[math.cos(angle), -math.sin(angle)], [math.sin(angle), math.cos(angle)]])

@@ -30,6 +30,8 @@ def advance(
     """
     if motion.exposure is not None and not motion.is_cut:
         points = replace(points, templates=motion.exposure(points.templates))
+    if motion.roll is not None and not motion.is_cut:
+        points = replace(points, warp=motion.roll @ points.warp)
     candidates = propose(points, motion, features, lost)
     decision = network(candidates.positions, candidates.valid, candidates.cues, candidates.point_cues, points.memory)
 
