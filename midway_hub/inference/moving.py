@@ -23,6 +23,7 @@ from midway_hub._utils.batching import Batcher, check_batch
 from midway_hub._utils.moved import moved_names
 from midway_hub._utils.parallel import with_workers
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.local_files import is_segmenter, segmenter_folder
 from midway_hub.inference.flow import FlowOptions, predict_pairs
 from midway_hub.inference.inputs import open_clip
@@ -212,6 +213,7 @@ class SectionSegmentation(MotionSegmentation):
         return with_workers(self._masks(), self._clip, self._net.device, [self._net, self._estimator])
 
     def _masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
+        has_warned = False
         while self._current is not None:
             frames, section, context = self._current
             for frame, (position, soft) in zip(frames, islice(enumerate(section.masks()), context, None), strict=True):
@@ -221,6 +223,12 @@ class SectionSegmentation(MotionSegmentation):
                     sides = torch.cat([moving, ~moving]).float()
                     self._explained[frame.origin.frame] = shares_explained_by([(flows, sides)])
                 yield frame, (F.interpolate(soft, self._size, mode="bilinear")[0, 0] > 0.5).numpy()
+            if section.is_doubtful and not has_warned:
+                has_warned = True
+                warn_user(
+                    "The camera travels, and its parallax cannot be told from motion everywhere. Things that move "
+                    "along its path may be missing from the masks, and near still ones may be marked."
+                )
             del frames, section, self._current  # before the next one is read
             self._current = next(self._sections, None)
 

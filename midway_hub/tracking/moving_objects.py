@@ -5,7 +5,7 @@ linear models, which are fitted to a few seconds: a regression from patch featur
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Self
 
@@ -46,6 +46,7 @@ class MotionCues:
     flows: Tensor  # (P, 2, h, w) in pixels
     confirmed: Tensor  # (h, w) bool, where the flow explains the pixels much better than the camera's motion does
     saliency: Tensor  # (h, w) from 0 to 1, how clearly a cell moves against its surroundings
+    errors: Tensor  # (P, h, w), photometric, along the flows
 
     @classmethod
     def of(cls, frame: Tensor, neighbours: Tensor, flows: Tensor) -> Self:
@@ -53,26 +54,46 @@ class MotionCues:
         flows = flows.nan_to_num(0, 0, 0)
         cells = F.avg_pool2d(flows, CELL, ceil_mode=True)
         camera = torch.stack([*map(_camera_motion, cells)])
-
-        # Flow is arbitrary on plain surfaces and in noise, so the pixels have to confirm it
-        def error(flow: Tensor) -> Tensor:
-            warped = warp(neighbours, flow, outside="border")
-            differences = torch.cat([match_exposure(each, frame[None]) for each in warped.split(1)]) - frame
-            return F.avg_pool2d(F.avg_pool2d(differences.abs().mean(1), CELL, ceil_mode=True), 3, stride=1, padding=1)
-
-        gain = error(F.interpolate(camera, flows.shape[2:], mode="bilinear")) - MIN_ERROR_RATIO * error(flows)
-        confirmed = gain.amax(0) > MIN_ERROR_GAIN
+        errors = photometric_errors(frame, neighbours, flows)
+        confirmed = confirmed_cells(errors, photometric_errors(frame, neighbours, camera))
 
         # Take the least over the flows, since each is wrong where it is occluded.
         distance = torch.from_numpy(barrier_distance(cells.numpy())).amin(0)
-        noise = FLOW_NOISE + PARALLAX * float((cells - camera).norm(dim=1).amin(0).median())
-        regions, count = ndimage.label(distance > noise)
-        saliency = torch.zeros_like(distance)
-        for number in range(1, count + 1):
-            region = torch.from_numpy(regions == number)
-            if confirmed[region].sum() >= max(MIN_CONFIRMED_CELLS, MIN_CONFIRMED_SHARE * int(region.sum())):
-                saliency[region] = (distance[region] / (FULL_SALIENCY * noise)).clamp(max=1)
-        return cls(cells, confirmed, saliency)
+        deviation = (cells - camera).norm(dim=1).amin(0)
+        noise = FLOW_NOISE + PARALLAX * float(deviation.median())
+        return cls(
+            flows=cells,
+            confirmed=confirmed,
+            saliency=confirmed_saliency(distance / noise, confirmed),
+            errors=errors,
+        )
+
+
+def photometric_errors(frame: Tensor, neighbours: Tensor, flows: Tensor) -> Tensor:
+    """Return by cell (P, h, w) how a frame differs from its neighbours along flows in pixels, of any resolution."""
+    warped = warp(neighbours, F.interpolate(flows, frame.shape[1:], mode="bilinear"), outside="border")
+    differences = torch.cat([match_exposure(each, frame[None]) for each in warped.split(1)]) - frame
+    return F.avg_pool2d(F.avg_pool2d(differences.abs().mean(1), CELL, ceil_mode=True), 3, stride=1, padding=1)
+
+
+def confirmed_cells(errors: Tensor, still_errors: Tensor) -> Tensor:
+    """Return where flow explains the pixels much better than a still scene; it is arbitrary on plain surfaces."""
+    return (still_errors - MIN_ERROR_RATIO * errors).amax(0) > MIN_ERROR_GAIN
+
+
+def confirmed_saliency(motion: Tensor, confirmed: Tensor) -> Tensor:
+    """Map motion (h, w), in units of its noise, to saliency. Regions with too few confirmed cells get none."""
+    saliency = torch.zeros_like(motion)
+    for region in connected_regions(motion > 1):
+        if confirmed[region].sum() >= max(MIN_CONFIRMED_CELLS, MIN_CONFIRMED_SHARE * int(region.sum())):
+            saliency[region] = (motion[region] / FULL_SALIENCY).clamp(max=1)
+    return saliency
+
+
+def connected_regions(mask: Tensor) -> Iterator[Tensor]:
+    """Yield the connected components of a mask (h, w), each as a mask."""
+    regions, count = ndimage.label(mask)
+    return (torch.from_numpy(regions == number) for number in range(1, count + 1))
 
 
 def _camera_motion(flow: Tensor) -> Tensor:

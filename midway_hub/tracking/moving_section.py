@@ -5,6 +5,7 @@ Subtraction is exact to the pixel and needs no encoder. But it needs a fixed cam
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from itertools import islice, pairwise
 
 import numpy as np
@@ -19,6 +20,7 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.background import Background
 from midway_hub.tracking.moving_objects import CELL, Appearance, MotionCues, MovingObjectModel
 from midway_hub.tracking.regions import resize_image
+from midway_hub.tracking.travelling import TravelCues, camera_travels, has_parallax, is_ambiguous
 
 FLOW_SIDE = 240  # short side in pixels at which flow is estimated
 REPEATED = 0.015  # largest difference of two frames' cells, of 1, below which they are the same frame
@@ -30,6 +32,8 @@ WELL_EXPLAINED = 0.85  # the same, unless the features show that the subjects mo
 MAX_LINGERING = 0.25  # share of their area that is then covered in most frames
 MODEL_FRAMES = 48  # that one `MovingObjectModel` serves
 FITTED_FRAMES = 13  # of these, with flow
+TRAVEL_PROBES = 7  # of these, which say whether the camera travels
+PARALLAX = 0.025  # short sides of `TravelCues.parallax` that flow should span, so that slow things exceed its noise
 
 Span = tuple[Sequence[Tensor], Tensor, Tensor]
 """Consecutive frames, and the masks of the first and of the last."""
@@ -49,6 +53,7 @@ class MovingSection:
     Attributes:
         distinct: The positions of the frames that do not repeat the one before.
         cues: By position, for the frames whose flow has been estimated.
+        is_doubtful: Whether the masks so far may confuse motion with the parallax of a travelling camera.
     """
 
     def __init__(
@@ -75,6 +80,9 @@ class MovingSection:
         self._thumbnails = [F.avg_pool2d(resize_image(each, self._flow_size), CELL, ceil_mode=True) for each in frames]
 
         self.cues: dict[int, MotionCues] = {}
+        self._min_gap = 1  # frames that flow spans
+        self._paired: dict[int, list[int]] = {}  # the frames that the flows of `cues` lead to
+        self.is_doubtful = False
         self.distinct = [0]
         for position in range(1, len(frames)):
             if self._change(self.distinct[-1], position) > REPEATED:
@@ -124,11 +132,24 @@ class MovingSection:
     def _by_features(self) -> Iterator[Tensor]:
         """Yield the masks of the distinct frames. A model serves few of them, so that it sees brief events."""
         for positions in np.array_split(self.distinct, math.ceil(len(self.distinct) / MODEL_FRAMES)):
+            fitted = evenly_spaced(len(positions), FITTED_FRAMES)
+            travels = self._choose_gap(int(positions[fitted[len(fitted) // 2]]))
             cues = self._cues_of(positions.tolist(), FITTED_FRAMES)
-            if not any(each.saliency.any() for each in cues.values()):
+            if not (travels or any(each.saliency.any() for each in cues.values())):
                 yield from [torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")] * len(positions)
                 continue
             yield from self._by_keyframes(positions.tolist(), *self._fit(cues))
+
+    def _choose_gap(self, position: int) -> bool:
+        """Return whether the camera travels at a frame. If it does so slowly, let the next flows span more frames."""
+        self._min_gap = 1
+        probe = TravelCues.of(self._cues_of([position], 1)[position], self._flow_frame(position))
+        if not camera_travels([probe]):
+            return False
+        self._min_gap = min(MAX_GAP, max(1, int(PARALLAX * min(self._flow_size) / max(probe.parallax, 1))))
+        if self._min_gap > 1:
+            del self.cues[position]
+        return True
 
     def _by_keyframes(
         self, positions: list[int], model: MovingObjectModel, appearances: dict[int, Appearance]
@@ -160,8 +181,28 @@ class MovingSection:
             appearances[position] = appearance
             self._progress("learning", len(appearances), len(cues))
 
-        saliencies = [each.saliency for each in cues.values()]
-        return MovingObjectModel.fit([*appearances.values()], saliencies), appearances
+        names = self._net.segmentation_head.config.class_set().names if self._net.has_segmentation_head else ()
+
+        @cache
+        def travel_cues(position: int) -> TravelCues:
+            return TravelCues.of(cues[position], self._flow_frame(position), appearances[position].classes, names)
+
+        def travel_saliency(position: int) -> Tensor:
+            neighbours = torch.stack([*map(self._flow_frame, self._paired[position])])
+            return travel_cues(position).saliency(self._flow_frame(position), neighbours)
+
+        probes = [*parallel_map(travel_cues, [[*cues][index] for index in evenly_spaced(len(cues), TRAVEL_PROBES)])]
+        travels = camera_travels(probes)
+        saliencies = [*parallel_map(travel_saliency, cues)] if travels else [each.saliency for each in cues.values()]
+        model = MovingObjectModel.fit([*appearances.values()], saliencies)
+
+        # What touches the border never stands out from it, so look again by the camera's motion alone.
+        if model.threshold == math.inf and not travels:
+            model = MovingObjectModel.fit([*appearances.values()], [*parallel_map(travel_saliency, cues)])
+
+        is_unchecked = is_ambiguous(probes) and (travels or not names)
+        self.is_doubtful |= has_parallax(probes) and (is_unchecked or model.threshold == math.inf)
+        return model, appearances
 
     def _encode(self, position: int) -> Appearance:
         pixels = self._net.image_processor.normalisation(resize_image(self._frames[position], self._input_size))
@@ -172,7 +213,8 @@ class MovingSection:
         """Estimate the flow of up to `count` evenly spaced frames among some."""
         chosen = [positions[index] for index in evenly_spaced(len(positions), count)]
         missing = [position for position in chosen if position not in self.cues]
-        images = [[*map(self._flow_frame, (position, *self._neighbours(position)))] for position in missing]
+        self._paired |= {position: [*self._neighbours(position)] for position in missing}
+        images = [[*map(self._flow_frame, (position, *self._paired[position]))] for position in missing]
         flows = self._estimate_flows((frame, neighbour) for frame, *neighbours in images for neighbour in neighbours)
         arguments = (
             (frame, torch.stack(neighbours), torch.stack([*islice(flows, len(neighbours))]))
@@ -192,7 +234,10 @@ class MovingSection:
         index = self.distinct.index(position)
         for side in (self.distinct[:index][::-1][:MAX_GAP], self.distinct[index + 1 :][:MAX_GAP]):
             if side:
-                yield next((other for other in side if self._change(position, other) > CLEAR_CHANGE), side[-1])
+                yield next(
+                    (other for other in side[self._min_gap - 1 :] if self._change(position, other) > CLEAR_CHANGE),
+                    side[-1],
+                )
 
     def _change(self, first: int, second: int) -> float:
         return float((self._thumbnails[first] - self._thumbnails[second]).abs().max())
