@@ -113,7 +113,8 @@ ClassNames = Annotated[
     str | None,
     Option(
         "--classes",
-        help="'all' for every class of the head, or classes and groups such as road,car,animal; the rest is 'other'.",
+        help="'all' for every class of the head ('coco_official': with COCO's ids), or classes and groups such as "
+        "road,car,animal; the rest is 'other'.",
         metavar="NAMES",
         show_default="the head's groups",
     ),
@@ -306,11 +307,11 @@ def slide_of(text: str) -> tuple[int, int] | Literal["default"] | None:
     return size_of(text, "--slide must be SIDExSTRIDE in pixels, such as 512x341, or 'whole'")
 
 
-def classes_of(text: str | None) -> Literal["all"] | tuple[str, ...] | None:
+def classes_of(text: str | None) -> str | tuple[str, ...] | None:
     """Parse the value of --classes. A name that contains a comma is quoted, as in a CSV file."""
-    from midway_hub.models.heads.class_sets import ALL, checked_selection
+    from midway_hub.models.heads.class_sets import WHOLE_SETS, checked_selection
 
-    if text in (None, ALL):
+    if text in (None, *WHOLE_SETS):
         return checked_selection(text)
     rows = csv.reader(str(text).splitlines(), skipinitialspace=True)
     return checked_selection([name.strip() for row in rows for name in row if name.strip()])

@@ -44,6 +44,7 @@ class FlowOptions:
     tile: Tile = "default"
     overlap: float | None = None
     batch: int | None = None
+    uncertainty: bool = False
 
     def __post_init__(self) -> None:
         check_batch(self.batch)
@@ -62,6 +63,8 @@ class FlowOptions:
         if is_network(net):
             net.require_flow_head()
             check_options(net.flow_head, tile=self.tile, overlap=self.overlap, updates=self.iterations)
+        elif self.uncertainty:
+            raise ValueError(f"{net.name} estimates no uncertainty; leave that option out, or use a Midway checkpoint")
         elif self.given:
             names = " or ".join(self.given)
             raise ValueError(f"{net.name} does not support {names}: it uses whole frames of the original size")
@@ -83,6 +86,7 @@ class FlowEstimate:
             the motion is too large.
         backward: (H, W, 2) float32, the flow from the second frame to the first, if it was asked for.
         occluded: (H, W) bool, pixels that are occluded in the second frame; comes with `backward`.
+        uncertainty: (H, W) float32 as in `FlowResult`, if it was asked for.
     """
 
     flow: np.ndarray
@@ -90,6 +94,7 @@ class FlowEstimate:
     out_of_reach: bool
     backward: np.ndarray | None = None
     occluded: np.ndarray | None = None
+    uncertainty: np.ndarray | None = None
 
 
 class FrameAfterGap(Frame):
@@ -189,6 +194,7 @@ def _results(model: str, estimates: Iterable[tuple[Frame, FlowEstimate | None]])
             reliable=np.array(not estimate.out_of_reach),
             backward=estimate.backward,
             occluded=estimate.occluded,
+            uncertainty=estimate.uncertainty,
             max_displacement=estimate.reach,
             model=model,
             _source=source,
@@ -221,6 +227,7 @@ class _NetworkFlow:
         self._estimator = FlowEstimator(
             net, tile=options.tile, overlap=options.overlap, updates=options.iterations, both=options.bidirectional
         )
+        self._has_uncertainty = options.uncertainty
         self._is_recurrent = not net.flow_head.pairs_are_independent(options.tile)
         self._input_for = cache(partial(FlowInput, net, size=options.size, tile=options.tile))
 
@@ -243,6 +250,9 @@ class _NetworkFlow:
     def _estimate(self, sources: _Prepared, targets: _Prepared) -> list[FlowEstimate]:
         source, target = (self._estimator.encoded(each.frames) for each in (sources, targets))
         backward = self._estimator.flow(target, source) if self._estimator.both else None
+        if self._has_uncertainty:
+            flow, uncertainty = self._estimator.flow_and_uncertainty(source, target)
+            return _finished(sources, targets, flow, backward, uncertainty)
         return _finished(sources, targets, self._estimator.flow(source, target), backward)
 
     def _one_by_one(self, rows: Iterable[Marked[Row[_Prepared]]]) -> Iterator[FlowEstimate | None]:
@@ -256,12 +266,15 @@ class _NetworkFlow:
             with torch.inference_mode():
                 output = stream.push(self._estimator.encoded(target.frames))
                 if output is not None and source is not None:
-                    (estimate,) = _finished(source, target, output.flow, output.backward)
+                    uncertainty = output.uncertainty if self._has_uncertainty else None
+                    (estimate,) = _finished(source, target, output.flow, output.backward, uncertainty)
             source = target
             yield estimate
 
 
-def _finished(sources: _Prepared, targets: _Prepared, flow: Tensor, backward: Tensor | None) -> list[FlowEstimate]:
+def _finished(
+    sources: _Prepared, targets: _Prepared, flow: Tensor, backward: Tensor | None, uncertainty: Tensor | None = None
+) -> list[FlowEstimate]:
     """Judge the flow (B, 2, h, w) of the model input, and bring it to the frames' size and to the host."""
     model_input = targets.model_input
     unreliable = unreliable_pairs(sources.frames.pixels, targets.frames.pixels, flow)
@@ -269,6 +282,11 @@ def _finished(sources: _Prepared, targets: _Prepared, flow: Tensor, backward: Te
     estimates = [
         FlowEstimate(each, model_input.reach, flag) for each, flag in zip(download(flow), unreliable, strict=True)
     ]
+    if uncertainty is not None:
+        placement = model_input.placement
+        maps = from_model(uncertainty[:, None], placement, size_of(uncertainty), "bilinear", math.nan)[:, 0]
+        maps = maps + math.log(placement.source[0] / placement.resized[0])
+        estimates = [replace(each, uncertainty=values) for each, values in zip(estimates, download(maps), strict=True)]
     if backward is None:
         return estimates
     return _with_backward(estimates, flow, restore_flow(backward, model_input.placement))

@@ -66,6 +66,7 @@ def flow(
     size: flow_task.FlowSize = None,
     iterations: int | None = None,
     bidirectional: bool = False,
+    uncertainty: bool = False,
     tile: Tile = "default",
     overlap: float | None = None,
     batch: int | None = None,
@@ -98,6 +99,7 @@ def flow(
             Results are always in pixels of the input.
         iterations: Refinement iterations; more are slower and more precise. Default: the checkpoint's.
         bidirectional: Also estimate the backward flow and the occlusions.
+        uncertainty: Also return how uncertain the flow of each pixel is.
         tile: Process frames in tiles of a (height, width), as for `MidwayNetwork.flow`.
         overlap: Overlap of neighbouring tiles, as a fraction of their size.
         batch: Frames per forward pass. Default: up to 8 on a CPU and 32 on a GPU, fewer large ones, and 1 for an
@@ -129,7 +131,7 @@ def flow(
         >>> mh.flow("a.png", "b.png").flow.shape
         (480, 640, 2)
     """
-    options = flow_task.FlowOptions(size, iterations, bidirectional, tile, overlap, batch)
+    options = flow_task.FlowOptions(size, iterations, bidirectional, tile, overlap, batch, uncertainty)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     firsts, sequences = open_pairs(source, target, reading, task="flow", stream=stream)
     net, name = get_estimator(model, device, dtype=dtype, offline=offline)
@@ -195,7 +197,9 @@ def segment(
             cannot be downloaded, `midway_pico` with a warning.
         classes: `"all"` for the 133 classes of COCO's panoptic task, or a list of classes and groups, after which comes
             `"other"`; see `MidwayNetwork.segment`. Default: COCO-Stuff's 27 groups, or another head's own classes.
+            The stuff of `"all"` is in alphabetical order, so its ids differ from COCO's; `"coco_official"` has those.
         size: Short side of the network's input in pixels, or `"original"`; default: at most 432 for the default model.
+            An input that is too large for the head is segmented in windows, if it has this size or is a panorama.
         examples: A folder of labelled images or an annotation tool's export, as for `fit_examples`. A head for its
             classes is fitted on the model's encoder, and used instead of the model's own.
         save_head: A folder to save that head to.

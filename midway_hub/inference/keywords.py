@@ -48,6 +48,7 @@ class Flow(Common, total=False):
     dtype: Dtype
     iterations: int | None
     bidirectional: bool
+    uncertainty: bool
     tile: Tile
     overlap: float | None
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 UNLABELLED = 255  # the label of pixels that the processor cropped away
 MAX_DEFAULT_SIDE = 432  # pixels; logits have the size of the input, and take 1.3 GB for a photo of 12 megapixels
+PANORAMA_RATIO = 2.5  # of the sides, above which a frame is not scaled down to fit the head; cinema has 2.4
+WINDOW_STEP = 0.75  # of the side of the windows that it is segmented in instead
 
 Slide = tuple[int, int] | Literal["default"] | None
 
@@ -74,11 +77,25 @@ def segment_batch(
     """
     side = _input_side(net, size_of(frames), options.size)
     inputs = net.image_processor.with_short_side(side, multiple=1)(frames)  # the network pads
+    slide = _slide_for(net, size_of(inputs["pixel_values"]), options)
     with interruptible():
-        output = net.segment(inputs["pixel_values"], slide=options.slide, **as_keyword(options.classes))
+        output = net.segment(inputs["pixel_values"], slide=slide, **as_keyword(options.classes))
 
     probabilities = output.logits.float().softmax(1) if options.confidence else None
     return restore_labellings(output.labels, probabilities, net, inputs.geometry), output, inputs.geometry
+
+
+def _slide_for(net: MidwayNetwork, size: tuple[int, int], options: SegmentOptions) -> Slide:
+    """Choose windows where the head would scale down a panorama, or an input of a size that the user asked for."""
+    head = net.segmentation_head
+    if options.slide != "default" or head.config.slide is not None or head.max_patches is None:
+        return options.slide
+    patch = net.config.patch_size
+    fits = math.prod(math.ceil(side / patch) for side in size) <= head.max_patches
+    if fits or (options.size is None and max(size) <= PANORAMA_RATIO * min(size)):
+        return options.slide
+    side = patch * max(math.isqrt(head.max_patches), head.max_patches // math.ceil(min(size) / patch))
+    return side, round(WINDOW_STEP * side)
 
 
 def caps_size(net: MidwayNetwork) -> bool:

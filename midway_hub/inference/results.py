@@ -17,6 +17,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.warnings import warn_user
 from midway_hub.inference import writers
 from midway_hub.inference.feature_files import TABLES, FeatureTable
 from midway_hub.inference.object_files import OBJECT_SUFFIXES, ObjectFile
@@ -241,6 +242,8 @@ class FlowResult(Result):
         reliable: () or (T-1,) bool; False where the flow is probably wrong, as at a cut or for very large motion.
         backward: With `bidirectional=True`, the flow from the second frame of each pair to the first.
         occluded: With `bidirectional=True`, (H, W) or (T-1, H, W) bool, the pixels that the second frame hides.
+        uncertainty: With `uncertainty=True`, (H, W) or (T-1, H, W) float32, the logarithm of the expected error in
+            pixels. Use it to rank pixels; it is not calibrated.
         max_displacement: The largest motion in pixels that the model finds at this size; None for a baseline.
         model: The name of the model that ran.
     """
@@ -250,8 +253,9 @@ class FlowResult(Result):
     backward: np.ndarray | None = None
     occluded: np.ndarray | None = None
     max_displacement: float | None = None
+    uncertainty: np.ndarray | None = None
 
-    _ARRAYS = ("flow", "reliable", "backward", "occluded")
+    _ARRAYS = ("flow", "reliable", "backward", "occluded", "uncertainty")
     _FORMATS = (".npz", "")
 
     @staticmethod
@@ -326,8 +330,13 @@ class SegmentationResult(Result):
 
     @property
     def boxes(self) -> np.ndarray:
-        """(N, 4) or (T, N, 4) float32: x0, y0, x1, y1 along the outer edges of the pixels; NaN where there are none."""
-        return self._measured(lambda mask: box_of(mask) if mask.any() else [np.nan] * 4, np.float32, 4)
+        """(N, 4) or (T, N, 4) float32: x0, y0, x1, y1 along the outer edges of the pixels; NaN where there are none.
+
+        The class `other` of a list is a background, and has no box.
+        """
+        boxes = self._measured(lambda mask: box_of(mask) if mask.any() else [np.nan] * 4, np.float32, 4)
+        boxes[..., [number == self._head.other for number in self.ids], :] = np.nan
+        return boxes
 
     @property
     def areas(self) -> np.ndarray:
@@ -353,7 +362,8 @@ class SegmentationResult(Result):
         """
         numbers = [number for number, each in enumerate(self._head.classes) if name in (each, number)]
         if not numbers:
-            raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self.names.values())}")
+            advice = f". To segment a class by itself, pass classes=[{name!r}]" if self._head.is_semantic else ""
+            raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self.names.values())}{advice}")
         if isinstance(self.labels, list):
             return [np.isin(labels, numbers) for labels in self.labels]
         return np.isin(self.labels, numbers)
@@ -372,6 +382,11 @@ class SegmentationResult(Result):
 
     def _save_arrays(self, out: Path, suffix: str, look: LabelStyle) -> None:
         if suffix in OBJECT_SUFFIXES:
+            if self._head.is_semantic:
+                warn_user(
+                    f"{out} has one region for all objects of a class, since segmentation finds no instances. To "
+                    "follow single objects, use propagate."
+                )
             deque(writers.with_object_files(self, [ObjectFile(out)]), maxlen=0)
         elif suffix:
             _save_npz(out, **self._stacked(), names=np.array(self._head.classes))

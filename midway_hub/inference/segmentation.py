@@ -17,7 +17,7 @@ from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.writers import Facts, write_label_image, write_label_video
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.sources import Source
-from midway_hub.models.heads.class_sets import ClassSet
+from midway_hub.models.heads.class_sets import OTHER, ClassSet, ListedClasses
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.labels import Classes, LabelStyle
 
@@ -47,7 +47,8 @@ def predict_clips(
 def _results(
     class_set: ClassSet, name: str, labellings: Iterable[tuple[Frame, Labelling]]
 ) -> Iterator[SegmentationResult]:
-    classes = Classes(class_set.names, class_set.palette)
+    other = class_set.names.index(OTHER) if isinstance(class_set, ListedClasses) else None
+    classes = Classes(class_set.names, class_set.palette, other=other, is_semantic=True)
     for frame, (labels, confidence) in labellings:
         yield SegmentationResult(
             labels=labels, confidence=confidence, model=name, _head=classes, _source=frame, _has_time_axis=False

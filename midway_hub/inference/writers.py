@@ -321,8 +321,9 @@ def with_object_files(
 ) -> Iterator[SegmentationResult]:
     """Pass results on, and write their objects to some files after the last."""
     for result in results:
+        ids = [number for number in result.ids if number != result._head.other]
         for file in files:
-            file.add(result._frame(0), np.asarray(result.labels), result.ids, result.names)
+            file.add(result._frame(0), np.asarray(result.labels), ids, result.names)
         yield result
     for file in files:
         file.write()

@@ -212,6 +212,11 @@ class FlowEstimator:
         """Return only the forward flow (B, 2, H, W)."""
         return self._finished(source, target, self.estimate(source, target), polished)[0]
 
+    def flow_and_uncertainty(self, source: EncodedFrame, target: EncodedFrame) -> tuple[Tensor, Tensor]:
+        """Return the forward flow, and its uncertainty (B, H, W) as in `FlowOutput`."""
+        flow, scale = self._finished(source, target, self.estimate(source, target), polished=True)
+        return flow, self._uncertainty(scale)
+
     def prepared(self, frame: EncodedFrame, network: Network) -> PreparedFrame:
         """Pad and prepare a frame, once for all pairs that it is in."""
         key = (self.head, "student" if shares_frames(self.net) else network)
@@ -245,7 +250,7 @@ class FlowEstimator:
         from midway_hub.outputs import FlowOutput  # it imports transformers, which `flow` does not need
 
         flow, scale = self._finished(source, target, estimate, polished)
-        uncertainty = torch.log(bounded_scale(scale, self.head.config.scale_bounds))
+        uncertainty = self._uncertainty(scale)
         if not self.both:
             return FlowOutput(flow=flow, uncertainty=uncertainty)
         backward, _ = self._finished(target, source, self.estimate(target, source), polished)
@@ -269,6 +274,9 @@ class FlowEstimator:
             first, second = (self.net.head_pixels("flow", frame.pixels) for frame in (source, target))
             flow = polish(first, second, flow, self.head.config.polish)
         return flow, estimate[:, 2]
+
+    def _uncertainty(self, scale: Tensor) -> Tensor:
+        return torch.log(bounded_scale(scale, self.head.config.scale_bounds))
 
     def _predict_windows(self, source: Tensor, target: Tensor) -> Tensor:
         first = prepare_frame(EncodedFrame(self.net, source), "student")

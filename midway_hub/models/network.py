@@ -333,6 +333,7 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             slide: Side and step of a sliding window in pixels, or None for whole frames; default: the head's.
             classes: `"all"` for every class of the head, or a list of classes and groups, after which comes `"other"`.
                 A name that is both means the group, and a class that is listed beside its group is taken out of it.
+                `"coco_official"` is `"all"` with the ids of COCO's annotations.
                 Default: the head's groups if it has any, unless the network was loaded with `classes`.
 
         Returns:

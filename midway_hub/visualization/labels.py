@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Self
 
 import numpy as np
@@ -33,6 +33,9 @@ class Classes:
 
     classes: Sequence[str]
     palette: Palette
+
+    other: int | None = field(default=None, kw_only=True)  # the label of everything that a list does not name
+    is_semantic: bool = field(default=False, kw_only=True)  # whether the labels are the classes of a head
 
     first_listed: ClassVar[int] = 0  # lower labels are left out of the legend
     digits: ClassVar[int] = 6  # of the frame number in the name of a label map

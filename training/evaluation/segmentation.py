@@ -311,7 +311,7 @@ def predict_labels(
 
 def _selection(network: MidwayNetwork, dataset: SegmentationDataset) -> ClassSelection:
     """Return the value of `classes=` that fits a dataset: a head with groups is scored on these or on all classes."""
-    return "all" if len(dataset.classes) == len(network.segmentation_head.config.fine_classes) else None
+    return network.segmentation_head.config.selection_for(dataset.classes)
 
 
 def segmentation_probe(dataset: SegmentationDataset, limit: int | None = None) -> HeadProbe:

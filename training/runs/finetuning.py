@@ -159,7 +159,7 @@ def build_task(config: AnyConfig, run_length: RunLength, *, model: MidwayNetwork
         run_length,
         freeze=config.start.freeze,
         first_unlisted=first_unlisted,
-        has_group_labels=tuple(config.data.classes()[0]) == network.segmentation_head.config.classes,
+        label_names=config.data.classes()[0],
     )
 
 

@@ -16,7 +16,7 @@ from midway_hub.models.segmentation_inference import head_features
 from midway_hub.segmentation.crops import crop_loss
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.segmentation import coco_panoptic
-from midway_hub.training.data.segmentation.classes import COCO_PANOPTIC, COCO_STUFF
+from midway_hub.training.data.segmentation.classes import COCO_OFFICIAL, COCO_PANOPTIC, COCO_STUFF
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
@@ -78,7 +78,7 @@ class SegmentationNetwork(TaskNetwork):
         freeze: Keep everything but the head in eval mode.
         first_unlisted: For cached features, the first class that partly labelled images do not distinguish; see
             `crop_loss`.
-        has_group_labels: The labels are the groups of a head that predicts finer classes.
+        label_names: The dataset's classes, which may be the head's groups; default: those that the head predicts.
     """
 
     def __init__(
@@ -88,14 +88,14 @@ class SegmentationNetwork(TaskNetwork):
         *,
         freeze: bool,
         first_unlisted: int | None = None,
-        has_group_labels: bool = False,
+        label_names: Sequence[str] = (),
     ) -> None:
         super().__init__(model, "segmentation_head", freeze=freeze)
         self.first_unlisted = first_unlisted
         self.settings = settings
 
         head = model.segmentation_head.config
-        self.classes = head.groups if has_group_labels else head.trained_classes
+        self.classes = head.class_set(head.selection_for(label_names)) if label_names else head.trained_classes
 
         num_classes = len(self.classes.names)
         has_auxiliary = model.segmentation_head.has_auxiliary_loss and settings.auxiliary.weight > 0
@@ -168,10 +168,10 @@ class SegmentationTask(Task):
         *,
         freeze: bool = False,
         first_unlisted: int | None = None,
-        has_group_labels: bool = False,
+        label_names: Sequence[str] = (),
     ) -> None:
         network = SegmentationNetwork(
-            model, settings, freeze=freeze, first_unlisted=first_unlisted, has_group_labels=has_group_labels
+            model, settings, freeze=freeze, first_unlisted=first_unlisted, label_names=label_names
         )
         super().__init__(network, settings.optimization, run_length)
 
@@ -184,12 +184,13 @@ def head_config(
 ) -> SegmentationHeadConfig:
     """Return the head's configuration, with the dataset's classes and palette; COCO's 133 come with their groups."""
     keywords: dict[str, Any] = {"classes": tuple(classes), "palette": tuple(map(tuple, palette))}
-    if keywords["classes"] == COCO_PANOPTIC.names:
+    if keywords["classes"] in (COCO_PANOPTIC.names, COCO_OFFICIAL.names):
+        colours = dict(zip(classes, keywords["palette"], strict=True))
         keywords = {
             "classes": COCO_STUFF.names,
             "palette": COCO_STUFF.palette,
-            "fine_classes": keywords["classes"],
-            "fine_palette": keywords["palette"],
+            "fine_classes": COCO_PANOPTIC.names,
+            "fine_palette": tuple(colours[name] for name in COCO_PANOPTIC.names),
             "fine_groups": coco_panoptic.GROUPS,
         }
     return SegmentationHeadConfig.of({**settings.head, **keywords})

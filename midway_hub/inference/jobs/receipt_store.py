@@ -72,7 +72,10 @@ class _Packed(NamedTuple):
     @classmethod
     def of(cls, data: ReceiptData) -> _Packed:
         files = sorted(data.files.items())
-        body: dict[str, Any] = vars(data) | {"stamp": "", "files": {key: entry._replace(times="") for key, entry in files}}
+        body: dict[str, Any] = vars(data) | {
+            "stamp": "",
+            "files": {key: entry._replace(times="") for key, entry in files},
+        }
         return cls(body.pop("request"), _compress(body), _compress([data.stamp, *(entry.times for _, entry in files)]))
 
     def unpack(self) -> ReceiptData:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
@@ -11,13 +12,16 @@ import torch
 from torch import Tensor
 
 from midway_hub.media.files import shown
+from midway_hub.models.heads.class_names import COCO_SUFFIX, coco_order, find_name
 from midway_hub.models.layers.flow import constant
 
 Colour: TypeAlias = tuple[int, int, int]
 ClassSelection: TypeAlias = Literal["all"] | str | Sequence[str] | None
-"""What `classes=` takes: None for the head's default, `"all"`, or the names of classes and groups."""
+"""What `classes=` takes: None for the head's default, one of `WHOLE_SETS`, or the names of classes and groups."""
 
 ALL = "all"
+COCO_OFFICIAL = "coco_official"  # all classes, with the ids of COCO's annotations
+WHOLE_SETS = (ALL, COCO_OFFICIAL)
 OTHER = "other"  # the class of everything that a list does not name
 LEAST_SHARE = 1e-30  # of a merged class's probability; keeps its logit finite in float32
 
@@ -58,7 +62,38 @@ class ClassSet:
         return (shares.clamp(min=LEAST_SHARE).log() + largest).permute(0, 3, 1, 2)
 
 
-def checked_selection(classes: object) -> Literal["all"] | tuple[str, ...] | None:
+@dataclass(frozen=True)
+class ListedClasses(ClassSet):
+    """A user's list. A class gets the pixels that it wins among all classes, and a group those among all groups.
+
+    Attributes:
+        rivals: The set of all classes and that of all groups, as far as the list names any. Each comes with the label
+            that the list gives to each of its members.
+    """
+
+    rivals: tuple[tuple[ClassSet, tuple[int, ...]], ...]
+
+    def select(self, decode: Callable[[ClassSet], Tensor]) -> Tensor:
+        """Return logits (B, len(names), h, w), given a function that returns those of a whole set."""
+        other = self.names.index(OTHER)
+        selected: dict[int, Tensor] = {}
+        for rivals, labels in self.rivals:
+            logits = decode(rivals).float()
+            listed = {label: logits[:, index] for index, label in enumerate(labels) if label != other}
+            handicaps = constant([0.0 if label == other else math.log(LEAST_SHARE) for label in labels], logits)
+            strongest = (logits + handicaps[:, None, None]).amax(1)
+            if not selected:
+                selected = {**listed, other: strongest}
+                continue
+
+            # Groups keep their lead over `other`, but only where no listed class wins.
+            classes = torch.stack([values for label, values in selected.items() if label != other]).amax(0)
+            excess = (torch.stack([*listed.values()]).amax(0) - strongest - (selected[other] - classes)).clamp(min=0)
+            selected |= {label: selected[other] + values - strongest - excess for label, values in listed.items()}
+        return torch.stack([selected[label] for label in range(len(self.names))], 1)
+
+
+def checked_selection(classes: object) -> str | tuple[str, ...] | None:
     """Check the value of `classes=` as far as that is possible without a head; one name needs no list.
 
     Raises:
@@ -68,7 +103,7 @@ def checked_selection(classes: object) -> Literal["all"] | tuple[str, ...] | Non
     if classes is None:
         return None
     if isinstance(classes, str):
-        return "all" if classes == ALL else checked_selection([classes])
+        return classes if classes in WHOLE_SETS else checked_selection([classes])
     if not isinstance(classes, Sequence) or not all(isinstance(name, str) for name in classes):
         raise TypeError(f"classes must be {ALL!r} or a list of names, such as ['road', 'car']; got {shown(classes)}")
 
@@ -85,10 +120,21 @@ def as_keyword(classes: ClassSelection) -> dict[str, Any]:
     return {} if classes is None else {"classes": classes}
 
 
-def listed_classes(names: Sequence[str], classes: ClassSet, groups: ClassSet) -> ClassSet:
+def in_coco_order(classes: ClassSet) -> ClassSet:
+    """Renumber COCO's 133 classes as its annotations do; a ValueError refuses other classes."""
+    names = coco_order(classes.names)
+    if not names:
+        raise ValueError(
+            f"classes={COCO_OFFICIAL!r} needs a head with COCO's 133 classes, got {len(classes.names)} others"
+        )
+    palette = tuple(classes.palette[classes.names.index(name)] for name in names)
+    return ClassSet(names=names, palette=palette, labels=tuple(map(names.index, classes.names)))
+
+
+def listed_classes(names: Sequence[str], classes: ClassSet, groups: ClassSet) -> ListedClasses:
     """Return the set of some named classes and groups in that order, followed by `other` unless it is named.
 
-    A name that is both means the group. A class that is named beside its group is taken out of that group.
+    A class that is named beside its group is taken out of that group. The names stay as the user has spelled them.
 
     Args:
         names: Distinct names.
@@ -97,31 +143,62 @@ def listed_classes(names: Sequence[str], classes: ClassSet, groups: ClassSet) ->
 
     Raises:
         UnknownClassError: A name is neither a class nor a group.
-        ValueError: Nothing is left of a group, because each of its classes is named too.
+        ValueError: Two names mean the same, or nothing is left of a group because each of its classes is named too.
     """
-    for name in names:
-        if name not in (*classes.names, *groups.names, OTHER):
-            raise UnknownClassError(_describe_unknown(name, [*dict.fromkeys([*groups.names, *classes.names])]))
     names = tuple(dict.fromkeys([*names, OTHER]))
-    label_of = {name: label for label, name in enumerate(names)}
+    other = names.index(OTHER)
+    of_classes, of_groups = _split_names(names, classes, groups)
 
-    labels = []
-    for name, group in zip(classes.names, groups.labels, strict=True):
-        is_named = name in label_of and name not in groups.names
-        labels.append(label_of[name] if is_named else label_of.get(groups.names[group], label_of[OTHER]))
-    colours = dict(zip((*classes.names, *groups.names), (*classes.palette, *groups.palette), strict=True))
+    colours = {}
+    rivals = []
+    for whole, label_of in ((classes, of_classes), (groups, of_groups)):
+        colours |= {label: whole.palette[whole.names.index(name)] for name, label in label_of.items()}
+        if label_of:
+            rivals.append((whole, tuple(label_of.get(name, other) for name in whole.names)))
+    colours[other] = next(
+        (grey, grey, grey) for grey in (0, 64, *range(256)) if (grey, grey, grey) not in colours.values()
+    )
 
-    for name, label in label_of.items():
-        if label in labels or name == OTHER:
+    labels = tuple(
+        of_classes.get(name, of_groups.get(groups.names[group], other))
+        for name, group in zip(classes.names, groups.labels, strict=True)
+    )
+    palette = tuple(colours[label] for label in range(len(names)))
+    return ListedClasses(names=names, palette=palette, labels=labels, rivals=tuple(rivals))
+
+
+def _split_names(names: Sequence[str], classes: ClassSet, groups: ClassSet) -> tuple[dict[str, int], dict[str, int]]:
+    """Return the labels of a list's classes and of its groups, by the head's names. A name that is both is a group."""
+    known = [*dict.fromkeys([*groups.names, *classes.names])]
+    label_of: dict[str, int] = {}
+    for label, name in enumerate(names):
+        if name == OTHER:
             continue
+        meaning = find_name(name, known)
+        if meaning is None:
+            raise UnknownClassError(_describe_unknown(name, known))
+        if label_of.setdefault(meaning, label) != label:
+            raise ValueError(f"{names[label_of[meaning]]!r} and {name!r} both mean {meaning!r}; name each class once")
+
+    def members(group: str) -> set[str]:
+        return {name for name, index in zip(classes.names, groups.labels, strict=True) if groups.names[index] == group}
+
+    as_classes = {
+        name
+        for name, label in label_of.items()
+        if name in classes.names and (name not in groups.names or COCO_SUFFIX.search(names[label]))
+    }
+    for name in [name for name in label_of if name not in as_classes and members(name) <= as_classes]:
         if name not in classes.names:
             raise ValueError(f"nothing is left of the group {name!r}, since all of its classes are listed; remove it")
-        labels[classes.names.index(name)] = label  # such as the class "food", which is not in the group "food"
-        colours[name] = classes.palette[classes.names.index(name)]
+        as_classes.add(name)  # such as the class "food", which is not in the group "food"
 
-    taken = {colours[name] for name in names if name != OTHER}
-    colours[OTHER] = next((grey, grey, grey) for grey in (0, 64, *range(256)) if (grey, grey, grey) not in taken)
-    return ClassSet(names=names, palette=tuple(colours[name] for name in names), labels=tuple(labels))
+    # A group with one class left, such as "person", counts as that class unless the rest of the list is groups.
+    single = {name for name in label_of if members(name) - as_classes == {name}}
+    if as_classes or single == label_of.keys():
+        as_classes |= single
+    of_groups = {name: label for name, label in label_of.items() if name not in as_classes}
+    return {name: label_of[name] for name in as_classes}, of_groups
 
 
 def _describe_unknown(name: str, known: Sequence[str]) -> str:

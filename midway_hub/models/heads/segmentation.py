@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, ClassVar
 
 import torch.nn.functional as F
@@ -13,12 +14,17 @@ from midway_hub.config import normalise_layers
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.base import Head, HeadConfig, head_class, head_config
+from midway_hub.models.heads.class_names import coco_order
 from midway_hub.models.heads.class_sets import (
     ALL,
+    COCO_OFFICIAL,
+    WHOLE_SETS,
     ClassSelection,
     ClassSet,
+    ListedClasses,
     UnknownClassError,
     checked_selection,
+    in_coco_order,
     listed_classes,
 )
 from midway_hub.models.layers.initialisation import SelfInitialising
@@ -69,7 +75,9 @@ class SegmentationHeadConfig(HeadConfig):
         "fine_groups": several(None, between(0, IGNORE - 1)),
         "selection": (
             f"{ALL!r}, a list of names, or None",
-            lambda value: value in (None, ALL) or (isinstance(value, tuple) and all(type(n) is str for n in value)),
+            lambda value: (
+                value in (None, *WHOLE_SETS) or (isinstance(value, tuple) and all(type(n) is str for n in value))
+            ),
         ),
         "features": one_of("encoder", "backward"),
         "layers": several(None, between(-LARGEST, LARGEST)),
@@ -129,14 +137,20 @@ class SegmentationHeadConfig(HeadConfig):
         selection = checked_selection(self.selection if classes is None else classes)
         if selection is None:
             return self.groups
-        if selection == ALL:
+        if selection in WHOLE_SETS:
             if advice := self._advice_on_fine_classes():
-                raise ValueError(f"classes={ALL!r} needs a head with finer classes than its groups. {advice}")
-            return self.trained_classes
+                raise ValueError(f"classes={selection!r} needs a head with finer classes than its groups. {advice}")
+            return self.trained_classes if selection == ALL else in_coco_order(self.trained_classes)
         try:
             return listed_classes(selection, self.trained_classes, self.groups)
         except UnknownClassError as error:
             raise UnknownClassError(f"{error} {self._advice_on_fine_classes()}".strip()) from None
+
+    def selection_for(self, names: Sequence[str]) -> str | None:
+        """Return the value of `classes=` whose labels are those of a dataset with some classes."""
+        if len(names) != len(self.fine_classes):
+            return None
+        return COCO_OFFICIAL if tuple(names) == coco_order(self.fine_classes) else ALL
 
     def _advice_on_fine_classes(self) -> str:
         """Say where COCO's classes are, if this head has only their groups; otherwise return an empty string."""
@@ -264,7 +278,9 @@ class SegmentationHead(KaimingInitialised, Head):
         Returns:
             Logits (B, K, h', w') at the head's resolution.
         """
-        return self.decode_merged(self.pyramid(features, frames), classes or self.config.class_set())
+        classes = classes or self.config.class_set()
+        decode = partial(self.decode_merged, self.pyramid(features, frames))
+        return classes.select(decode) if isinstance(classes, ListedClasses) else decode(classes)
 
     def pyramid(self, features: Sequence[Tensor], frames: Tensor | None = None) -> tuple[Tensor, ...]:
         """Return the maps that `decode` reads; without a neck, the features."""

@@ -18,7 +18,7 @@ from midway_hub.media.labels import LossyFormatError, object_numbers, read_label
 from midway_hub.media.picture_files import opened_picture, upright
 from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import labelme
-from midway_hub.segmentation.labels.class_files import Colour, is_background, is_class
+from midway_hub.segmentation.labels.class_files import BACKGROUND, Colour, is_background, is_class
 from midway_hub.segmentation.labels.mask_files import (
     TRANSPARENT,
     WHITE,
@@ -182,8 +182,7 @@ def _read(mask: Any, name: str, *, binary: bool, planes: Planes | None = None) -
     if hasattr(mask, "labels") and hasattr(mask, "palette"):  # a `SegmentationResult`
         if len(mask) > 1:
             raise ValueError(f"the mask is the result of {len(mask)} frames; pass one of them, such as result[0]")
-        doubt = "" if is_background(mask.names[0]) else f"Class 0, {mask.names[0]}, is the background; use .mask(NAME)."
-        return ObjectMask(mask[0].labels, "the labels of a result", dict(enumerate(mask.palette)), mask.names, doubt)
+        return _read_result(mask[0])
 
     if (stack := _as_stack(mask)) is not None:
         return _read_stack(stack, name, binary=binary, planes=planes)
@@ -195,6 +194,19 @@ def _read(mask: Any, name: str, *, binary: bool, planes: Planes | None = None) -
     if (values != np.rint(values)).any():
         return _threshold(values, "probabilities")
     return _interpret(mask_of_array(values, name), name, binary=binary)
+
+
+def _read_result(result: Any) -> ObjectMask:
+    """Read a `SegmentationResult` of one frame. The `other` of a list becomes 0, and the classes before it move up."""
+    other = result._head.other
+    ids = np.arange(IGNORE + 1, dtype=np.uint8)
+    if other is not None:
+        ids[:other] += 1
+        ids[other] = 0
+    names = {int(ids[label]): BACKGROUND if label == other else name for label, name in result.names.items()}
+    colours = dict(zip(ids.tolist(), result.palette, strict=False))
+    doubt = "" if is_background(names[0]) else f"Class 0, {names[0]}, is the background; use .mask(NAME)."
+    return ObjectMask(ids[result.labels], "the labels of a result", colours, names, doubt)
 
 
 def _read_stack(stack: np.ndarray, name: str, *, binary: bool, planes: Planes | None) -> ObjectMask:

@@ -273,7 +273,9 @@ def test_frames_have_the_rows_of_embed(net, run, selection):
     options = [f"--{name}={value}" for name, value in selection.items()]
     assert run("embed", "frames", "-o", TABLE, *options)[0] == 0
     expected = mh.embed("frames", model=net, size=32, progress=False, **selection)
-    assert [*zip(column("frame"), column("time"), strict=True)] == [(each.frame, each.time) for each in expected.origins]
+    assert [*zip(column("frame"), column("time"), strict=True)] == [
+        (each.frame, each.time) for each in expected.origins
+    ]
     np.testing.assert_allclose(column("vector"), expected, atol=1e-5)
 
 

@@ -37,6 +37,11 @@ def with_head(**keywords):
         (["animal", "dog"], ("animal", "dog", "other"), (1, 0, 2, 2, 2, 2, 2)),  # a class leaves its group
         (["wall", "food"], ("wall", "food", "other"), (2, 2, 0, 0, 1, 2, 2)),  # the group wins
         (["other", "cat"], ("other", "cat"), (0, 1, 0, 0, 0, 0, 0)),
+        (
+            ["Street", "dogs", "wall-other-merged"],
+            ("Street", "dogs", "wall-other-merged", "other"),
+            (1, 3, 2, 3, 3, 3, 0),
+        ),
         (CLASSES, (*CLASSES, "other"), (0, 1, 2, 3, 4, 5, 6)),
     ],
 )
@@ -50,7 +55,8 @@ def test_selection(classes, names, labels):
     ("classes", "error", "value"),
     [
         (["dgo", "cat"], ValueError, "'dgo'.*'dog'"),
-        (["Road"], ValueError, "'Road'.*'road'"),
+        (["cat", "cats"], ValueError, "'cat'.*'cats'"),
+        ("coco_official", ValueError, "coco_official"),
         (["brick"], ValueError, "'brick'.*'wall-brick'"),
         (["cat", "dog", "cat"], ValueError, "'cat'"),
         ([], ValueError, r"\[\]"),
@@ -66,11 +72,10 @@ def test_invalid_selection(classes, error, value):
 
 
 @pytest.mark.parametrize("name", ["linear", "guided"])
-@pytest.mark.parametrize("classes", [None, ["road", "animal"]])
-def test_merged_logit_is_the_logsumexp_on_the_patch_grid(name, classes):
+def test_merged_logit_is_the_logsumexp_on_the_patch_grid(name):
     head = with_head(name=name, **GROUPED).segmentation_head
     features = [300 * torch.randn(2, 48, 3, 4) if name == "linear" else torch.randn(2, 48, 3, 4)]
-    selected = head.config.class_set(classes)
+    selected = head.config.class_set()
     logits = head(features, None, head.config.class_set("all")).double()
     labels = torch.tensor(selected.labels)
     expected = torch.stack([logits[:, labels == label].logsumexp(1) for label in range(len(selected.names))], 1)
@@ -80,13 +85,30 @@ def test_merged_logit_is_the_logsumexp_on_the_patch_grid(name, classes):
     )
 
 
-def test_classes_are_merged_before_upsampling(monkeypatch):
+def test_groups_are_merged_before_upsampling(monkeypatch):
     channels = []
     monkeypatch.setattr(
         "midway_hub.models.heads.guided.refine", lambda logits, *_: channels.append(logits.shape[1]) or logits
     )
-    with_head(name="guided", **GROUPED).segment(torch.randn(1, 3, 32, 32), classes=["dog"])
-    assert channels == [2]
+    with_head(name="guided", **GROUPED).segment(torch.randn(1, 3, 32, 32), classes=["animal"])
+    assert channels == [len(GROUPS)]
+
+
+@pytest.mark.parametrize("classes", [["dog", "road"], ["animal", "wall"], ["dog", "animal", "road"]])
+def test_a_list_selects_without_changing_the_answer(classes):
+    head = with_head(name="guided", **GROUPED).segmentation_head
+    inputs = [30 * torch.randn(2, 48, 8, 8)], torch.randn(2, 3, 64, 64)
+    groups, everything, listed = (
+        head(*inputs, head.config.class_set(each)).argmax(1) for each in (None, "all", classes)
+    )
+
+    expected = torch.full_like(listed, len(classes))
+    for name in set(classes) & set(GROUPS):
+        expected[groups == GROUPS.index(name)] = classes.index(name)
+    for name in set(classes) - set(GROUPS):
+        expected[everything == CLASSES.index(name)] = classes.index(name)
+    assert len(expected.unique()) == len(classes) + 1
+    assert listed.equal(expected)
 
 
 def test_empty_other_has_finite_logits_and_gradients():

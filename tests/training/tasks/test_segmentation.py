@@ -6,6 +6,7 @@ import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
+from midway_hub.training.data.segmentation.classes import CLASS_LISTS
 from midway_hub.training.tasks.base import StartSettings, starting_network
 from midway_hub.training.tasks.segmentation import SegmentationNetwork, SegmentationSettings, head_config
 
@@ -13,16 +14,22 @@ pytestmark = pytest.mark.whole
 
 
 @torch.no_grad()
-def test_labels_of_groups_start_from_the_heads_answers():
+@pytest.mark.parametrize(("classes", "labels"), [(None, "coco_stuff"), ("coco_official", "coco_official")])
+def test_training_starts_from_the_heads_answers(classes, labels):
     net = MidwayNetwork.from_pretrained(DEFAULT_CHECKPOINT)
     old = net.segmentation_head.config
     settings = SegmentationSettings(head={"name": "guided", "layers": old.layers, "dilations": old.dilations})
     start = StartSettings(weights=DEFAULT_CHECKPOINT, freeze=True)
-    model = starting_network(start, head_config(settings, old.classes, old.palette), which="segmentation_head", seed=0)
+    model = starting_network(
+        start,
+        head_config(settings, CLASS_LISTS[labels].names, CLASS_LISTS[labels].palette),
+        which="segmentation_head",
+        seed=0,
+    )
 
     image = torch.randn(1, 3, 56, 56)
-    before = net.segment(image)
-    network = SegmentationNetwork(model, settings, freeze=True, has_group_labels=True).eval()
+    before = net.segment(image, classes=classes)
+    network = SegmentationNetwork(model, settings, freeze=True, label_names=CLASS_LISTS[labels].names).eval()
     loss = network({"image": image, "labels": before.labels}).losses["segmentation"]
     assert float(loss) == pytest.approx(float(F.cross_entropy(before.logits, before.labels)), rel=1e-3)
 

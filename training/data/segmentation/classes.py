@@ -11,6 +11,7 @@ import numpy as np
 
 from midway_hub.media.files import some_of
 from midway_hub.models.heads import IGNORE
+from midway_hub.models.heads.class_names import coco_order
 from midway_hub.segmentation.labels import cityscapes
 from midway_hub.segmentation.labels.cityscapes import LAST_LABEL_ID
 from midway_hub.training.configuration.settings import did_you_mean
@@ -96,12 +97,16 @@ fence #404080, car #400080, pedestrian #404000, bicyclist #0080c0
 
 COCO_STUFF = ClassList.parsed(", ".join(f"{name} #{colour}" for name, (colour, _) in coco_stuff.GROUPS.items()))
 COCO_PANOPTIC = ClassList.parsed(", ".join(f"{name} #{colour}" for name, (colour, _) in coco_panoptic.CLASSES.items()))
+COCO_OFFICIAL = ClassList.parsed(
+    ", ".join(f"{name} #{coco_panoptic.CLASSES[name][0]}" for name in coco_order(COCO_PANOPTIC.names))
+)
 
 CLASS_LISTS: dict[str, ClassList] = {
     "ade20k": ADE20K,
     "bdd100k": CITYSCAPES,
     "camvid": CAMVID,
     "cityscapes": CITYSCAPES,
+    "coco_official": COCO_OFFICIAL,
     "coco_panoptic": COCO_PANOPTIC,
     "coco_stuff": COCO_STUFF,
     "world": ClassList(CLASSES, PALETTE),
