@@ -354,7 +354,7 @@ def _run_and_report(run: TrainingRun) -> None:
         return
     console.say(f"{outcome.state} at step {outcome.step}: {run.directory}")
     if outcome.state == "finished":
-        told = {"recipe": run.config.description, "learned": run.learned()}
+        told = {"recipe": run.config.description, "learned" if run.has_learned() else "measured": run.learned()}
         for name, text in told.items():
             if text:
                 console.say(f"  {name:8} {text}")

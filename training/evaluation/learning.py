@@ -1,10 +1,11 @@
-"""Whether a pretraining run is learning: two metrics on held-out frame pairs, and the warnings that they lead to."""
+"""Whether a pretraining run is learning: three metrics on held-out frame pairs, and the warnings that they lead to."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any, cast
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.training.evaluation.pretraining import prediction_error
@@ -15,8 +16,11 @@ from midway_hub.training.methods.midway import swap_frames
 
 ERROR = "error_over_copying"
 SPREAD = "feature_spread"
+TRANSFER = "motion_transfer"
 
 COPYING_ERROR = 0.95  # a predictor whose relative error is above this counts as copying
+BLURRING_TRANSFER = 0.9  # latents whose transfer error is above this count as carrying no motion
+SHIFTS = ((1, 0), (-1, 0), (0, 1), (0, -1))  # patches, across and down
 COLLAPSED_SPREAD = 0.6  # features count as collapsed below this fraction of their initial spread
 
 Tokens = Mapping[int, Tensor]
@@ -64,6 +68,44 @@ def measure_learning(method: Method, batches: Iterable[Mapping[str, Tensor]]) ->
     return metrics
 
 
+@torch.no_grad()
+def measure_transfer(method: Method, images: Tensor) -> float:
+    """Measure whether motion latents carry motion, which a low prediction error does not show.
+
+    The latents of one image, shifted by a patch, are applied to another image.
+
+    Args:
+        method: Its network has dynamics, and is in eval mode.
+        images: (B, 3, H, W), normalised; at least two different ones.
+
+    Returns:
+        The error of predicting that image's shifted features at the finest level, divided by the error with the latents
+        of the opposite shift. It is 1 if the predictor blurs, or if the latents carry only appearance.
+    """
+    model = cast(Any, method.readable)
+    patch = model.patch_size
+    height, width = images.shape[-2:]
+    larger = F.interpolate(images.to(model.device), (height + 2 * patch, width + 2 * patch), mode="bilinear")
+
+    def encode(x: int, y: int) -> tuple[Tokens, Tokens, tuple[int, int]]:
+        return _encode(method, {FRAMES: larger[:, None, :, (1 + y) * patch :, (1 + x) * patch :][..., :height, :width]})
+
+    source, _, grid = encode(0, 0)
+    predictions = {}
+    targets = {}
+    for shift in SHIFTS:
+        _, target, _ = encode(*shift)
+        motion = model.dynamics(source, target, grid)
+        predictions[shift] = model.dynamics.predict(source, [each.roll(1, 0) for each in motion.latents], grid)[-1]
+        targets[shift] = model.prediction_targets(target, grid)[motion.levels[-1]]
+
+    right, wrong = (
+        sum(float(prediction_error(predictions[sign * x, sign * y], targets[x, y]).mean()) for x, y in SHIFTS)
+        for sign in (1, -1)
+    )
+    return right / wrong if wrong > 0 else 1.0
+
+
 def _encode(method: Method, batch: Mapping[str, Tensor]) -> tuple[Tokens, Tokens, tuple[int, int]]:
     """Return the student's and the teacher's tokens (2B, 1+N, D) by block, and their patch grid."""
     model = cast(Any, method.readable)
@@ -83,7 +125,11 @@ def _encode(method: Method, batch: Mapping[str, Tensor]) -> tuple[Tokens, Tokens
 
 def describe_learning(metrics: Mapping[str, float], initial: Mapping[str, float]) -> str:
     """Put the metrics of `measure_learning` into words, beside their values before training where these are known."""
-    labels = {ERROR: "prediction error relative to copying", SPREAD: "feature spread"}
+    labels = {
+        ERROR: "prediction error relative to copying",
+        SPREAD: "feature spread",
+        TRANSFER: "motion transfer error",
+    }
     parts = []
     for name, label in labels.items():
         if name in metrics and name in initial:
@@ -94,7 +140,7 @@ def describe_learning(metrics: Mapping[str, float], initial: Mapping[str, float]
 
 
 def find_failures(metrics: Mapping[str, float], initial: Mapping[str, float], *, warmed_up: bool) -> dict[str, str]:
-    """Return a warning for each way in which a run fails to learn, by its kind: `collapse` or `copying`.
+    """Return a warning for each way in which a run fails to learn, by its kind: `collapse`, `copying` or `blurring`.
 
     Args:
         metrics: The present result of `measure_learning`.
@@ -113,5 +159,11 @@ def find_failures(metrics: Mapping[str, float], initial: Mapping[str, float], *,
             "well after the warm-up. If the loss has risen or jumps, start again with a lower method.base_lr. If "
             "little moves between the frames of a pair, raise data.gap. New dynamics need thousands of steps; "
             "start.weights=midway_dino_s16 starts from trained ones"
+        )
+    elif warmed_up and metrics.get(TRANSFER, 0.0) > BLURRING_TRANSFER:
+        warnings["blurring"] = (
+            f"the motion latents carry no motion: their transfer error is {metrics[TRANSFER]:.3f} well after the "
+            "warm-up, so the predictor beats copying only by blurring. The recipe nano learns motion from random "
+            "weights, and start.weights=midway_dino_s16 starts from trained dynamics"
         )
     return warnings

@@ -18,7 +18,7 @@ POSITION_AMPLITUDE = 2.0  # encodes a patch's position
 FRAME_AMPLITUDE = 3.0  # positive for source tokens, negative for target tokens
 MOTION_AMPLITUDE = 16.0  # marks the motion tokens
 
-DYNAMICS_KEYS = ("matching_std", "gate", "local_attention")  # what `InitialSettings` adds to `EncoderInitial`
+DYNAMICS_KEYS = ("matching_std", "gate", "local_attention", "steering_std")  # what `InitialSettings` adds
 
 
 class EncoderInitial(Settings):
@@ -34,6 +34,12 @@ class EncoderInitial(Settings):
     """Initialisation of the patch embedding. The default is torch's for convolutions, as in the released code: weights
     and biases uniform within ±1/√n for n values per patch. `normal`: like all other matrices, with zero bias.
     """
+
+    encoder_std: float | None = Field(None, gt=0)
+    """Standard deviation of the encoder's linear layers, which a narrow one needs larger; null: `initializer_range`."""
+
+    locality: float = Field(0.0, ge=0)
+    """With `model.positions=rope`: the bias of the encoder's queries and keys. At 2, patches attend to nearby ones."""
 
     @model_validator(mode="before")
     @classmethod
@@ -64,6 +70,11 @@ class InitialSettings(EncoderInitial):
     `matching_std` is then ignored.
     """
 
+    steering_std: float = Field(0.0, ge=0)
+    """With `local_attention`: standard deviation of random weights by which the latents move the predictor's attention.
+    They move it in no particular direction, but give the midway path a gradient from the first step. 0: small weights.
+    """
+
 
 @torch.no_grad()
 def initialise_encoder(network: MidwayNetwork, settings: EncoderInitial) -> None:
@@ -72,6 +83,17 @@ def initialise_encoder(network: MidwayNetwork, settings: EncoderInitial) -> None
         return
     if settings.patch_embedding == "convolution":
         network.student.patch_embed.proj.reset_parameters()
+    if settings.encoder_std is not None:
+        for layer in network.student.modules():
+            if isinstance(layer, nn.Linear):
+                nn.init.normal_(layer.weight, std=settings.encoder_std)
+
+    # RoPE turns equal biases against each other, the more the further two patches are apart.
+    if settings.locality:
+        if network.config.positions != "rope":
+            raise ValueError(f"initial.locality={settings.locality} needs model.positions=rope; set it to 0")
+        for block in network.student.blocks:
+            block.attn.qkv.bias[: 2 * network.config.embed_dim] = settings.locality
 
     if settings.position_amplitude:
         config = network.config
@@ -89,7 +111,7 @@ def initialise_dynamics(network: MidwayNetwork, settings: InitialSettings) -> No
 
     # Midway path and its position embedding, which has one half for the source frame and one for the target
     if settings.local_attention:
-        initialise_local_attention(network)
+        initialise_local_attention(network, settings.steering_std)
     elif settings.matching_std:
         compare_frames(dynamics, config.grid_size, settings.matching_std)
         network.copy_source_to_target()

@@ -55,8 +55,10 @@ def check_local_attention(config: MidwayConfig) -> None:
 
 
 @torch.no_grad()
-def initialise_local_attention(network: MidwayNetwork) -> None:
+def initialise_local_attention(network: MidwayNetwork, steering_std: float = 0.0) -> None:
     """Initialise the projected dynamics of a newly built network in place, EMA copies included.
+
+    `steering_std` is as in `InitialSettings`.
 
     Raises:
         ValueError: The architecture is unsuitable.
@@ -85,6 +87,8 @@ def initialise_local_attention(network: MidwayNetwork) -> None:
     for level in dynamics.levels.values():
         _initialise_midway_path(level, feature_dim)
         _initialise_predictor(level, feature_dim)
+        if steering_std:
+            nn.init.normal_(level.predictor[0].attn.proj.weight[positions, :feature_dim], std=steering_std)
     network.copy_source_to_target()
 
 

@@ -25,6 +25,7 @@ from typing import ClassVar
 import torch
 from pydantic import Field
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from midway_hub import MidwayConfig
 from midway_hub.models.dynamics.projected import ProjectedDynamics
@@ -35,7 +36,8 @@ from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.dino import Dino, DinoNetwork, DinoSettings, require_views
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics
 from midway_hub.training.methods.losses import dino_loss, prediction_loss
-from midway_hub.training.methods.token_augmentation import TokenAugmentation, augment_tokens
+from midway_hub.training.methods.running_projection import RunningStatistics
+from midway_hub.training.methods.token_augmentation import TokenAugmentation, augment_tokens, shift_frames
 
 
 class MidwaySettings(DinoSettings):
@@ -54,20 +56,47 @@ class MidwaySettings(DinoSettings):
     augmentation: TokenAugmentation = TokenAugmentation()
     """For projected dynamics, such as those of `midway_dino_s16`: motion that is added to the feature maps."""
 
+    projection_momentum: float | None = Field(None, ge=0, lt=1)
+    """For projected dynamics: whiten the features by moving averages of the teacher's statistics, with this momentum.
+    Null keeps the projection fixed, which suits only an encoder that hardly changes.
+    """
+
+    shift_only_steps: int = Field(0, ge=0)
+    """Number of initial steps in which the dynamics predict a frame from itself, under `views.dense_shift`, and do not
+    train the encoder. Until they find motion, the encoder would lower their loss by smoothing its features.
+    """
+
+    dynamics_lr_scale: float = Field(1.0, gt=0)
+    """Learning rate of the dynamics, relative to that of the encoder."""
+
+    dynamics_every: int = Field(1, ge=1)
+    """The dynamics train on every N-th pair of a micro-batch. DINO's loss needs more pairs, and costs less."""
+
 
 class MidwayPretrainingNetwork(DinoNetwork):
     """The modules that Midway trains; `forward` computes the losses of a micro-batch.
 
     `DinoNetwork` builds all of them: the encoders `model.student` and `model.teacher`, `model.dynamics`, and a DINO
     head for each encoder. This class initialises the dynamics and adds their loss.
+
+    Attributes:
+        shift: As `views.dense_shift`.
+        is_shift_only: Whether the current step is one of `shift_only_steps`.
+        statistics: With `projection_momentum`, those of the teacher's tokens, by encoder block.
     """
 
     settings: MidwaySettings
 
-    def __init__(self, config: MidwayConfig, settings: MidwaySettings) -> None:
+    def __init__(self, config: MidwayConfig, settings: MidwaySettings, shift: int = 0) -> None:
         super().__init__(config, settings)
         nn.init.normal_(self.model.dynamics.motion_tokens, std=settings.motion_token_std)
         initialise_dynamics(self.model, settings.initial)
+        self.shift = shift
+        self.is_shift_only = False
+        blocks = () if settings.projection_momentum is None else self.model.dynamics.projections
+        self.statistics = nn.ModuleDict(
+            {block: RunningStatistics(1 + config.grid_size**2, config.embed_dim) for block in blocks}
+        )
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
         """Compute the DINO loss and the prediction losses of a micro-batch.
@@ -80,7 +109,7 @@ class MidwayPretrainingNetwork(DinoNetwork):
             The weighted losses `dino` and `dynamics_<level>`, where a level is named by its encoder block (8, 5 and 2
             by default). The diagnostics are those of `DinoNetwork.forward` and `predict_other_frames`.
         """
-        (dense_crops,) = require_views(batch, "dense")
+        frames = self.dense_frames(batch)  # (2B, 3, H, W), the two frames of a pair adjacent
         config = self.model.config
 
         # Joint-embedding loss on the global and local crops
@@ -88,12 +117,9 @@ class MidwayPretrainingNetwork(DinoNetwork):
 
         # Each frame is a source once and a target once, so both encoders see all 2B frames.
         # The dynamics read the block of every level, and the last block.
-        frames = dense_crops.flatten(0, 1)  # (2B, 3, H, W), the two frames of a pair adjacent
-        blocks = (*config.levels, config.depth - 1)
         grid = (frames.shape[-2] // config.patch_size, frames.shape[-1] // config.patch_size)
-        student_tokens = dict(zip(blocks, self.model.student.tokens(frames, blocks), strict=True))
-        with torch.no_grad():
-            teacher_tokens = dict(zip(blocks, self.model.teacher.tokens(frames, blocks), strict=True))
+        teacher_tokens = self.teacher_tokens(frames)
+        student_tokens = teacher_tokens if self.is_shift_only else self._tokens(self.model.student, frames)
 
         # Prediction loss at every level, in both directions of time
         dynamics = self.model.dynamics
@@ -108,6 +134,43 @@ class MidwayPretrainingNetwork(DinoNetwork):
             losses={**dino.losses, **dynamics_losses},
             diagnostics={**dino.diagnostics, **prediction.diagnostics},
         )
+
+    def dense_frames(self, batch: Mapping[str, Tensor]) -> Tensor:
+        """Return the frames (2B, 3, H, W) of a micro-batch that the dynamics train on."""
+        (pairs,) = require_views(batch, "dense")
+        pairs = pairs[:: self.settings.dynamics_every]
+        frames = (pairs[:, :1].expand_as(pairs) if self.is_shift_only else pairs).flatten(0, 1)
+        return shift_frames(frames, self.shift, self.model.patch_size) if self.shift else frames
+
+    @torch.no_grad()
+    def teacher_tokens(self, frames: Tensor) -> dict[int, Tensor]:
+        """Return the teacher's tokens (2B, 1+N, D) by block, and in training add them to the statistics."""
+        tokens = self._tokens(self.model.teacher, frames)
+        for block, statistics in self.statistics.items() if self.training else ():
+            statistics.observe(tokens[int(block)])
+        return tokens
+
+    def _tokens(self, encoder: nn.Module, frames: Tensor) -> dict[int, Tensor]:
+        blocks = (*self.model.config.levels, self.model.config.depth - 1)
+        return dict(zip(blocks, encoder.tokens(frames, blocks), strict=True))
+
+    def lr_scale(self, name: str) -> float:
+        """Return the multiplier of a parameter's learning rate."""
+        return self.settings.dynamics_lr_scale if name.startswith("model.dynamics.") else 1.0
+
+    def update_projections(self) -> None:
+        """Bring the statistics of this step, from all processes, into the projections of the dynamics."""
+        for block, statistics in self.statistics.items():
+            statistics.update(self.model.dynamics.projections[block], self.settings.projection_momentum)
+
+    def after_update(self) -> None:
+        self.update_projections()
+        super().after_update()
+
+    def after_rejection(self) -> None:
+        super().after_rejection()
+        for statistics in self.statistics.values():
+            statistics.discard()
 
 
 def predict_other_frames(
@@ -155,7 +218,7 @@ def predict_projected(
     """Project and augment the tokens of both encoders, and compute the losses of `predict_other_frames` on them.
 
     Args:
-        dynamics: Its projection is fixed, but gradients pass through it to the student.
+        dynamics: Its projection is not trained, but gradients pass through it to the student.
         student_tokens: Tokens (2B, 1+N, D) by encoder block. Rows 2i and 2i + 1 are the two frames of pair i.
         teacher_tokens: The teacher's tokens of the same frames in the same order, without gradient.
         grid: Patch grid (h, w).
@@ -199,6 +262,27 @@ class Midway(Dino):
     formulas: ClassVar = {"dino": dino_loss, "dynamics": prediction_loss}
     dynamics = True
     numbers: MidwaySettings
+    network: MidwayPretrainingNetwork
+    chosen_views: ViewSettings
 
     def make_network(self, model: Architecture) -> MidwayPretrainingNetwork:
-        return MidwayPretrainingNetwork(self._config(model), self.numbers)
+        config = self._config(model)
+        settings = self.numbers
+        views = self.chosen_views
+        if views.dense_shift % config.patch_size or (settings.shift_only_steps and not views.dense_shift):
+            raise ValueError(
+                f"views.dense_shift must be a multiple of the patch size {config.patch_size}, and above 0 with "
+                f"method.shift_only_steps; got {views.dense_shift}"
+            )
+        if settings.projection_momentum is not None and (
+            config.projection_dim is None or views.dense_size != config.image_size
+        ):
+            raise ValueError(
+                "method.projection_momentum needs model.projection_dim, and a views.dense_size equal to "
+                f"model.image_size; got {config.projection_dim}, {views.dense_size} and {config.image_size}"
+            )
+        return MidwayPretrainingNetwork(config, settings, views.dense_shift)
+
+    def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
+        self.network.is_shift_only = step < self.numbers.shift_only_steps
+        return super().schedule(optimizer, step)

@@ -124,6 +124,9 @@ class MethodSettings(Settings):
 class AdamWSettings(MethodSettings):
     """Hyperparameters of AdamW, with linear warm-up and cosine decay of the learning rate."""
 
+    optimizer: Literal["adamw", "muon"] = "adamw"
+    """`muon` orthogonalises the updates of weight matrices, with which a small network learns faster."""
+
     betas: tuple[float, float] = (0.9, 0.999)
     """AdamW's betas."""
 
@@ -138,7 +141,7 @@ class AdamWSettings(MethodSettings):
         return betas
 
     def make_optimizer(self, groups: list[dict[str, Any]], lr: float) -> Optimizer:
-        return AdamW(groups, lr=lr, betas=self.betas, eps=self.eps)
+        return (Muon if self.optimizer == "muon" else AdamW)(groups, lr=lr, betas=self.betas, eps=self.eps)
 
 
 class DecaySchedule(AdamWSettings):
@@ -307,7 +310,7 @@ class Muon(AdamW):
                 update = (update.T if is_tall else update) / (update.norm() + 1e-12)
                 for _ in range(5):
                     gram = update @ update.T
-                    update = 3.4445 * update + (-4.775 * gram + 2.0315 * gram @ gram) @ update
+                    update = update.addmm(gram.addmm(gram, gram, beta=-4.775, alpha=2.0315), update, beta=3.4445)
                 update = update.T if is_tall else update
 
                 # Decoupled weight decay, then the update, scaled to the size of AdamW's

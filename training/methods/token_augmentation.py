@@ -42,10 +42,23 @@ def augment_tokens(tokens: Tensor, grid: Grid, settings: TokenAugmentation) -> t
     Returns:
         Tokens (B, 2, 1+n, ...) and their patch grid.
     """
+    if settings.window == (1, 1) and not (settings.pasted or settings.camera_shift):
+        return tokens, grid
+
     # The indices of the tokens are rearranged on the CPU, so the device and autograd see a single operation.
     indices, window = _rearrange(torch.arange(tokens.shape[:3].numel()).view(tokens.shape[:3]), grid, settings)
     selected = tokens.flatten(0, 2).index_select(0, to_device(indices.flatten(), tokens.device))
     return selected.unflatten(0, indices.shape), window
+
+
+def shift_frames(frames: Tensor, margin: int, patch_size: int) -> Tensor:
+    """Cut a window that is `margin` pixels smaller from each frame (B, 3, H, W), at a random offset of whole patches.
+
+    Unlike shifted windows of tokens, these give an encoder that trains no way to tell the shift by positions.
+    """
+    height, width = (side - margin for side in frames.shape[-2:])
+    corners = (patch_size * torch.randint(margin // patch_size + 1, (len(frames), 2), device="cpu")).tolist()
+    return torch.stack([frame[:, y : y + height, x : x + width] for frame, (y, x) in zip(frames, corners, strict=True)])
 
 
 def _rearrange(indices: Tensor, grid: Grid, settings: TokenAugmentation) -> tuple[Tensor, Grid]:

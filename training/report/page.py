@@ -43,6 +43,8 @@ _PLOTS_TEMPLATE = """
 {% endfor %}</div>
 """
 
+LEARNING_IMAGES = {"before training": "held_out_before.png", "after training": "held_out_after.png"}  # in a run
+
 
 def write_report(
     run_dir: str | Path, *, sheets: Mapping[str, Picture] | None = None, out: str | Path | None = None
@@ -66,12 +68,14 @@ def write_report(
 
     # Sections
     images = [*(sheets or {}).items(), *_find_samples(record.directory / SAMPLES_FOLDER)]
+    held_out = [(caption, record.directory / name) for caption, name in LEARNING_IMAGES.items()]
     derived = [(quantity.get("name"), quantity.get("value"), quantity.get("reason")) for quantity in record.derived]
     settings = table(("name", "value"), flatten(record.config).items())
     versions = table(("name", "value"), flatten(record.versions).items())
     plot_context = {"steps": event_steps, "draw": draw, "colours": COLOURS}
     sections = {
         "Incidents": table(("step", "event", "detail"), events),
+        "Held-out frames": embed([(caption, file) for caption, file in held_out if file.is_file()]),
         **{title: html(_PLOTS_TEMPLATE, plots=plots, **plot_context) for title, plots in make_plots(record).items()},
         "Samples": embed(images),
         "Data": _data_section(record.data) if record.data else Markup(),

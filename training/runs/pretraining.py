@@ -28,11 +28,18 @@ from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.loop import Outcome, run_probes
 from midway_hub.training.engine.processes import Collectives, processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, Trainable
-from midway_hub.training.evaluation.learning import SPREAD
+from midway_hub.training.evaluation.learning import BLURRING_TRANSFER, SPREAD, TRANSFER
 from midway_hub.training.evaluation.pretraining import Probe, ProbeSettings, held_out_pairs, make_probes
 from midway_hub.training.evaluation.pretraining import run_probes as measure
 from midway_hub.training.methods import Method, make_method
-from midway_hub.training.runs.cached_videos import CachedVideos, cache_videos, held_out_features
+from midway_hub.training.report.page import LEARNING_IMAGES
+from midway_hub.training.runs.cached_videos import (
+    CachedVideos,
+    cache_frames,
+    cache_videos,
+    decoded_sources,
+    held_out_features,
+)
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
 from midway_hub.training.runs.validation import INITIAL_METRICS, HeldOutFootage, Validation
@@ -69,6 +76,9 @@ class Pretraining(TrainingRun[RunConfig]):
         if config.feature_cache is not None:
             with contextlib.closing(Collectives(fabric, self.engine)) as collectives:
                 collectives.on_rank_zero(lambda: self._cache_features(begun), slow=True)
+        elif config.frame_cache is not None:
+            with contextlib.closing(Collectives(fabric, self.engine)) as collectives:
+                collectives.on_rank_zero(self._cache_frames, slow=True)
         elif config.validation.held_out and config.data.source == "videos":
             with contextlib.closing(Collectives(fabric, self.engine)) as collectives:
                 self._first_held_out = collectives.on_rank_zero(self._choose_held_out, slow=True)
@@ -130,6 +140,12 @@ class Pretraining(TrainingRun[RunConfig]):
         method, _ = make_trainable(self.config, plan, begun=begun)
         cache_videos(self.config, method, self.directory, self.fabric.device)
 
+    def _cache_frames(self) -> None:
+        length = make_plan(
+            self.config, items=len(open_source(self.config)), world_size=self.fabric.world_size
+        ).run_length
+        cache_frames(self.config, self.directory, pairs=length.steps * length.batch_size)
+
     def inspect_data(self) -> dict[str, Any]:
         config = self.config
         source = open_source(config)
@@ -146,6 +162,15 @@ class Pretraining(TrainingRun[RunConfig]):
             write_json(self.directory / HELD_OUT_FRAMES, self._first_held_out)
         if not self.resumes:  # a failed start may have left one, of other videos
             (self.directory / INITIAL_METRICS).unlink(missing_ok=True)
+            self._draw("before training")
+
+    def on_finish(self, checkpoint: Path) -> None:
+        super().on_finish(checkpoint)
+        self._draw("after training")
+
+    def _draw(self, moment: str) -> None:
+        if isinstance(self.monitor, Validation):
+            self.monitor.draw(self.directory / LEARNING_IMAGES[moment])
 
     def derived(self) -> Sequence[Derived]:
         return (*self.plan.derived, *(self.begun.told if self.begun is not None else ()))
@@ -161,6 +186,13 @@ class Pretraining(TrainingRun[RunConfig]):
             height, width = clip.first.shape[:2]
             draw = draw_views(self.config.needs, (height, width), generator)
             contact_sheet(clip, draw).save(folder / f"{index}.jpg", quality=85)
+
+    def has_learned(self) -> bool:
+        """Return whether the last validation found motion in the latents, and no failure."""
+        metrics = last_values(self.directory, f"{Validation.name}/")
+        if self.monitor is None or TRANSFER not in metrics or metrics[TRANSFER] > BLURRING_TRANSFER:
+            return False
+        return not self.monitor.review(self.plan.run_length.steps, metrics).warnings
 
     def learned(self) -> str | None:
         """Summarise the last validation, or else the probes on held-out synthetic scenes."""
@@ -188,7 +220,7 @@ class Pretraining(TrainingRun[RunConfig]):
         findings = []
         ratios = [value for name, value in metrics.items() if name.endswith("error_over_trivial")]
         if ratios:
-            verdict = "the dynamics predict motion" if min(ratios) < 1 else "the dynamics do not predict motion yet"
+            verdict = "the dynamics beat copying" if min(ratios) < 1 else "the dynamics do not predict motion yet"
             findings.append(f"{verdict}: prediction error is {min(ratios):.2f}x that of copying the first frame")
 
         # The linear probe should beat the majority class
@@ -323,6 +355,8 @@ def build_parts(
     if config.feature_cache is not None and directory is not None:
         source = CachedVideos(config, directory, source.fingerprint)
         held_out = held_out_features(config, directory)
+    elif config.frame_cache is not None and directory is not None:
+        source, held_out = decoded_sources(config, directory, source.fingerprint())
     elif first_held_out:
         source, held_out_videos = cast(VideoSource, source).split(first_held_out)
         whole = list(first_held_out.values()).count(0)

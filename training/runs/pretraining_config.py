@@ -45,8 +45,21 @@ class FeatureCacheSettings(Settings):
     """
 
 
+class FrameCacheSettings(Settings):
+    """Which frames of the videos are decoded before training, and at which size."""
+
+    short_side: int = Field(128, ge=16)
+    """Larger frames are reduced to this many pixels."""
+
+    fps: float | None = Field(5, gt=0, allow_inf_nan=False)
+    """Frames to cache per second of video; null: all."""
+
+    max_frames: int | None = Field(12_000, ge=32)
+    """Frames to cache at most, from all over the videos. One takes 90 kB of disk at 128 pixels."""
+
+
 class ValidationSettings(Settings):
-    """How a run checks that it is learning: by its prediction error relative to copying, and its feature spread."""
+    """How a run checks that it is learning: by its prediction error, its feature spread and its transfer of motion."""
 
     every_steps: int = Field(0, ge=0)
     """Validate before the first step, every this many steps, and after the last. With 0, or in a shorter run, only
@@ -79,6 +92,9 @@ class RunConfig(Configuration):
 
     feature_cache: FeatureCacheSettings | None = None
     """For a frozen encoder and `data.source=videos`: cache the features in the run directory, and train on them."""
+
+    frame_cache: FrameCacheSettings | None = None
+    """For a small network and `data.source=videos`: decode the videos once, into the run directory."""
 
     replay: ReplaySettings = ReplaySettings()
     """Earlier data to mix into each batch, to reduce forgetting."""
@@ -132,6 +148,11 @@ class RunConfig(Configuration):
             raise ValueError(
                 f"feature_cache needs data.source=videos and no replay, got data.source={self.data.source} and "
                 f"replay.share={self.replay.share:g}; set feature_cache=null"
+            )
+        if self.frame_cache is not None and (self.data.source != "videos" or self.feature_cache is not None):
+            raise ValueError(
+                f"frame_cache needs data.source=videos and no feature_cache, got data.source={self.data.source}; set "
+                "frame_cache=null"
             )
         return self
 

@@ -144,6 +144,10 @@ class TrainingRun(Run, Generic[C]):
         """Return the values derived from the configuration, each with its reason."""
         return self.plan.derived
 
+    def has_learned(self) -> bool:
+        """Return whether the summary may call the metrics of `learned` a success."""
+        return True
+
     def learned(self) -> str | None:
         """Summarise in one line how well a finished run has learned; None if nothing was evaluated."""
         metrics = last_values(self.directory, "evaluation/")

@@ -10,15 +10,29 @@ import torch
 from torch import Tensor
 
 from midway_hub.media.files import read_json, write_json
+from midway_hub.media.outputs import save_picture
+from midway_hub.media.samples import sample_clip
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.examples import MovingPairs, example_batches
 from midway_hub.training.data.needs import PAIR, Crops, Needs
+from midway_hub.training.data.settings import GapSettings
+from midway_hub.training.data.sources.videos import VideoSource
 from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
+from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import Review, Trainable
-from midway_hub.training.evaluation.learning import ERROR, SPREAD, describe_learning, find_failures, measure_learning
+from midway_hub.training.evaluation.learning import (
+    ERROR,
+    SPREAD,
+    TRANSFER,
+    describe_learning,
+    find_failures,
+    measure_learning,
+    measure_transfer,
+)
 from midway_hub.training.evaluation.pretraining import held_out_pairs
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, WholeFrameViews
+from midway_hub.training.report.learning import draw_learning
 from midway_hub.training.runs.pretraining_config import RunConfig
 
 _log = logging.getLogger("midway_hub")
@@ -26,6 +40,9 @@ _log = logging.getLogger("midway_hub")
 INITIAL_METRICS = "held_out.json"  # file in the run directory with the metrics before training
 CACHED_PAIRS = 96  # held-out pairs of cached features
 ENCODED_PAIRS = 32  # held-out pairs of frames, which cost more
+TRANSFER_PIXELS = 4 * 224**2  # of all images that the transfer of motion is measured on
+DRAWN_PAIRS = 6
+MAX_DRAWN_PATCHES = 144  # per frame; the peaks cost a pass of the predictor for each
 CROP_AREA = (0.4, 1.0)  # of a frame; crops differ so that the features of a fixed camera have a spread too
 WARMUP_MULTIPLE = 3  # the predictor should beat copying after this many times the steps of the warm-up
 
@@ -73,16 +90,33 @@ class Validation:
 
     def __call__(self, trainable: Trainable) -> dict[str, float]:
         _, batches = self._pairs
-        return measure_learning(cast(Method, trainable), batches)
+        method = cast(Method, trainable)
+        metrics = measure_learning(method, batches)
+        if ERROR in metrics:
+            metrics[TRANSFER] = measure_transfer(method, self._images)
+        return metrics
+
+    def draw(self, file: Path) -> None:
+        """Save what the network makes of the held-out pairs that change most, if it has dynamics and is small."""
+        model = cast(Any, self._method.readable)
+        frames = [batch[FRAMES] for batch in self._pairs[1] if FRAMES in batch] if self._footage else []
+        if (
+            not (frames and model.config.dynamics)
+            or frames[0].shape[-2:].numel() > MAX_DRAWN_PATCHES * model.patch_size**2
+        ):
+            return
+        frames.sort(key=lambda pair: -float(pair.diff(dim=1).abs().mean()))
+        with torch.random.fork_rng(devices=()):
+            save_picture(draw_learning(self._method.export(), torch.cat(frames[: 2 * DRAWN_PAIRS : 2])), file)
 
     def review(self, step: int, metrics: Mapping[str, float]) -> Review:
         """Describe the metrics of a step, and warn of failures. Those of step 0 are saved for later comparisons."""
         if step == 0:
             record = {"before": metrics.get(ERROR), "spread": metrics[SPREAD], "with_still": self._with_still()}
-            write_json(self._file, record)
+            write_json(self._file, record | {"transfer": metrics.get(TRANSFER)})
 
         record = self._read_record()
-        stored = {ERROR: record.get("before"), SPREAD: record.get("spread")}
+        stored = {ERROR: record.get("before"), SPREAD: record.get("spread"), TRANSFER: record.get("transfer")}
         initial = {name: value for name, value in stored.items() if step and value is not None}
 
         # Loaded weights start their warm-up when the new ones have had theirs
@@ -102,6 +136,19 @@ class Validation:
         """Return whether still pairs count. Copying predicts them without error, but earlier releases measured them."""
         record = self._read_record()
         return bool(record) and record.get("with_still", True)
+
+    @cached_property
+    def _images(self) -> Tensor:
+        """Held-out frames (B, 3, H, W). Cached features cannot be shifted, so the sample clip stands in for them."""
+        needs = _frame_needs(self._config)
+        height, width = needs.crops[FRAMES].size
+        batches = self._pairs[1]
+        count = max(2, min(len(batches), TRANSFER_PIXELS // (height * width)))
+        if FRAMES not in batches[0] or len(batches) < count:
+            batches = [
+                *example_batches(VideoSource(Path(sample_clip()), GapSettings(frames=(1, 1))), needs, min(count, 4))
+            ]
+        return torch.cat([batch[FRAMES][:, 0] for batch in batches[:: max(1, len(batches) // count)][:count]])
 
     @cached_property
     def _pairs(self) -> tuple[str, list[dict[str, Tensor]]]:
@@ -135,4 +182,6 @@ def _frame_needs(config: RunConfig) -> Needs:
         return config.needs
     crops = config.needs.crops
     size = crops["dense"].size if "dense" in crops else max(group.size for group in crops.values())
+    if isinstance(config.views, ViewSettings):
+        size = (config.views.dense_size,) * 2  # without the margin for its shift
     return Needs(PAIR, {FRAMES: Crops(size, area=CROP_AREA, same_box=True)})

@@ -1,4 +1,4 @@
-"""The paper's dynamics at a narrow width, on a fixed projection of a frozen encoder's features."""
+"""The paper's dynamics at a narrow width, on a projection of the encoder's features."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -20,7 +20,7 @@ class FeatureProjection(nn.Module):
     """Projects the tokens of one encoder block linearly, then centres and normalises them.
 
     Its output is the target of the prediction loss, which a learned projection could minimise by collapsing. So it has
-    buffers instead of parameters, and is fitted once, before training.
+    buffers instead of parameters, which are fitted before training, or follow the statistics of the teacher.
 
     Attributes:
         weight: (C, D).

@@ -149,7 +149,7 @@ def listed_classes(names: Sequence[str], classes: ClassSet, groups: ClassSet) ->
     other = names.index(OTHER)
     of_classes, of_groups = _split_names(names, classes, groups)
 
-    colours = {}
+    colours: dict[int, Colour] = {}
     rivals = []
     for whole, label_of in ((classes, of_classes), (groups, of_groups)):
         colours |= {label: whole.palette[whole.names.index(name)] for name, label in label_of.items()}

@@ -37,7 +37,10 @@ class DinoViews(Views):
     """Number of frames to crop views from: 2 as in Midway's comparison, 1 as in the original DINO."""
 
     global_size: ViewSize = 224
-    """Side of a global view in pixels; there are two per frame."""
+    """Side of a global view in pixels."""
+
+    global_count: Annotated[int, Field(ge=1, le=2)] = 2
+    """Number of global views per frame. With one, only the local views learn from them."""
 
     local_size: ViewSize = 96
     """Side of a local view in pixels; DINO and Midway crop it to whole patches."""
@@ -118,7 +121,7 @@ class DinoViews(Views):
 
         crops["globals"] = Crops(
             size=(self.global_size, self.global_size),
-            count=2,
+            count=self.global_count,
             area=self.global_area,
             aspect=self.aspect,
             within=parent,
@@ -152,6 +155,11 @@ class ViewSettings(DinoViews):
     dense_area: ShareRange = (0.2, 0.4)
     """Area of the dynamics view as a fraction of the frame."""
 
+    dense_shift: Annotated[int, Field(ge=0, le=1024)] = 0
+    """Add camera motion: the two frames' views are shifted against each other by whole patches, up to this many pixels.
+    `dense_area` is then that of the larger crop that contains both.
+    """
+
     dense_color: bool = True
     """Apply colour augmentation to the dynamics views."""
 
@@ -159,7 +167,7 @@ class ViewSettings(DinoViews):
         """Return DINO's groups and the group `dense`."""
         needs = super().needs()
         dense = Crops(
-            size=(self.dense_size, self.dense_size),
+            size=(self.dense_size + self.dense_shift,) * 2,
             area=self.dense_area,
             aspect=self.aspect,
             same_box=True,

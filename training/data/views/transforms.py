@@ -300,7 +300,7 @@ def _jitter(views: Tensor, draw: ColourDraw) -> Tensor:
         operation = draw.order[:, step]
         factors = draw.factors[np.arange(len(draw)), operation]
         views = blend(views, operation, factors)
-        _apply_where(views, operation == HUE, turn_hue, factors)
+        _apply_where(views, (operation == HUE) & (factors != 0), turn_hue, factors)
     return views
 
 

@@ -1,0 +1,75 @@
+"""The recipe that learns from random weights, with its cache of frames and its check of the motion latents."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from task_values import frames
+
+from midway_hub import MidwayNetwork, sample_clip
+from midway_hub.media.video.writer import write_video
+from midway_hub.training.configuration.settings import ConfigError
+from midway_hub.training.evaluation.learning import ERROR, SPREAD, TRANSFER, find_failures
+from midway_hub.training.report.record import read_run
+from midway_hub.training.runs.pretraining import Pretraining
+
+QUICK = ("data.visits_per_step=2", "method.shift_only_steps=1", "steps=3", "engine.checkpoint_every_steps=2")
+
+
+@pytest.fixture(autouse=True)
+def _video(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_video("clip.mp4", frames(138, 186), fps=5)
+
+
+def train(folder, *overrides):
+    run = Pretraining(Pretraining.load("nano", ["data.path=clip.mp4", *overrides]), Path(folder))
+    run.run()
+    return run
+
+
+@pytest.mark.whole
+def test_resumes_exactly_without_its_cache(monkeypatch):
+    run = train("whole", *QUICK)
+    assert not run.has_learned()
+    assert read_run("whole").series[f"held_out/{TRANSFER}"][-1] == pytest.approx(1, abs=0.05)
+    assert "after training" in Path("whole/report.html").read_text(encoding="utf-8")
+
+    def crash(self, step):
+        if step == 2:
+            raise ZeroDivisionError
+        after_update(self, step)
+
+    after_update = type(run.trainable).after_update
+    with monkeypatch.context() as patch:
+        patch.setattr(type(run.trainable), "after_update", crash)
+        with pytest.raises(ZeroDivisionError):
+            train("resumed", *QUICK)
+    shutil.rmtree("resumed/frames")
+    assert train("resumed", *QUICK).resumes
+    states = (MidwayNetwork.from_pretrained(f"./{name}/export").state_dict() for name in ("whole", "resumed"))
+    torch.testing.assert_close(*states, rtol=0, atol=0)
+
+
+def test_too_little_footage_is_refused():
+    with pytest.raises(ConfigError, match=r"clip\.mp4.*150"):
+        train("run")
+
+
+def test_motionless_footage_is_refused():
+    write_video("still.mp4", np.full((20, 64, 64, 3), 90, np.uint8), fps=5)
+    with pytest.raises(ConfigError, match=r"still\.mp4"):
+        train("run", *QUICK, "data.path=still.mp4")
+
+
+@pytest.mark.parametrize(("transfer", "failures"), [(0.94, ["blurring"]), (0.3, [])])
+def test_beating_copying_is_not_enough(transfer, failures):
+    assert [*find_failures({ERROR: 0.86, SPREAD: 0.9, TRANSFER: transfer}, {}, warmed_up=True)] == failures
+
+
+@pytest.mark.slow
+def test_motion_is_learned_from_random_weights():
+    train("run", f"data.path={sample_clip()}", "frame_cache.fps=null", "steps=400", "method.min_lr=2e-3")
+    assert read_run("run").series[f"held_out/{TRANSFER}"][-1] < 0.7
