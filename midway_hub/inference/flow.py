@@ -225,7 +225,12 @@ class _NetworkFlow:
     def __init__(self, net: FlowNetwork, options: FlowOptions, batcher: Batcher) -> None:
         self._batcher = batcher
         self._estimator = FlowEstimator(
-            net, tile=options.tile, overlap=options.overlap, updates=options.iterations, both=options.bidirectional
+            net,
+            tile=options.tile,
+            overlap=options.overlap,
+            updates=options.iterations,
+            both=options.bidirectional,
+            prefer_nearest=True,
         )
         self._has_uncertainty = options.uncertainty
         self._is_recurrent = not net.flow_head.pairs_are_independent(options.tile)

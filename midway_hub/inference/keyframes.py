@@ -274,7 +274,7 @@ def _spans(
 
 def _steps(batcher: Batcher, auxiliary: Release, frames: Iterable[Marked[Frame]]) -> Iterator[_Step]:
     """Yield the step that leads to every frame."""
-    estimator = FlowEstimator(pixel_flow(batcher.device, auxiliary))
+    estimator = FlowEstimator(pixel_flow(batcher.device, auxiliary), prefer_nearest=True)
 
     def reduce(images: Tensor) -> Tensor:
         return IMAGENET(resized(pixels_from_array(images, "frames"), _reduced(size_of(images), FLOW_SIDE)))

@@ -101,6 +101,7 @@ def estimate_pair(
     updates: int | None = None,
     initial: Tensor | None = None,
     last_alone: bool = False,
+    prefer_nearest: bool = False,
 ) -> tuple[FlowSequence, Motion | None]:
     """Run the per-pair part of the flow head, with the inputs and options that it declares.
 
@@ -130,6 +131,8 @@ def estimate_pair(
         keywords["initial"] = initial
     if "last_alone" in head.options:
         keywords["last_alone"] = last_alone
+    if prefer_nearest and head.matches_globally:
+        keywords["prefer_nearest"] = True
     if "octaves" in head.options:
         keywords["followed"] = len(source.details) > 0
 
@@ -167,6 +170,7 @@ class FlowEstimator:
         overlap: float | None = None,
         updates: int | None = None,
         both: bool = False,
+        prefer_nearest: bool = False,
     ) -> None:
         net.require_flow_head()
         check_options(net.flow_head, tile=tile, overlap=overlap, updates=updates)
@@ -176,6 +180,7 @@ class FlowEstimator:
         self.overlap = DEFAULT_OVERLAP if overlap is None else overlap
         self.updates = updates
         self.both = both
+        self.prefer_nearest = prefer_nearest
         if self.head.reads_pixels and not torch.compiler.is_compiling():
             keep_freed_memory()
 
@@ -234,7 +239,15 @@ class FlowEstimator:
 
     def last_estimate(self, source: PreparedFrame, target: PreparedFrame, initial: Tensor | None = None) -> Tensor:
         """Return the head's result (B, 3, H, W) for two prepared frames."""
-        sequence, _ = estimate_pair(self.net, source, target, updates=self.updates, initial=initial, last_alone=True)
+        sequence, _ = estimate_pair(
+            self.net,
+            source,
+            target,
+            updates=self.updates,
+            initial=initial,
+            last_alone=True,
+            prefer_nearest=self.prefer_nearest,
+        )
         return sequence.fine[-1]
 
     def in_windows(self, predict: Callable[..., Tensor], source: EncodedFrame, target: EncodedFrame) -> Tensor:

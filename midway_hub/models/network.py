@@ -226,6 +226,7 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         updates: int | None = None,
         both: bool = False,
         initial: Tensor | None = None,
+        prefer_nearest: bool = False,
     ) -> FlowOutput:
         """Estimate optical flow from source to target. `flow_head.options` names the options that a head supports.
 
@@ -238,6 +239,8 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             updates: Iterations of a recurrent head; default: as its configuration says.
             both: Also estimate the backward flow, and from both directions the occlusions.
             initial: Flow (B, 2, H, W) in pixels that a recurrent head starts from.
+            prefer_nearest: Among equally good matches, as on a chessboard, take the nearest. The tasks do so. It
+                affects only heads that search the whole frame.
 
         Returns:
             Flow in pixels and its uncertainty, at the size of the frames.
@@ -251,7 +254,10 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         source = net._frame(source, "source", any_size=True)
         target = net._frame(target, "target", any_size=True)
         check_pair(source.pixels, target.pixels)
-        return FlowEstimator(net, tile=tile, overlap=overlap, updates=updates, both=both)(source, target, initial)
+        estimator = FlowEstimator(
+            net, tile=tile, overlap=overlap, updates=updates, both=both, prefer_nearest=prefer_nearest
+        )
+        return estimator(source, target, initial)
 
     def flow_stream(
         self,

@@ -75,7 +75,7 @@ class StreamingFlow:
             updates = 1  # such a head is complete after one pass, and alignment gives the precision
         elif "updates" in head.options and max_updates is not None:
             updates = min(max_updates, head.config.updates)
-        self._estimator = FlowEstimator(net, updates=updates)
+        self._estimator = FlowEstimator(net, updates=updates, prefer_nearest=True)
 
     def advance(self, previous: Tensor, frame: Tensor) -> Tensor:
         """Return the flow (1, 2, h, w) to the next frame; the head prepares each frame once."""

@@ -74,7 +74,7 @@ class ObjectFlow:
     def __init__(self, net: MidwayNetwork) -> None:
         self.normalise = net.image_processor.normalisation
         self._device = net.device
-        self._estimator = FlowEstimator(net, updates=1)
+        self._estimator = FlowEstimator(net, updates=1, prefer_nearest=True)
         self._batcher = Batcher(net.device, 1)
         self._frames: deque[Tensor] = deque(maxlen=2)  # the previous one and the current one
         self._upcoming: Sequence[Frame] = ()

@@ -122,6 +122,7 @@ class FlowHead(Head):
     Attributes:
         options: See above.
         loss: The supervised loss that trains it: `sequence_l1`, `multiscale_robust` or `laplacian`.
+        matches_globally: Whether it starts from matches in the whole frame. `forward` then takes `prefer_nearest`.
         warm_starts: Whether a clip's previous flow is passed as `initial`. If not, pairs are independent.
         takes_resized_tokens: Whether it accepts the tokens of the same frame encoded at another size.
         reads_pixels: Whether `prepare` reads the pixels, and not the tokens alone.
@@ -133,6 +134,7 @@ class FlowHead(Head):
     task = "flow"
     options: ClassVar[frozenset[str]] = frozenset()
     loss: ClassVar[str] = "sequence_l1"
+    matches_globally: ClassVar[bool] = False
     warm_starts: ClassVar[bool] = False
     takes_resized_tokens: ClassVar[bool] = False
     reads_pixels: ClassVar[bool] = True

@@ -118,6 +118,7 @@ class AllPairsHead(RecurrentHead):
     config: AllPairsHeadConfig
     config_class = AllPairsHeadConfig
     loss = "multiscale_robust"
+    matches_globally = True
     warm_starts = False
     takes_resized_tokens = True
     multiple = 1  # every level pads itself
@@ -161,18 +162,19 @@ class AllPairsHead(RecurrentHead):
         updates: int,
         initial: Tensor | None = None,
         motion: Motion | None = None,
+        prefer_nearest: bool = False,
     ) -> FlowSequence:
         """Match at the coarsest level, and refine from there to the finest."""
         levels = list(zip(_top_down(source.top), _top_down(target.top), strict=True))
         if self.training and torch.rand((), device="cpu") >= COARSER_IN_TRAINING:
             levels = levels[1:]
 
-        # Match all pairs of cells. Training keeps the wrong matches, which the iterations learn to repair.
+        # Match all pairs of cells
         first, second = levels[0]
         assert first.descriptors is not None
         assert first.context is not None
         assert second.descriptors is not None
-        evidence = Evidence.of(first.descriptors, second.descriptors, prefer_nearest=not self.training)
+        evidence = Evidence.of(first.descriptors, second.descriptors, prefer_nearest=prefer_nearest)
         start = evidence.best if initial is None else resize_flow(initial.float(), _size(evidence.best))
         proposals = [evidence.best]
         if motion is not None:  # the dynamics have losses of their own
