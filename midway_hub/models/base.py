@@ -15,7 +15,6 @@ from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.config import MidwayConfig, PairDecoderConfig
 from midway_hub.models.compilation import compile_blocks
-from midway_hub.models.default_heads import attach_default_head
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
@@ -156,7 +155,6 @@ class MidwayBase(MidwayPreTrainedModel):
 
     def _select_classes(self, classes: ClassSelection) -> None:
         """Make some classes the default of `segment`, and so those of exports and of transformers' pipeline."""
-        attach_default_head(self, "segmentation")
         self.require_segmentation_head()
         head = self.segmentation_head
         head.config = replace(head.config, selection=checked_selection(classes))

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from midway_hub.config import normalise_layers
 from midway_hub.models.base import MissingHeadError
-from midway_hub.models.default_heads import with_default_head
+from midway_hub.models.default_heads import attach_default_head, with_default_head
 from midway_hub.models.flow_inference import FlowEstimator, FlowStream, check_options
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network
 from midway_hub.models.heads.base import TASKS, patch_map
@@ -354,6 +354,10 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         config = net.segmentation_head.config
         frame = net._frame(images, "images", any_size=True)
         return segment_frame(frame, config.slide if slide == "default" else slide, config.class_set(classes))
+
+    def _select_classes(self, classes: ClassSelection) -> None:
+        attach_default_head(self, "segmentation")
+        super()._select_classes(classes)
 
     def _dynamics_layers(self) -> tuple[int, ...]:
         self._require_dynamics()

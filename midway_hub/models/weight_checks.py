@@ -119,8 +119,8 @@ def check_keys(info: Mapping[str, Any], *, source: str, strict: bool) -> None:
 def _mismatch(source: str, problems: list[str]) -> WeightsMismatchError:
     return WeightsMismatchError(
         f"the weights from {source} do not fit the architecture in their config.json:\n" + "\n".join(problems) + "\n"
-        f"{UPGRADE_ADVICE} Otherwise the weights and config.json may come from different models, so download both "
-        "again. To ignore missing and unexpected keys, pass strict=False."
+        f"{UPGRADE_ADVICE} Otherwise the weights and config.json may come from different models. Correct "
+        "config.json or download both again; to ignore missing and unexpected keys, pass strict=False."
     )
 
 

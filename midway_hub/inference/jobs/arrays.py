@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Protocol, cast
 
@@ -39,7 +39,7 @@ from midway_hub.inference.sizes import of_one_clip
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
 from midway_hub.media.files import as_json, changes, fitting
 from midway_hub.media.finding import files_in, is_hidden
-from midway_hub.media.sources import Source, Sources
+from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import READERS
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
@@ -166,10 +166,39 @@ class ArrayTask(Task):
         self.receipt.finish([self.output])
 
 
+Make = Callable[[Any, Settings, ArrayTask, Path, Report], Written]
+"""Writes one output, given the extractor, the settings, the task, the output folder and a progress report."""
+
+
+def run(
+    job: Any,
+    settings: Settings,
+    sources: Sources,
+    output: StrPath,
+    *,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Callable[[Progress], None] | None = None,
+    make: Make | None = None,
+) -> Extraction:
+    """Write one file of arrays per source; `extract_features` describes the other arguments and the errors.
+
+    Args:
+        job: An `Extractor`. With `make`, only its `request` is needed.
+        make: Writes an output in its own way, in place of storing the extractor's rows.
+
+    Returns:
+        What this process did.
+    """
+    array_job = ArrayJob(job, settings, sources, Path(output), overwrite=overwrite, make=make)
+    return array_job.run(rank=rank, world_size=world_size, progress=progress)
+
+
 class ArrayJob:
     """A `Job` whose outputs each record their own request, so that only those that differ are replaced.
 
-    `extract_features` describes the arguments and the errors.
+    The arguments are those of `run`. `inputs` returns all files that a source's output is made from.
     """
 
     def __init__(
@@ -180,11 +209,15 @@ class ArrayJob:
         output: Path,
         *,
         overwrite: bool,
+        make: Make | None = None,
+        inputs: Callable[[Source], Sequence[Path]] = lambda source: source.paths,
     ) -> None:
         self._extractor = extractor
         self._settings = settings
         self._sources = sources.items
         self._left_out = sources.left_out
+        self._inputs = inputs
+        self._make = make
         self.overwrite = overwrite
         self.request = as_json({**settings.request, **extractor.request})
         self.names = [source.name for source in sources.items]
@@ -233,10 +266,6 @@ class ArrayJob:
             receipt.start_over()
         return ArrayTask(source, output, receipt, request, conflict)
 
-    def _inputs(self, source: Source) -> Sequence[Path]:
-        """Return all files that a source's output is made from."""
-        return source.paths
-
     def _request_of(self, source: Source) -> dict[str, Any]:
         identity = {**self.request[IDENTITY], "files": {"": files_identity(source.paths)}}
         return {**self.request, "source": _describe_files(source), IDENTITY: identity}
@@ -280,9 +309,15 @@ class ArrayJob:
 
     def process(self, tasks: Sequence[ArrayTask]) -> Generator[Outcome]:
         extractor = self._extractor
+        if self._make is not None:
+            return (partial(self._store_with, self._make, task) for task in tasks)
         return batched_outcomes(
             tasks, open_task=self._open, read=extractor.read, compute=extractor.compute, write=self._store
         )
+
+    def _store_with(self, make: Make, task: ArrayTask, report: Report) -> Written:
+        with task.writing():
+            return make(self._extractor, self._settings, task, self.folder, report)
 
     @contextmanager
     def _open(self, task: ArrayTask) -> Iterator[Frames]:

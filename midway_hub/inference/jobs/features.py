@@ -15,7 +15,7 @@ from midway_hub._utils.batching import Batcher
 from midway_hub.config import normalise_layers
 from midway_hub.inference.feature_files import Format
 from midway_hub.inference.features import FeatureOptions, Rows, features_of_frames, motion_of_frames
-from midway_hub.inference.jobs.arrays import ArrayJob, Extractor, Frames, Settings
+from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings, run
 from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.media.clip import Frame, Reading, VideoClip
 from midway_hub.media.sources import StrPath, find_motion_sources, find_sources
@@ -104,9 +104,7 @@ def extract_features(
     kept = tuple(name for name in KEEPABLE if name in keep)
     job = FeatureExtractor(settings, FeatureOptions(kept, wanted, network, output_format))
     sources = find_sources(inputs)
-    return ArrayJob(job, settings, sources, Path(output), overwrite=overwrite).run(
-        rank=rank, world_size=world_size, progress=progress
-    )
+    return run(job, settings, sources, output, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress)
 
 
 def extract_motion(
@@ -167,9 +165,7 @@ def extract_motion(
     )
     job = _Motion(settings)
     sources = find_motion_sources(inputs)
-    return ArrayJob(job, settings, sources, Path(output), overwrite=overwrite).run(
-        rank=rank, world_size=world_size, progress=progress
-    )
+    return run(job, settings, sources, output, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress)
 
 
 @torch.inference_mode()

@@ -6,12 +6,11 @@ In that format a parquet file holds the rows of several episodes, an .mp4 one ca
 
 from __future__ import annotations
 
-import functools
 import json
 import os
 import shutil
 from collections import defaultdict
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property
@@ -25,7 +24,7 @@ import torch
 from midway_hub._utils.batching import upload
 from midway_hub.inference.jobs.arrays import ArrayJob, ArrayTask, Settings
 from midway_hub.inference.jobs.provenance import as_metadata
-from midway_hub.inference.jobs.runner import Extraction, Outcome, Progress, Report, Written
+from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.media.clip import Reading
 from midway_hub.media.files import read_json, whole_file, write_json
@@ -167,7 +166,9 @@ def extract_lerobot(
     job = _Columns(Episodes.open(root), gap)
     settings = Settings(net, Reading(reader=reader), batch, processor or net.image_processor, "parquet")
     files = job.episodes.files()
-    array_job = _DatasetJob(cast(Any, job), settings, files, out, overwrite=overwrite)
+    array_job = ArrayJob(
+        cast(Any, job), settings, files, out, overwrite=overwrite, make=_add_columns, inputs=job.episodes.inputs
+    )
     result = array_job.run(rank=rank, world_size=world_size, progress=progress)
     is_read_only = (out / INFO).is_file() and not os.access(out, os.W_OK)
     if not result.failed and not is_read_only and all(map(array_job.has_finished, files.items)):
@@ -175,19 +176,7 @@ def extract_lerobot(
     return result
 
 
-class _DatasetJob(ArrayJob):
-    """Adds columns to the parquet files of a dataset; its extractor is a `_Columns`."""
-
-    _extractor: Any
-
-    def _inputs(self, source: Source) -> Sequence[Path]:
-        return self._extractor.episodes.inputs(source)
-
-    def process(self, tasks: Sequence[ArrayTask]) -> Generator[Outcome]:
-        return (functools.partial(_add_columns, self._extractor, self._settings, task) for task in tasks)
-
-
-def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, report: Report) -> Written:
+def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, folder: Path, report: Report) -> Written:
     """Write one parquet file again, with more columns."""
     import pyarrow as pa
     from pyarrow import parquet
@@ -219,7 +208,7 @@ def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, report: Rep
     if HUGGING_FACE in metadata:
         metadata[HUGGING_FACE] = _declared(metadata[HUGGING_FACE], added)
     task.output.parent.mkdir(parents=True, exist_ok=True)
-    with task.writing(), whole_file(task.output) as partial:
+    with whole_file(task.output) as partial:
         _write_like(held, table.replace_schema_metadata(metadata), partial)
     return Written(task.source, task.output, len(table))
 

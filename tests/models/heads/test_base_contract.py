@@ -181,7 +181,7 @@ def test_the_flow_command_writes_the_networks_flow(kind, saved, clip, tmp_path):
     run(app, line, net=saved("flow", kind), clip=clip, out=tmp_path / "flow.flo")
     net = network("flow", kind)
     frames = net.image_processor.with_short_side(None)([clip / "0.png", clip / "1.png"])["pixel_values"]
-    expected = result(net, "flow", frames[:1], frames[1:])[0].permute(1, 2, 0)
+    expected = net.flow(frames[:1], frames[1:], prefer_nearest=True).flow[0].detach().permute(1, 2, 0)
     np.testing.assert_allclose(read_flow(tmp_path / "flow.flo").flow, expected, atol=1e-3)
 
 
