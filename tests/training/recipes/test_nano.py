@@ -10,7 +10,7 @@ from task_values import frames
 
 from midway_hub import MidwayNetwork, sample_clip
 from midway_hub.media.video.writer import write_video
-from midway_hub.training.configuration.settings import ConfigError
+from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.evaluation.learning import ERROR, SPREAD, TRANSFER, find_failures
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.pretraining import Pretraining
