@@ -108,6 +108,9 @@ class ReceiptStore:
         self._changed: dict[str, _Packed] = {}
         self._folded: dict[str, _Packed] = {}  # earlier changes, which the archives lack without write access
         self.request = self._add_request(request)
+        with suppress(OSError):
+            if not folder.exists():  # the receipts of a deleted folder say nothing about a new one in its place
+                self._cache.unlink()
 
     def get(self, name: str) -> ReceiptData:
         """Return a copy of a source's receipt, which is empty if there is none."""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from extraction import forget_receipts, make_video
+from extraction import make_video
 from network_commands import command_on
 from PIL import Image
 from processes import Python
@@ -283,7 +283,6 @@ def test_a_table_is_written_where_nothing_is_lost(run):
     TABLE.touch()
     assert run("embed", "videos")[0] == 0
     parquet.write_table(parquet.read_table(TABLE).drop_columns("path"), TABLE)  # as earlier releases wrote it
-    forget_receipts("embeddings.parts")
     shutil.rmtree("embeddings.parts")
     assert run("embed", "videos")[0] == 0
     assert len(column("path")) == 12
