@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
+from numbers import Integral
 from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
 
 from midway_hub._utils.telemetry import disable_telemetry
+from midway_hub._utils.warnings import warn_user
+from midway_hub.export.resizing import Size, resize, resize_labels
 
 KEY = "midway_hub"  # key of the record in a file's metadata
 FORMATS = {"onnx": ".onnx", "openvino": ".xml", "torch-export": ".pt2"}
@@ -32,6 +36,8 @@ class About:
     size: tuple[int, int] | None = None  # height and width of its input; None: dynamic
     classes: tuple[str, ...] = ()  # names of the classes of a segmentation
     origins: tuple[dict[str, Any], ...] = ()  # whose weights it derives from, as in a checkpoint's credits.json
+    patch_size: int | None = None  # of the encoder, in pixels; None: `multiple`
+    resample: str = "bicubic"  # how the tasks resize frames for this checkpoint
 
     def to_json(self) -> str:
         """Serialise the metadata as JSON."""
@@ -83,49 +89,109 @@ class ExportedPart:
         self.about = about
         self.run = run
 
-    def __call__(self, *frames: np.ndarray) -> dict[str, np.ndarray]:
-        """Compute the outputs of the network for frames of any size.
+    def __call__(self, *frames: np.ndarray, size: int | None = None) -> dict[str, np.ndarray]:
+        """Compute the outputs of the network.
 
-        Frames are padded by repeating their edge and normalised, as by `MidwayImageProcessor`'s defaults.
+        A file of a fixed size also takes smaller frames. It pads them, with a warning that this changes the result.
 
         Args:
             *frames: (H, W, 3) or batches (B, H, W, 3), uint8 RGB: one for `encoder` and `segmentation`, source and
                 target for `motion` and `flow`.
+            size: Resize the frames to this short side first, as the tasks' `size` does. With 224, `cls` is the result
+                of `midway_hub.embed`. Default: the original size.
 
         Returns:
-            Outputs by name, with a batch dimension. Flow (B, 2, H, W) has the frames' original size.
+            Outputs by name, with a batch dimension. `flow` (B, 2, H, W) and `labels` (B, H, W) are in the frames'
+            pixels. `logits` (B, K, h, w) cover exactly the frames, and `last` (B, D, h, w) has their patches.
 
         Raises:
-            ValueError: The frames have the wrong count, shape or dtype, or exceed a static input size.
+            ValueError: The frames have the wrong count, shape or dtype, or exceed a fixed size; or `size` is invalid.
         """
+        batches = self._as_batches(frames)
+        original = (batches[0].shape[1], batches[0].shape[2])
+        resized = _with_short_side(original, size)
+        padded = self._input_size(resized)
+        inputs = [self._prepare(batch, resized, padded) for batch in batches]
+
+        if self.about.size is None:
+            results = self.run(inputs)
+        else:  # its batch size is 1
+            rows = [self.run([each[None] for each in row]) for row in zip(*inputs, strict=True)]
+            results = [np.concatenate(column) for column in zip(*rows, strict=True)]
+        outputs = dict(zip(self.about.outputs, results, strict=True))
+        return outputs | self._restore(outputs, original, resized, padded)
+
+    def _as_batches(self, frames: Sequence[np.ndarray]) -> list[np.ndarray]:
         if len(frames) != self.about.frames:
             raise ValueError(f"{self.about.part} takes {self.about.frames} frame(s) at a time, got {len(frames)}")
-        batches = [frame[None] if np.ndim(frame) == 3 else frame for frame in frames]
+        batches = [frame[None] if frame.ndim == 3 else frame for frame in map(np.asarray, frames)]
         for batch in batches:
-            if np.ndim(batch) != 4 or batch.shape[-1] != 3 or batch.dtype != np.uint8:
+            if np.ndim(batch) != 4 or batch.shape[-1] != 3 or batch.dtype != np.uint8 or not batch.size:
                 raise ValueError(
                     f"frames must be uint8 arrays of shape (H, W, 3), got {np.shape(batch)[1:]} {batch.dtype}"
                 )
         if len({batch.shape for batch in batches}) > 1:
             raise ValueError("source and target have different sizes; resize them to match")
-        found = dict(zip(self.about.outputs, self.run([self._fit(batch) for batch in batches]), strict=True))
-        if "flow" in found:
-            height, width = batches[0].shape[1:3]
-            found["flow"] = found["flow"][..., :height, :width]
-        return found
+        return batches
 
-    def _fit(self, batch: np.ndarray) -> np.ndarray:
-        height, width = batch.shape[1:3]
-        multiple = self.about.multiple
-        wanted = self.about.size or (-(-height // multiple) * multiple, -(-width // multiple) * multiple)
-        if height > wanted[0] or width > wanted[1]:
-            raise ValueError(
-                f"the frames are {height}x{width}, but this model was exported for {wanted[0]}x{wanted[1]}; downscale "
-                "them, or export at a larger size"
-            )
-        whole = np.pad(batch, ((0, 0), (0, wanted[0] - height), (0, wanted[1] - width), (0, 0)), mode="edge")
-        mean, std = (np.asarray(values, np.float32) for values in (self.about.mean, self.about.std))
-        return np.ascontiguousarray(((whole.astype(np.float32) / 255 - mean) / std).transpose(0, 3, 1, 2))
+    def _patch_grid(self, size: Size) -> Size:
+        patch = self.about.patch_size or self.about.multiple
+        return math.ceil(size[0] / patch), math.ceil(size[1] / patch)
+
+    def _input_size(self, size: Size) -> Size:
+        """Return the size that frames are padded to."""
+        height, width = size
+        fixed = self.about.size
+        if fixed is None:
+            return height + -height % self.about.multiple, width + -width % self.about.multiple
+        mismatch = f"the frames are {height}x{width}, but this model was exported for {fixed[0]}x{fixed[1]}"
+        advice = f"export it with --size {height}x{width}"
+        if height > fixed[0] or width > fixed[1]:
+            raise ValueError(f"{mismatch}; downscale them, or {advice}")
+        if self._patch_grid(size) != self._patch_grid(fixed):
+            warn_user(f"Padding changes the result: {mismatch}. For the result of the task, {advice}.")
+        return fixed
+
+    def _prepare(self, batch: np.ndarray, resized: Size, padded: Size) -> np.ndarray:
+        """Resize, pad and normalise frames (B, H, W, 3) as `MidwayImageProcessor` does; return (B, 3, h, w)."""
+        pixels = np.ascontiguousarray(batch.transpose(0, 3, 1, 2), np.float32) / 255
+        if pixels.shape[2:] != resized:
+            pixels = resize(pixels, resized, self.about.resample).clip(0, 1)
+        if resized != padded:
+            pixels = np.pad(pixels, ((0, 0), (0, 0), (0, padded[0] - resized[0]), (0, padded[1] - resized[1])), "edge")
+        pixels -= np.array(self.about.mean, np.float32)[:, None, None]
+        pixels /= np.array(self.about.std, np.float32)[:, None, None]
+        return pixels
+
+    def _restore(
+        self, outputs: dict[str, np.ndarray], original: Size, resized: Size, padded: Size
+    ) -> dict[str, np.ndarray]:
+        """Return the dense outputs without their padding, and the labels of a segmentation."""
+        height, width = resized
+        if "flow" in outputs:
+            scale = np.array([original[1] / width, original[0] / height], np.float32)[:, None, None]
+            return {"flow": scale * resize(outputs["flow"][..., :height, :width], original)}
+        if "last" in outputs:
+            rows, columns = self._patch_grid(resized)
+            return {"last": outputs["last"][..., :rows, :columns]}
+        if "logits" not in outputs:
+            return {}
+
+        logits = outputs["logits"]
+        if resized != padded:
+            logits = resize(logits, padded)[..., :height, :width]
+        is_on_head_grid = self.about.multiple > 1  # else they are in the pixels that the task would classify
+        labels = (resize(logits, resized) if is_on_head_grid else logits).argmax(1).astype(np.uint8)
+        return {"logits": logits, "labels": resize_labels(labels, original)}
+
+
+def _with_short_side(size: Size, side: int | None) -> Size:
+    if side is None:
+        return size
+    if not isinstance(side, Integral) or side < 1:
+        raise ValueError(f"size must be the short side in pixels, or None for the original size; got {side!r}")
+    scale = side / min(size)
+    return round(size[0] * scale), round(size[1] * scale)
 
 
 def load(path: str | Path, *, exact: bool = True) -> ExportedPart:

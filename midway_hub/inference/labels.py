@@ -77,7 +77,7 @@ def segment_batch(
     """
     side = _input_side(net, size_of(frames), options.size)
     inputs = net.image_processor.with_short_side(side, multiple=1)(frames)  # the network pads
-    slide = _slide_for(net, size_of(inputs["pixel_values"]), options)
+    slide = slide_for(net, size_of(inputs["pixel_values"]), options)
     with interruptible():
         output = net.segment(inputs["pixel_values"], slide=slide, **as_keyword(options.classes))
 
@@ -85,7 +85,7 @@ def segment_batch(
     return restore_labellings(output.labels, probabilities, net, inputs.geometry), output, inputs.geometry
 
 
-def _slide_for(net: MidwayNetwork, size: tuple[int, int], options: SegmentOptions) -> Slide:
+def slide_for(net: MidwayNetwork, size: tuple[int, int], options: SegmentOptions) -> Slide:
     """Choose windows where the head would scale down a panorama, or an input of a size that the user asked for."""
     head = net.segmentation_head
     if options.slide != "default" or head.config.slide is not None or head.max_patches is None:

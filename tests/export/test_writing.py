@@ -8,7 +8,6 @@ import numpy as np
 import onnx
 import pytest
 import torch
-import torch.nn.functional as F
 from commands import run_cli
 from small_heads import CORRELATION
 from tiny_networks import make_tiny_net
@@ -99,13 +98,6 @@ def test_a_file_that_would_compute_something_else_leaves_nothing_behind(net, tmp
     with pytest.raises(ValueError, match=r"openvino export.*not match.*0\.5"):
         export_part(net, tmp_path / "encoder.xml", size=(80, 96))
     assert not list(tmp_path.iterdir())
-
-
-@pytest.mark.parametrize("size", [(24, 40), (13, 50), (90, 31)])
-def test_products_resize_as_torch_does(size):
-    maps = torch.randn(1, 3, 48, 60)
-    wanted = F.interpolate(maps, size=size, mode="bilinear", align_corners=False, antialias=True)
-    torch.testing.assert_close(export._resize_by_products(maps, size, False, None), wanted)
 
 
 @pytest.mark.slow

@@ -25,14 +25,9 @@ def test_flow_takes_any_size(net, size):
     torch.testing.assert_close(part(*frames)[0], expected, atol=1e-3, rtol=1e-3)
 
 
-def test_refusal_names_a_valid_size(net, tmp_path):
-    with pytest.raises(ValueError, match="490x644"):
-        export_part(net, tmp_path / "encoder.onnx", size=(480, 640))
-
-
 @pytest.mark.whole
 def test_file_has_no_debug_data(tmp_path):
-    export_part(small_network(depth=1), tmp_path / "encoder.pt2", size=(480, 640))
+    export_part(small_network(depth=1), tmp_path / "encoder.pt2", size=(475, 641))
     assert (tmp_path / "encoder.pt2").stat().st_size < 200_000
     with zipfile.ZipFile(tmp_path / "encoder.pt2") as archive:
         assert not any(b"network.py" in archive.read(name) for name in archive.namelist())
