@@ -1,9 +1,10 @@
 # Every target makes what it needs from Python 3.11+ and make alone.
 PYTHON ?= python3
-# Two processes with a thread each: what two cores carry best. Reordering by the number of tests would put the
-# longest files last, where one process waits for the other.
-PYTEST_ARGS ?= -q -n 2 --dist loadfile --no-loadscope-reorder
-# Where a test asks for more threads, they must not spin while the other process has their core.
+# One process per core, as far as the memory allows (tests/conftest.py); JOBS=2 sets their number. Reordering by the
+# number of tests would put the longest files last, where the other processes wait.
+JOBS ?= auto
+PYTEST_ARGS ?= -q -n $(JOBS) --dist loadfile --no-loadscope-reorder
+# Where a test asks for more threads, they must not spin while another process has their core.
 THREADS := OMP_NUM_THREADS=1 OMP_WAIT_POLICY=PASSIVE
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.
 LEAVE_OUT ?= slow or whole
@@ -17,6 +18,8 @@ BIN := $(VENV)/bin
 INSTALL ?= $(BIN)/python -m pip install --quiet --disable-pip-version-check
 DEMO := $(VENV)/.demo
 READY := $(VENV)/.ready
+# `READY=` uses the environment of BIN as it is.
+TRAIN := $(READY:.ready=.train)
 # For releases: an environment with only the tools that build and upload, and one with only the wheel.
 TOOLS := .venv-tools
 WHEEL := .venv-wheel
@@ -30,6 +33,10 @@ $(DEMO): pyproject.toml
 	$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), f"Python 3.11 or newer is needed, this is {sys.version}"'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(INSTALL) -e .
+	touch $@
+
+$(TRAIN): $(DEMO)
+	$(INSTALL) --no-compile -e '.[train]'
 	touch $@
 
 $(READY): $(DEMO)
@@ -91,12 +98,12 @@ test-dist:  ## the portable tests, on the wheel of dist/ in a new environment
 
 # In a cache of its own: publishing would prefer these conversions to weights that are released already.
 test-authors: $(DEMO)  ## download the authors' own files, and check that they load and predict motion
-	for name in midway_vits midway_vitb midway_vits_wt; do \
+	for name in $(or $(GROUP),midway_vits midway_vitb midway_vits_wt); do \
 	  MIDWAY_HUB_ORGANISATION= $(BIN)/midway-hub verify $$name --motion --cache-dir build/authors || exit 1; \
 	  rm -rf build/authors; done
 
-publish-checkpoints: $(READY)  ## needs HF_TOKEN; COCO=FOLDER names a local copy of COCO
-	$(BIN)/python .ci/release.py publish-checkpoints -- $(if $(COCO),--coco '$(COCO)')
+publish-checkpoints: $(TRAIN)  ## needs HF_TOKEN; GROUP=NAME does one job of the workflow; COCO=FOLDER names a local copy of COCO
+	$(BIN)/python .ci/release.py publish-checkpoints $(if $(GROUP),--group '$(GROUP)') -- $(if $(COCO),--coco '$(COCO)')
 
 publish-package: $(TOOLS)/.ready  ## needs TWINE_PASSWORD
 	$(TOOLS)/bin/twine upload --non-interactive --username __token__ dist/*

@@ -6,7 +6,11 @@ import argparse
 import re
 import subprocess
 import sys
+import tempfile
+import time
 import tomllib
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -15,6 +19,8 @@ ORGANISATION_FILE = ROOT / "midway_hub/hub/completed.py"
 ORGANISATION_LINE = re.compile(r'^ORGANISATION = "(.*?)"', re.MULTILINE)
 TEXT_SUFFIXES = (".cff", ".ipynb", ".md", ".py", ".toml", ".txt", ".yml")
 UNCONFIGURED = (".ci", "tests")  # folders whose examples of repositories stay as they are
+OURS = "ours"  # the group of the checkpoints that need none of the authors' files
+RETRY_WAITS = (10, 60)  # seconds
 
 
 def current_repository() -> str:
@@ -68,24 +74,68 @@ def check(tag: str) -> None:
     print(f"{tag} goes to {current_repository()} on GitHub, and to {current_organisation()} on the Hub.")
 
 
-def publish_checkpoints(complete_arguments: list[str]) -> None:
-    """Train the heads that the organisation lacks, and upload. A published head is never trained again."""
+def publish_checkpoints(complete_arguments: list[str], group: str | None = None) -> None:
+    """Upload checkpoints, and train the heads that the organisation lacks. A published head is never trained again."""
+    from midway_hub.checkpoints.publishing import require_write_access
+
+    organisation = current_organisation() or sys.exit("no organisation is set; run `make configure` first")
+    groups = checkpoint_groups()
+    if group is not None and group not in groups:
+        sys.exit(f"GROUP must be one of {', '.join(groups)}; got {group!r}")
+    names = groups[group] if group else [name for members in groups.values() for name in members]
+
+    for name in names:  # a wrong token fails now, and not after an hour of training
+        _retry(partial(require_write_access, f"{organisation}/{name}"))
+    for name in names:
+        _retry(partial(_publish_checkpoint, organisation, name, complete_arguments))
+
+
+def checkpoint_groups() -> dict[str, list[str]]:
+    """Return what each job of the release publishes: our checkpoints, or one of the authors' with its heads."""
+    from midway_hub.checkpoints.publishing import published_names
+    from midway_hub.registry import COMPLETED
+
+    authors = {checkpoint: [checkpoint, name] for name, checkpoint in COMPLETED.items()}
+    ours = [name for name in published_names(superseded=False) if name not in (*authors, *COMPLETED)]
+    return {OURS: ours, **authors}
+
+
+def _publish_checkpoint(organisation: str, name: str, complete_arguments: list[str]) -> None:
     from huggingface_hub import HfApi
 
+    from midway_hub.checkpoints.publishing import publish
     from midway_hub.hub.completed import completed_folder
     from midway_hub.hub.weight_files import CONFIG
     from midway_hub.registry import COMPLETED
 
-    organisation = current_organisation() or sys.exit("no organisation is set; run `make configure` first")
-    command = [sys.executable, "-m", "midway_hub.cli"]
-    api = HfApi()
-    api.whoami()  # a wrong token fails now, and not after an hour of training
+    if name in COMPLETED and HfApi().file_exists(f"{organisation}/{name}", CONFIG):
+        print(f"{organisation}/{name}: kept", flush=True)
+        return
+    if name in COMPLETED and not completed_folder(name).is_dir():
+        command = [sys.executable, "-m", "midway_hub.cli", "train", "complete", COMPLETED[name], "engine.keep_last=1"]
+        subprocess.run([*command, *complete_arguments], check=True)
 
-    for name, checkpoint in COMPLETED.items():
-        if api.file_exists(f"{organisation}/{name}", CONFIG) or completed_folder(name).is_dir():
-            continue
-        subprocess.run([*command, "train", "complete", checkpoint, *complete_arguments], check=True)
-    subprocess.run([*command, "publish", organisation, "--skip-superseded"], check=True)
+    # The authors' file takes up to 4 GB, so it is not kept. Training downloads the copy that is published here.
+    with tempfile.TemporaryDirectory() as cache:
+        publications = list(publish(organisation, superseded=False, only=[name], cache_dir=cache))
+    if not publications:
+        raise ConnectionError(f"{name} could not be downloaded")
+    print(f"{organisation}/{name}: {'uploaded' if publications[0].changed else 'up to date'}", flush=True)
+
+
+def _retry(step: Callable[[], None]) -> None:
+    """Repeat a step that fails, unless access was refused. Training resumes where it stopped."""
+    from huggingface_hub.errors import HTTPError
+
+    for seconds in RETRY_WAITS:
+        try:
+            return step()
+        except PermissionError:
+            raise
+        except (OSError, HTTPError, subprocess.CalledProcessError) as error:
+            print(f"{error}\nTrying again in {seconds} seconds.", file=sys.stderr)
+            time.sleep(seconds)
+    step()
 
 
 def _read(name: str) -> str:
@@ -100,6 +150,7 @@ def main() -> None:
     configuring.add_argument("organisation")
     steps.add_parser("check", help=check.__doc__).add_argument("tag")
     publishing = steps.add_parser("publish-checkpoints", help=publish_checkpoints.__doc__)
+    publishing.add_argument("--group", help=f"{OURS}, or one of the authors' checkpoints; default: all")
     publishing.add_argument("complete_arguments", nargs="*", help="after --: arguments for `complete`")
 
     options = parser.parse_args()
@@ -109,9 +160,11 @@ def main() -> None:
         elif options.step == "check":
             check(options.tag)
         else:
-            publish_checkpoints(options.complete_arguments)
+            publish_checkpoints(options.complete_arguments, options.group)
     except subprocess.CalledProcessError as error:  # it has said what went wrong
         sys.exit(error.returncode)
+    except (OSError, ValueError) as error:
+        sys.exit(f"error: {error}")
 
 
 if __name__ == "__main__":

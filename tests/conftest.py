@@ -1,10 +1,12 @@
 """Fixtures shared by all tests."""
 
+import math
 import os
 import signal
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import processes
@@ -14,6 +16,7 @@ from locations import REAL_DATA
 from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 
 from midway_hub._utils.telemetry import disable_telemetry
+from midway_hub.inference.collecting import total_memory
 
 pytest_plugins = ["hub_fixtures", "slurm", "speedups"]
 
@@ -24,6 +27,19 @@ os.environ["CI"] = "true"  # which older releases of OpenVINO read instead
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So shells start what runs in the background, and the processes that tests interrupt would inherit it.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+WORKER_MEMORY = 5 * 2**30  # bytes for one process of pytest, with those that its tests start
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """Make `-n auto` use one process per core, as far as the memory and the limits of a container allow."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    with suppress(OSError, ValueError):  # no container, or "max"
+        quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text(encoding="ascii").split())
+        cores = min(cores, math.ceil(quota / period))
+    return max(1, min(cores, round(total_memory() / WORKER_MEMORY)))
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by marks

@@ -6,6 +6,7 @@ permissions: {contents: read}
 concurrency: release
 env:
   PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu  # torch without CUDA
+  PIP_NO_CACHE_DIR: "1"  # the disk is small
   PYTHON: python
 jobs:
   build:
@@ -23,13 +24,12 @@ jobs:
   checkpoints:  # before the package, whose first users load them
     needs: build
     runs-on: ubuntu-latest
-    timeout-minutes: 300
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: {python-version: "3.13"}
-      - run: make test-authors
-      - run: make publish-checkpoints
+      - run: make publish-checkpoints GROUP=ours
         env:
           HF_TOKEN: ${{ secrets.HF_TOKEN }}
   package:
@@ -55,3 +55,19 @@ jobs:
       - uses: actions/setup-python@v5
         with: {python-version: "3.13"}
       - run: make publish-site
+  authors:  # a job each, to fit the disk; no other job waits for these
+    needs: checkpoints
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        group: [midway_vits_bdd100k, midway_vitb_bdd100k, midway_vits_wtvenice]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.13"}
+      - run: make test-authors GROUP=${{ matrix.group }}
+      - run: make publish-checkpoints GROUP=${{ matrix.group }}
+        env:
+          HF_TOKEN: ${{ secrets.HF_TOKEN }}

@@ -32,7 +32,8 @@ EXTRAS = {
 """Extras by the name that a package is imported by."""
 
 
-REPOSITORY = "org/midway"  # on GitHub; `make configure` sets it
+# On GitHub; `make configure` sets it.
+REPOSITORY = "org/midway"
 SOURCE = f"git+https://github.com/{REPOSITORY}"  # where pip finds this package
 REINSTALL = f"pip install --force-reinstall --no-deps {SOURCE} (in a clone, replace the URL with '.')"
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from huggingface_hub import HfApi, RepoFile, constants
+from huggingface_hub import CommitOperationAdd, HfApi, RepoFile, constants
 
 from midway_hub._utils.plugins import REPOSITORY, SOURCE
 from midway_hub._utils.version import __version__
@@ -39,7 +39,14 @@ class Publication:
     changed: bool
 
 
-def publish(organisation: str, *, private: bool | None = None, superseded: bool = True) -> Iterator[Publication]:
+def publish(
+    organisation: str,
+    *,
+    private: bool | None = None,
+    superseded: bool = True,
+    only: Collection[str] | None = None,
+    cache_dir: str | Path | None = None,
+) -> Iterator[Publication]:
     """Upload this project's checkpoints and the authors', with the stored token. Repeating it makes no new commits.
 
     The weight files are uploaded as they are in the package; those of a composition become the shards of one
@@ -50,6 +57,8 @@ def publish(organisation: str, *, private: bool | None = None, superseded: bool 
         organisation: The organisation or user on the Hub that owns the repositories.
         private: Whether newly created repositories are private; by default the owner's setting.
         superseded: Whether to include the toys and the predecessors.
+        only: Upload only these of the `published_names`.
+        cache_dir: Where the authors' files are downloaded and converted; default: the Hugging Face cache.
 
     Yields:
         Each checkpoint, once its repository is up to date.
@@ -67,14 +76,14 @@ def publish(organisation: str, *, private: bool | None = None, superseded: bool 
                 "again without them, or delete that folder"
             )
 
-    names = [name for name in own_models() if superseded or name not in (*PREDECESSORS, *TOYS)]
-    for name in (*names, *COMPLETED.values(), *COMPLETED):
+    names = published_names(superseded=superseded)
+    for name in (name for name in names if only is None or name in only):
         repo_id = f"{organisation}/{name}"
         with tempfile.TemporaryDirectory() as temporary:
             if name in COMPLETED:
                 files = _completed_files(name, repo_id, Path(temporary))
             else:
-                files = _registered_files(name, hub_card(name, organisation, names), Path(temporary))
+                files = _registered_files(name, hub_card(name, organisation, names), Path(temporary), cache_dir)
             if not files:
                 continue
             with hub_client(repo_id, None) as api:
@@ -83,11 +92,28 @@ def publish(organisation: str, *, private: bool | None = None, superseded: bool 
         yield Publication(name=name, repo_id=repo_id, changed=changed)
 
 
-def _registered_files(name: str, card: str, folder: Path) -> dict[str, Path]:
+def published_names(*, superseded: bool = True) -> list[str]:
+    """Return the checkpoints that `publish` uploads: ours, the authors', and the completions of these."""
+    ours = [name for name in own_models() if superseded or name not in (*PREDECESSORS, *TOYS)]
+    return [*ours, *COMPLETED.values(), *COMPLETED]
+
+
+def require_write_access(repo_id: str) -> None:
+    """Create a repository unless it exists, and check that the stored token can write to it. Nothing is committed.
+
+    Raises:
+        OSError: It cannot, or the Hub cannot be reached.
+    """
+    with hub_client(repo_id, None) as api:
+        api.create_repo(repo_id, exist_ok=True)  # which needs only read access if it exists
+        api.preupload_lfs_files(repo_id, [CommitOperationAdd(CARD, b"\n")])  # only asks how a file would be uploaded
+
+
+def _registered_files(name: str, card: str, folder: Path, cache_dir: str | Path | None) -> dict[str, Path]:
     """Return the files of a registered checkpoint by their names on the Hub; none if it cannot be downloaded."""
     try:
-        resolved = resolve(RegisteredName(name))
-        heads = resolve_heads(RegisteredName(name))  # so that continued pretraining needs no pickle either
+        resolved = resolve(RegisteredName(name), cache_dir=cache_dir)
+        heads = resolve_heads(RegisteredName(name), cache_dir=cache_dir)  # for continued pretraining
     except (WeightsNotFoundError, WeightsAccessError, WeightsUnavailableError) as error:
         if get_entry(name).bundled:
             raise

@@ -2,13 +2,15 @@
 
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 from midway_hub.hub.weight_files import own_cache
 from midway_hub.media.files import whole_folder
 from midway_hub.registry import UnknownModelError, suggest
 
-ORGANISATION = ""  # `make configure` sets it; the variable MIDWAY_HUB_ORGANISATION replaces it, even if that is empty
+# `make configure` sets it; the variable MIDWAY_HUB_ORGANISATION replaces it, even if that is empty.
+ORGANISATION = ""
 HEAD_FOLDER = "segmentation_head"  # in the repository of a completed checkpoint: that head alone, a small download
 TRIAL = "overrides.json"  # in a completed checkpoint whose training was changed; `publish` refuses it
 
@@ -41,6 +43,14 @@ def install_completed(name: str, checkpoint: Path) -> Path:
     folder = completed_folder(name)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with whole_folder(folder) as partial:
-        shutil.copytree(checkpoint, partial, dirs_exist_ok=True)
+        shutil.copytree(checkpoint, partial, dirs_exist_ok=True, copy_function=_share_weights)
         shutil.rmtree(folder, ignore_errors=True)
     return folder
+
+
+def _share_weights(source: str, target: str) -> None:
+    """Copy a file; weights get a hard link where that is possible, since they are large and only ever replaced."""
+    if source.endswith(".safetensors"):
+        with suppress(OSError):
+            return os.link(os.path.realpath(source), target)
+    shutil.copy2(source, target)

@@ -3,9 +3,11 @@
 import json
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
+import tarfile
 import zipfile
 from pathlib import Path
 
@@ -55,7 +57,19 @@ def test_configure_changes_every_mention(clone):
     make("configure", "REPOSITORY=first/midway", "ORGANISATION=first", clone=clone)
     assert files_with("org/midway", clone) == []
     mentions = files_with("first/midway", clone)
-    assert {"README.md", "hubconf.py", "pyproject.toml", "midway_hub/_utils/plugins.py"} <= set(mentions)
+    assert {
+        "README.md",
+        "hubconf.py",
+        "pyproject.toml",
+        "spaces/requirements.txt",
+        "midway_hub/_utils/plugins.py",
+    } <= set(mentions)
+
+    long_name = "a" * 32
+    make("configure", f"REPOSITORY={long_name}/{long_name}", f"ORGANISATION={2 * long_name}", clone=clone)
+    sources = [name for name in files_with(long_name, clone) if name.endswith(".py")]
+    run(sys.executable, "-m", "ruff", "check", *sources, cwd=clone)
+    run(sys.executable, "-m", "ruff", "format", "--check", *sources, cwd=clone)
 
     make("configure", "REPOSITORY=second/mid.way", "ORGANISATION=hub-lab", clone=clone)
     assert (files_with("first/midway", clone), files_with("second/mid.way", clone)) == ([], mentions)
@@ -76,6 +90,13 @@ def test_workflow_runs_the_documented_targets():
     targets = [command[1] for command in commands]
     assert targets == re.findall(r"^\| `make ([\w-]+)", (DOCS / "releasing.md").read_text(), re.MULTILINE)
     assert set(targets) <= set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+
+
+def test_each_of_the_authors_checkpoints_has_a_job():
+    jobs = yaml.safe_load((ROOT / ".github/workflows/release.yml").read_text())["jobs"]
+    groups = runpy.run_path(str(ROOT / ".ci/release.py"))["checkpoint_groups"]()
+    assert ["ours", *jobs["authors"]["strategy"]["matrix"]["group"]] == list(groups)
+    assert not any("authors" in job.get("needs", "") for job in jobs.values())
 
 
 @pytest.mark.skipif(shutil.which("actionlint") is None, reason="needs actionlint")
@@ -155,7 +176,24 @@ def test_rehearsal(clone, hub, real_data, tmp_path):
     }
     owner["MIDWAY_HUB_ORGANISATION"] = "my-lab"  # the tests' own value would hide the configured one
     publish = ("publish-checkpoints", f"COCO={tmp_path / 'coco'}", "READY=", f"BIN={Path(sys.executable).parent}")
+    with tarfile.open(next(clone.glob("dist/*.tar.gz"))) as sdist:
+        assert not [name for name in sdist.getnames() if "/tests/" in name]
+
+    # A token that cannot write fails first, also where the repositories exist
+    for name in ("midway_vits_bdd100k", "midway_vits_seg"):
+        hub.put(f"my-lab/{name}", {".gitattributes": b""})
+    reader = owner | {"HF_TOKEN": "hf_reader"}
+    assert make(*publish, "GROUP=midway_vits_bdd100k", clone=clone, check=False, **reader).returncode != 0
+    make(*publish, "GROUP=ours", clone=clone, **owner)
+    assert not [path for _, path, _ in hub.log if authors in path]
+
+    # The second file fails. The rerun is on a new machine, and trains only the two missing heads.
+    hub.put(authors, dict([*files.items()][:1]))
+    assert make(*publish, clone=clone, check=False, **owner | {"HF_HOME": str(tmp_path / "failed")}).returncode != 0
+    shutil.rmtree(clone / "runs")
+    hub.put(authors, files)
     make(*publish, clone=clone, **owner)
+    assert {path.name for path in clone.glob("runs/*")} == {f"{name}-complete" for name in [*COMPLETED.values()][1:]}
     assert {f"my-lab/{name}" for name in (*COMPLETED, *COMPLETED.values())} <= hub.repos.keys()
     assert "my-lab/midway_pico" not in hub.repos
 

@@ -237,7 +237,8 @@ class _Handler(BaseHTTPRequestHandler):
             {"path": f["path"], "uploadMode": "lfs" if f["path"].endswith(LARGE) else "regular", "shouldIgnore": False}
             for f in json.loads(self.body)["files"]
         ]
-        self._json({"files": modes})
+        if self._may_write():
+            self._json({"files": modes})
 
     def _batch(self, repo: str) -> None:
         objects = [

@@ -10,7 +10,7 @@ import zipfile
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -33,6 +33,7 @@ T = TypeVar("T")
 LABEL_MAPS_URL = "http://calvin.inf.ed.ac.uk/wp-content/uploads/data/cocostuffdataset/stuffthingmaps_trainval2017.zip"
 LABEL_MAPS_MAX_BYTES = 2**30
 LABEL_MAPS_TIMEOUT = 7200.0  # seconds
+ATTEMPTS = 3  # per request
 SPLITS = ("train2017", "val2017")
 FIRST_STUFF = 91  # smaller values of a COCO-Stuff label map are things
 UNLABELLED = 255
@@ -237,7 +238,7 @@ def _download(row: Row, get: Callable[[str], T]) -> T:
     errors = []
     for url in urls_of(row):
         try:
-            return get(url)
+            return _retried(partial(get, url))
         except UnreachableError:
             raise  # every further file would wait for the same timeout
         except FetchError as error:
@@ -245,7 +246,17 @@ def _download(row: Row, get: Callable[[str], T]) -> T:
     raise ValueError("; ".join(errors))
 
 
+def _retried(request: Callable[[], T]) -> T:
+    """Repeat a request that gets no answer: one in a thousand may stall although the server is fine."""
+    for _ in range(ATTEMPTS - 1):
+        try:
+            return request()
+        except UnreachableError as error:
+            logger.info("trying again: %s", error)
+    return request()
+
+
 def _write_file(path: Path, content: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
-    with whole_file(path) as partial:
-        partial.write_bytes(content)
+    with whole_file(path) as temporary:
+        temporary.write_bytes(content)

@@ -167,6 +167,19 @@ def test_unreachable_source_stops_at_once(server):
         prepare_manifest("photographs", Path("data"))
 
 
+def test_stalled_request_is_repeated(server, monkeypatch):
+    stalls = [UnreachableError("no data")] * 2
+    fetch = prepare.fetch
+
+    def stalling(url):
+        if stalls:
+            raise stalls.pop()
+        return fetch(url)
+
+    monkeypatch.setattr(prepare, "fetch", stalling)
+    assert prepare_manifest("photographs", Path("data")) == {}
+
+
 def test_manifests_match_the_cards():
     rows = {name: read_manifest(name) for name in list_manifests()}
     counts = {name: len({row["name"] for row in each}) for name, each in rows.items()}
