@@ -1,9 +1,22 @@
-"""Entry points for torch.hub: `torch.hub.load("org/midway", "midway_vits")`.
+"""Entry points for torch.hub, such as
+`torch.hub.load("org/midway", "midway_vits")`.
 
 Entries import the package when they are called, and need only its base dependencies.
 """
 
+import contextlib
+import importlib.metadata
+
 dependencies = ["torch", "timm", "transformers", "huggingface_hub", "safetensors", "requests"]
+
+_MIN_VERSIONS = {  # as in pyproject.toml; torch.hub checks only that its `dependencies` exist
+    "torch": "2.7.1",
+    "torchvision": "0.22.1",
+    "timm": "1.0.21",
+    "transformers": "5.2",
+    "huggingface-hub": "1.3",
+    "safetensors": "0.5",
+}
 
 _DOC = """{summary}
 
@@ -23,9 +36,30 @@ _DOC = """{summary}
     """
 
 
+@contextlib.contextmanager
+def _naming_old_dependencies():
+    """Replace the errors that too old a library causes by one that says what to install."""
+    try:
+        yield
+    except (ImportError, AttributeError, TypeError) as error:
+        from packaging.version import Version
+
+        outdated = {}
+        for name, minimum in _MIN_VERSIONS.items():
+            with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+                if Version(installed := importlib.metadata.version(name)) < Version(minimum):
+                    outdated[f"{name} {installed}"] = f'"{name}>={minimum}"'
+        if not outdated:
+            raise
+        raise ImportError(
+            f"midway_hub does not work with {', '.join(outdated)}. Run: pip install {' '.join(outdated.values())}"
+        ) from error
+
+
 def _entry(name, summary, checkpoint=None):
     """Make the entry of a registered checkpoint."""
 
+    @_naming_old_dependencies()
     def entry(pretrained=True, **kwargs):
         from midway_hub import MidwayNetwork
         from midway_hub.models.untrained import untrained_network
@@ -45,6 +79,7 @@ def _completed_entry(base, *, plugins=""):
     name = f"{base}_seg"
     summary = f"`{base}` with heads for segmentation and flow, which `midway-hub train complete {base}` makes."
 
+    @_naming_old_dependencies()
     def entry(pretrained=True, **kwargs):
         from midway_hub import MidwayConfig, MidwayNetwork, list_models
         from midway_hub.checkpoints import resolve
@@ -99,6 +134,7 @@ midway_vitb_seg = _completed_entry("midway_vitb")
 midway_vits_wt_seg = _completed_entry("midway_vits_wt")
 
 
+@_naming_old_dependencies()
 def midway_processor(checkpoint=None, **kwargs):
     """Return the processor that turns images of any type and size into network input.
 
@@ -112,7 +148,8 @@ def midway_processor(checkpoint=None, **kwargs):
         A `MidwayImageProcessor`: `processor(images)["pixel_values"]` is (B, 3, H, W).
 
     Examples:
-        >>> processor = torch.hub.load("org/midway", "midway_processor", "midway_vits_bdd100k")
+        >>> repository = "org/midway"
+        >>> processor = torch.hub.load(repository, "midway_processor", "midway_vits_bdd100k")
         >>> net.encode(processor(["frame.jpg"])["pixel_values"])
     """
     from midway_hub import MidwayImageProcessor

@@ -129,3 +129,18 @@ def test_no_repository_without_an_organisation(monkeypatch):
     monkeypatch.delenv("MIDWAY_HUB_ORGANISATION", raising=False)
     with pytest.raises(UnknownModelError, match="midway_vits_seg"):
         completed_repository("midway_vits_seg")
+
+
+def test_old_dependency_is_named(monkeypatch):
+    monkeypatch.setitem(sys.modules, "midway_hub.models.untrained", None)
+    with pytest.raises(ImportError, match="untrained"):
+        load("midway_pico")
+    version = metadata.version
+    monkeypatch.setattr(metadata, "version", lambda name: "4.57.1" if name == "transformers" else version(name))
+    with pytest.raises(ImportError, match=r"4\.57\.1.*transformers>=5"):
+        load("midway_pico")
+
+
+def test_minimum_versions_are_the_projects():
+    for name, version in runpy.run_path(str(ROOT / "hubconf.py"))["_MIN_VERSIONS"].items():
+        assert f'"{name}>={version}"' in (ROOT / "pyproject.toml").read_text(encoding="utf-8")

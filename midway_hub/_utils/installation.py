@@ -9,6 +9,7 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.caches import is_writable
 from midway_hub._utils.version import __version__
 
 PACKAGES = (
@@ -32,7 +33,7 @@ def examine() -> dict[str, Any]:
 
     gpus = [torch.cuda.get_device_properties(index) for index in range(torch.cuda.device_count())]
     folder, device = Path(constants.HF_HUB_CACHE), choose_device()
-    existing = next(parent for parent in (folder, *folder.parents) if parent.exists())
+    existing = next(parent for parent in (folder, *folder.parents) if os.access(parent, os.F_OK))
     with open_video(sample_clip()) as reader:
         reader_used = reader.name
     found: dict[str, Any] = {
@@ -53,7 +54,7 @@ def examine() -> dict[str, Any]:
         },
         "cache": {
             "folder": str(folder),
-            "writable": os.access(existing, os.W_OK),
+            "writable": is_writable(folder),
             "free_gib": round(shutil.disk_usage(existing).free / 2**30, 1),
             "endpoint": constants.ENDPOINT,
             "offline": bool(constants.HF_HUB_OFFLINE or os.environ.get("TRANSFORMERS_OFFLINE")),

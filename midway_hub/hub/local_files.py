@@ -9,6 +9,7 @@ import os
 import re
 from pathlib import Path
 
+from midway_hub._utils.caches import temporary_cache
 from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
 from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import (
@@ -24,7 +25,6 @@ from midway_hub.hub.weight_files import (
     link_or_copy,
     read_object,
     stored_type,
-    temporary_cache,
 )
 from midway_hub.media.files import DamagedFileError, parse_json, refuse_irregular, write_text
 from midway_hub.registry import MOTION_SEGMENTER, is_name, list_models, weights_folder

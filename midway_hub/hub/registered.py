@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import shutil
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,6 +13,7 @@ from typing import Protocol
 from huggingface_hub import HfFileMetadata, get_hf_file_metadata, hf_hub_url
 from huggingface_hub.utils import WeakFileLock
 
+from midway_hub._utils.caches import is_writable, temporary_cache
 from midway_hub._utils.plugins import REINSTALL
 from midway_hub.hub.completed import own_repository
 from midway_hub.hub.connection import (
@@ -104,7 +106,8 @@ class Published:
     later commits to the repository do not change what the name refers to. A revision in `repository` overrides both.
 
     The authors' checkpoints come from their *mirror*, the converted copy in this project's organisation, if one is set.
-    Their own repository serves where the mirror fails, where a revision is given, and where it has filled this cache.
+    Their own repository serves where the mirror fails, for a branch or tag, and where it has filled this cache.
+    A commit is looked up in both, since `load_report` may have named either's.
     """
 
     def __init__(self, entry: RegistryEntry, repository: Repository, *, pins: str = "commits") -> None:
@@ -124,7 +127,7 @@ class Published:
 
         self._mirror = None
         mirror_id = own_repository(entry.name) if entry.name in COMPLETED.values() else None
-        if mirror_id is not None and is_pickle(self._filename) and not self.overridden:
+        if mirror_id is not None and is_pickle(self._filename) and (not self.overridden or repository.is_commit):
             mirrored = replace(entry, repo_id=mirror_id, filename=WEIGHTS, revision=None, sha256=None)
             self._mirror = Published(mirrored, repository, pins="mirror_commits")
 
@@ -260,7 +263,9 @@ class Published:
         return folder
 
     def _conversion_folder(self, commit: str) -> Path:
-        return self.root / "converted" / self.entry.name / commit
+        name = Path("converted", self.entry.name, commit)
+        is_usable = os.access(self.root / name, os.R_OK) or is_writable(self.root)
+        return (self.root if is_usable or self.repository.cache_dir is not None else temporary_cache()) / name
 
     def _warn_if_updated(self, commit: str) -> None:
         if self.repository.offline:

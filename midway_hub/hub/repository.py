@@ -10,6 +10,7 @@ from typing import Any
 
 from huggingface_hub import HfApi, constants, errors, hf_hub_download, try_to_load_from_cache
 
+from midway_hub._utils.caches import writable_cache
 from midway_hub._utils.version import __version__
 from midway_hub.hub import weight_files
 from midway_hub.hub.connection import (
@@ -64,8 +65,10 @@ class Repository:
 
     @property
     def hub_cache(self) -> Path:
-        """Where huggingface_hub keeps downloads."""
-        return Path(constants.HF_HUB_CACHE if self.cache_dir is None else self.cache_dir).expanduser().resolve()
+        """Where huggingface_hub keeps downloads: a temporary folder if the default is read-only and lacks them."""
+        folder = Path(constants.HF_HUB_CACHE if self.cache_dir is None else self.cache_dir).expanduser().resolve()
+        is_cached = os.access(folder / f"models--{self.repo_id.replace('/', '--')}", os.R_OK)
+        return folder if self.cache_dir is not None or self.offline or is_cached else writable_cache(folder).resolve()
 
     @property
     def root(self) -> Path:

@@ -1,8 +1,6 @@
 """The files of a checkpoint folder: their names, integrity checks and checksums."""
 
-import atexit
 import contextlib
-import functools
 import hashlib
 import os
 import re
@@ -263,14 +261,6 @@ def _missing_weights_advice(directory: Path, contents: list[str]) -> str:
 def own_cache(cache_dir: str | os.PathLike[str] | None) -> Path:
     """Return this package's cache folder, in `cache_dir` or the Hugging Face assets cache. It need not exist."""
     return Path(constants.HF_ASSETS_CACHE if cache_dir is None else cache_dir).expanduser().absolute() / "midway_hub"
-
-
-@functools.cache
-def temporary_cache() -> Path:
-    """Return a stand-in for a read-only `own_cache`, which is deleted when the process ends."""
-    root = Path(tempfile.mkdtemp(prefix="midway_hub_"))
-    atexit.register(shutil.rmtree, root, ignore_errors=True)
-    return root
 
 
 def link_or_copy(source: Path, target: Path) -> None:

@@ -21,6 +21,7 @@ from huggingface_hub import constants
 from urllib3.exceptions import HTTPError, ProtocolError
 from urllib3.exceptions import TimeoutError as SocketTimeout
 
+from midway_hub._utils.caches import writable_cache
 from midway_hub._utils.progress import download_watcher
 from midway_hub.media.files import fitting, write_json
 from midway_hub.media.finding import kind_of
@@ -105,7 +106,10 @@ def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES) -> Path:
         OSError: The cache cannot be written.
     """
     key = hashlib.sha256(url.encode()).hexdigest()[:16]
-    folder = Path(constants.HF_ASSETS_CACHE) / "midway_hub" / "downloads" / key
+    root = Path(constants.HF_ASSETS_CACHE) / "midway_hub"
+    copy = _Copy.read(root / "downloads" / key)
+    is_fresh = copy is not None and time.time() < copy.fresh_until
+    folder = (root if is_fresh else writable_cache(root)) / "downloads" / key
     copy = _Copy.read(folder)
     if copy is not None and time.time() < copy.fresh_until:
         return folder / copy.name

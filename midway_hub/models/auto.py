@@ -33,12 +33,12 @@ def best_or_fallback(
         return load(best), best
     except CorruptWeightsError:
         raise
-    except WeightsError:
+    except WeightsError as error:
         logger.debug("%s could not be loaded", best, exc_info=True)
+        cause = error
     warn(
-        f"The encoder of {best} could not be downloaded, so {fallback} is used instead; its features and "
-        "classes come from synthetic scenes. With network access, run "
-        f"`midway-hub download {best}` once."
+        f"The encoder of {best} could not be downloaded, so {fallback} is used instead; its features and classes "
+        f"come from synthetic scenes. `midway-hub download {best}` gets it. The cause: {cause}"
     )
     return load(fallback), fallback
 

@@ -367,4 +367,5 @@ class MidwayBase(MidwayPreTrainedModel):
         if (default := default_head_name(self, task)) is not None:
             raise MissingHeadError(f"this checkpoint has no {task} head of its own. {default_head_hint(default)}")
         if not hasattr(self, f"{task}_head"):
-            raise MissingHeadError(f"this checkpoint has no {task} head. {head_hint(task, self.load_report)}")
+            hint = head_hint(task, self.load_report, self.config.encoder)
+            raise MissingHeadError(f"this checkpoint has no {task} head. {hint}")

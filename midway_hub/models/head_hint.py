@@ -1,6 +1,7 @@
 """What stands in for a missing head, and the advice in the error for one."""
 
 import shlex
+from collections.abc import Mapping
 from typing import Any
 
 from midway_hub import registry
@@ -25,8 +26,8 @@ def default_head_hint(name: str) -> str:
     return f"{hint} For a command, save that network with save_pretrained(FOLDER), and pass the folder."
 
 
-def head_hint(task: str, report: LoadReport | None) -> str:
-    """Say what to type to get a head that a network lacks; `report` says where the network came from."""
+def head_hint(task: str, report: LoadReport | None, encoder: Mapping[str, Any] | None = None) -> str:
+    """Say what to type to get a head that a network lacks, given its `load_report` and its `config.encoder`."""
     own_name = report.name if report is not None and report.kind == "registry name" else ""
     current = [name for name in registry.list_models(task=task) if name not in (*registry.PREDECESSORS, *registry.TOYS)]
     composed = [name for name in current if registry.get_entry(name).base == own_name]
@@ -39,4 +40,9 @@ def head_hint(task: str, report: LoadReport | None) -> str:
     completing = f"`{registry.COMPLETE_COMMAND} {checkpoint}` makes a checkpoint with both heads."
     if task == "flow":
         return f'Add one with net.attach_head("{registry.FLOW_MODEL}"). {loading}'
+    for name in registry.best_first(current):
+        other_encoder = registry.config_of(registry.get_entry(name)).get("encoder")
+        if encoder and other_encoder and encoder["sha256"] == other_encoder["sha256"]:
+            completing = f'The head of {name} fits its encoder: net.attach_head("{name}", task="{task}").'
+            break
     return f"{completing} For your own classes, fit a head with --examples DIR (examples=DIR). {loading}"

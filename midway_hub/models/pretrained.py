@@ -35,7 +35,12 @@ from midway_hub.models.states import stored_form
 from midway_hub.models.storage import upload
 from midway_hub.models.storage.alignment import align
 from midway_hub.models.storage.composition import record_head
-from midway_hub.models.storage.external_encoders import encoder_origins, encoder_provenance, load_stored_encoder
+from midway_hub.models.storage.external_encoders import (
+    encoder_origins,
+    encoder_provenance,
+    encoder_tensors,
+    load_stored_encoder,
+)
 from midway_hub.models.storage.resolving import resolve, resolve_part
 from midway_hub.models.weight_checks import StoredWeights
 from midway_hub.processing import read_processor
@@ -356,13 +361,15 @@ class MidwayPreTrainedModel(MidwayModule):
         max_shard_size: int | str = "50GB",
         variant: str | None = None,
         token: str | bool | None = None,
+        *,
+        include_encoder: bool = False,
         **kwargs: Any,
     ) -> None:
         """Write weights, configuration, preprocessing (`preprocessor_config.json`) and origins (`credits.json`).
 
         Attached heads are written with the rest, and the weights of an earlier save are replaced. An existing
         `preprocessor_config.json` is kept if the network has no processor of its own. A published encoder is left out
-        while its weights are unchanged.
+        while its weights are unchanged, unless `include_encoder` is set.
 
         Args:
             save_directory: The folder; it is created if necessary.
@@ -372,15 +379,19 @@ class MidwayPreTrainedModel(MidwayModule):
             max_shard_size: Largest size of one weight file, in bytes or such as `"2GB"`.
             variant: A name for these weights, such as `"fp16"` for `model.fp16.safetensors`; other variants are kept.
             token: Hugging Face access token for `push_to_hub`; default: the saved token.
+            include_encoder: Also store a published encoder, so that the folder loads without a network or a cache.
             **kwargs: With `push_to_hub`, `repo_id` and the options of the method `push_to_hub`. Others are passed on to
                 transformers.
 
         Raises:
             OSError: The folder cannot be written, or the upload fails.
+            ValueError: `include_encoder` is set for an external encoder other than DINOv2-small and DINO ViT-S/16.
         """
         directory = Path(save_directory).expanduser()
         pushing = {name: kwargs.pop(name) for name in UPLOAD_OPTIONS if name in kwargs}
         config, tensors = stored_form(self, state_dict)
+        if include_encoder:
+            tensors |= encoder_tensors(config, {**self.state_dict(), **(state_dict or {})})
         options = {"state_dict": dict(tensors), "max_shard_size": max_shard_size, "variant": variant, **kwargs}
         if self.config.encoder is not None:
             options.setdefault("save_original_format", False)  # else transformers renames the keys of its own models

@@ -74,6 +74,12 @@ def test_revision_is_that_of_the_authors_repository(stranger, hub):
     assert stranger.resolve("midway_vits", revision="main")["commit"] == hub.repos[ENTRY.repo_id].refs["main"]
 
 
+@pytest.mark.parametrize("repository", [MIRROR, ENTRY.repo_id])
+def test_commit_of_either_repository_loads(stranger, hub, repository):
+    commit = hub.repos[repository].refs["main"]
+    assert stranger.resolve("midway_vits", revision=commit)["commit"] == commit
+
+
 def test_error_names_both_repositories(stranger, hub):
     hub.repos.clear()
     message = stranger.refused("midway_vits").message

@@ -28,9 +28,10 @@ from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import shapes_of
 from midway_hub.inference import loading
 from midway_hub.models.cache import ModelCache
+from midway_hub.models.head_hint import head_hint
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.network import MissingHeadError
-from midway_hub.registry import COMPLETED, FLOW_MODEL
+from midway_hub.registry import COMPLETED, FLOW_MODEL, config_of, get_entry
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*not the paper's")
 
@@ -244,3 +245,8 @@ def test_replica_uses_the_default_head():
     images = torch.randn(1, 3, 48, 64)
     assert loading.model_name(replicate(net)) == "midway_vits_bdd100k"
     torch.testing.assert_close(replicate(net).segment(images).logits, net.segment(images).logits)
+
+
+@pytest.mark.parametrize("name", ["midway_dino_s16", "midway_dinov2_v3"])
+def test_hint_names_a_head_for_the_same_encoder(name):
+    assert f'attach_head("{name}"' in head_hint("segmentation", None, config_of(get_entry(name))["encoder"])

@@ -70,6 +70,9 @@ def load_external(
         repository is not None and not hub_answers(repository.repo_id, repository.revision, token)
     )
     access = {"cache_dir": cache_dir, "token": token, "local_files_only": alone}
+    if repository is not None:
+        repository = replace(repository, local_files_only=alone)
+        access["cache_dir"] = repository.hub_cache
     if force_download and not alone and config.library == "midway":
         access["force_download"] = True
     elif force_download and not alone and repository is not None:
@@ -345,13 +348,15 @@ def _plainly(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> Iterator
     except WeightsUnavailableError:
         raise
     except (OSError, ImportError) as error:
-        why = first_line(error)
-        if access["local_files_only"] and _is_published(config):
-            why = "it is not in the cache, and the Hub is unreachable or offline mode is on"
-        raise WeightsError(
-            f"the encoder {config} could not be loaded: {why}. Load it once with network access to download its "
-            "weights; if it is a local folder that has moved, update encoder.source in the network's config.json"
-        ) from error
+        why = first_line(error).rstrip(".")
+        if is_local(config):
+            why += ". If its folder has moved, update encoder.source in the network's config.json"
+        elif access["local_files_only"] and _is_published(config):
+            why = (
+                "it is not in the cache, and the Hub is unreachable or offline mode is on. Load it once with network "
+                "access to download its weights"
+            )
+        raise WeightsError(f"the encoder {config} could not be loaded: {why}.") from error
 
 
 load_foreign = load_external  # the name in earlier releases

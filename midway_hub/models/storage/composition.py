@@ -14,6 +14,7 @@ from operator import methodcaller
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from midway_hub._utils.caches import temporary_cache
 from midway_hub._utils.version import __version__
 from midway_hub.hub.weight_files import (
     CONFIG,
@@ -25,7 +26,6 @@ from midway_hub.hub.weight_files import (
     link_or_copy,
     read_header,
     read_note,
-    temporary_cache,
     weight_files,
 )
 from midway_hub.media.files import whole_file, write_json, write_text
