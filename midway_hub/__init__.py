@@ -1,7 +1,7 @@
 """The Midway Network as a hub: recognition features and motion from one network.
 
-`flow`, `segment`, `track`, `propagate`, `segment_motion`, `embed` and `motion` each do one task in one call, on files,
-images or arrays. `ObjectTracker` and `PointTracker` take frames one by one.
+`flow`, `segment`, `track`, `propagate`, `segment_motion`, `embed`, `features`, `motion` and `perturb` each do one task
+in one call, on files, images or arrays. `ObjectTracker` and `PointTracker` take frames one by one.
 
 Names are loaded on first use: `import midway_hub` imports neither torch nor transformers nor timm. It registers
 `model_type: "midway"` with transformers' Auto classes.
@@ -24,7 +24,18 @@ if TYPE_CHECKING:
     from midway_hub.actions.result import ClassificationResult
     from midway_hub.config import MidwayConfig
     from midway_hub.inference import load_features, load_motion
-    from midway_hub.inference.functions import embed, flow, motion, propagate, segment, segment_motion, track
+    from midway_hub.inference.functions import (
+        embed,
+        features,
+        flow,
+        motion,
+        perturb,
+        propagate,
+        segment,
+        segment_motion,
+        track,
+    )
+    from midway_hub.inference.patch_results import CorrespondenceResult, FeatureResult
     from midway_hub.inference.results import ArrayResult, FlowResult, SegmentationResult, TrackResult
     from midway_hub.inference.streaming import MotionStream
     from midway_hub.inference.trackers import ObjectTracker, PointTracker
@@ -46,7 +57,8 @@ _NAMES = {
     "actions.result": "ClassificationResult",
     "config": "MidwayConfig",
     "inference": "MotionStream load_features load_motion",
-    "inference.functions": "embed flow motion propagate segment segment_motion track",
+    "inference.functions": "embed features flow motion perturb propagate segment segment_motion track",
+    "inference.patch_results": "CorrespondenceResult FeatureResult",
     "inference.results": "ArrayResult FlowResult SegmentationResult TrackResult",
     "inference.trackers": "ObjectTracker PointTracker",
     "media.clip": "FrameOrigin",
@@ -66,6 +78,8 @@ __all__ = [
     "ArrayResult",
     "ClassificationResult",
     "ClipOutput",
+    "CorrespondenceResult",
+    "FeatureResult",
     "Features",
     "FlowOutput",
     "FlowResult",
@@ -86,6 +100,7 @@ __all__ = [
     "classify",
     "embed",
     "embed_clip",
+    "features",
     "flow",
     "list_models",
     "load_encoder",
@@ -95,6 +110,7 @@ __all__ = [
     "migrate_optimizer_state",
     "motion",
     "open_video",
+    "perturb",
     "propagate",
     "sample_clip",
     "segment",

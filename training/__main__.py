@@ -13,7 +13,8 @@ app = typer.Typer(
     help="Train Midway Networks: pretrain on videos, finetune for flow and segmentation, evaluate and export.",
     epilog=(
         "Check the installation: python -m midway_hub.training pretrain smoke\n\n"
-        "Train on your videos: python -m midway_hub.training pretrain continue_dino data.path=FOLDER"
+        "Learn from your videos: python -m midway_hub.training pretrain nano data.path=FOLDER\n\n"
+        "Reproduce a checkpoint: python -m midway_hub.training reproduce midway_vits --scale smoke"
     ),
 )
 # --help lists the commands, and their panels, in this order.

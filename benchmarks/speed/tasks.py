@@ -34,6 +34,7 @@ from midway_hub._utils import console
 from midway_hub.registry import FLOW_MODEL
 
 TASKS = ("flow", "track", "segment_motion", "segment", "propagate")
+ENCODER_TASKS = ("embed", "features", "motion")  # only their functions are timed
 INT8_TASKS = ("embed", "motion", "segment")
 ROUNDS = 3
 DIS_PAIRS = 10
@@ -163,7 +164,7 @@ def write_mask(video: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("videos", type=lambda text: Path(text).absolute(), nargs="+")
-    parser.add_argument("--tasks", choices=TASKS, nargs="+", default=TASKS)
+    parser.add_argument("--tasks", choices=TASKS + ENCODER_TASKS, nargs="+", default=TASKS + ENCODER_TASKS)
     parser.add_argument("--frames", type=int, nargs="+", default=[150], help="the most frames to use of each video")
     parser.add_argument("--functions-only", action="store_true", help="leave out whatever needs two cores")
     parser.add_argument("--int8", action="store_true", help="compare int8 with float32 and timm instead")
@@ -181,7 +182,7 @@ def main() -> None:
             for task in options.tasks:
                 console.say(f"timing {task}")
                 scaling = ""
-                if not options.functions_only:
+                if task in TASKS and not options.functions_only:
                     one, two = (on_cores(count, time_command, task, video, end) for count in (1, 2))
                     scaling = f"{two / one:.2f}"
                 rows.append([task, *on_cores(1, time_function, task, video, end), scaling])

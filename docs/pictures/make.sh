@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Draws the documentation's pictures from the sample clip, with the default models unless one is named.
-#   docs/pictures/make.sh                 all of them
+#   docs/pictures/make.sh                 all but `nano`, which needs a run
 #   docs/pictures/make.sh flow tracks     only these
 # It needs `midway-hub`: from `make demo`, or on the PATH.
 set -euo pipefail
@@ -87,14 +87,36 @@ draw_latents() {
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub.app import latents
 
 net = mh.MidwayNetwork.from_pretrained("midway_dinov2_v3")
 with mh.open_video(mh.sample_clip()) as video:
     frames = [Image.fromarray(frame).resize((960, 408)) for frame in video.get_frames([196, 199])]
-latents.draw_grids(net, frames, latents.infer(net, frames, lambda *_: None))[0].save("latents.png")
+mh.motion(frames, model=net).plot(image=frames[0]).save("latents.png")
 PY
   keep latents.png
+}
+
+# What a run of `pretrain nano` makes of the sample clip, which it has not seen. NANO is its export, as an absolute path.
+draw_nano() {
+  python - "${NANO:?set it to the export of a run of nano}" <<'PY'
+import sys
+
+import midway_hub as mh
+from midway_hub.media.drawing import strip
+from midway_hub.training.report.learning import draw_learning
+from midway_hub.training.runs.pretraining import build_parts
+from midway_hub.training.runs.pretraining_config import load_config
+
+trained = mh.MidwayNetwork.from_pretrained(sys.argv[1])
+untrained = build_parts(load_config("nano", [f"data.path={mh.sample_clip()}"])).method.export().eval()
+with mh.open_video(mh.sample_clip()) as video:
+    moments = (([35, 37], 230), ([187, 190], 10), ([140, 146], 200))
+    clips = [video.get_frames(numbers)[:, :, left : left + video.height] for numbers, left in moments]
+pairs = trained.image_processor.with_short_side(trained.config.image_size)(clips)["pixel_values"]
+panels = {"Random weights": draw_learning(untrained, pairs), "After pretrain nano": draw_learning(trained, pairs)}
+strip([*panels.items()], width=600).save("nano.png")
+PY
+  keep nano.png
 }
 
 # The README's animation: segmentation, flow and tracks side by side.

@@ -16,8 +16,10 @@ PAGES = (
     *("model_cards/**/*.md", "benchmarks/subsets.md", "benchmarks/results/machines/*.md"),
 )
 REFERENCE = {
-    "Tasks": tuple(
-        f"midway_hub.{name}" for name in ("flow", "segment", "track", "propagate", "segment_motion", "embed", "motion")
+    "Tasks": tuple(f"midway_hub.{name}" for name in ("flow", "segment", "track", "propagate", "segment_motion")),
+    "Features": tuple(
+        f"midway_hub.{name}"
+        for name in ("features", "embed", "motion", "perturb", "FeatureResult", "CorrespondenceResult")
     ),
     "Actions": (
         *("midway_hub.classify", "midway_hub.embed_clip", "midway_hub.ClassificationResult"),

@@ -1,4 +1,4 @@
-"""`midway-hub demo`: a static page with a clip's segmentation, optical flow, tracks, latents and correspondence."""
+"""`midway-hub demo`: a static page with a clip's segmentation, flow, tracks, latents, correspondence and features."""
 
 import logging
 import shlex
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from markupsafe import Markup
@@ -117,9 +118,8 @@ def run_demo(
 
 def _setup(model: str, video: Path | None) -> str:
     """Return the lines of Python that the examples start from."""
-    imports = ["import midway_hub as mh", "from midway_hub.inference.pictures import query_points, read_pair"]
     clip = "mh.sample_clip()" if video is None else repr(str(video))
-    return "\n".join([*imports, f"clip, net = {clip}, mh.MidwayNetwork.from_pretrained({str(model)!r})"])
+    return f"import midway_hub as mh\nclip, net = {clip}, mh.MidwayNetwork.from_pretrained({str(model)!r})"
 
 
 def _details(net: MidwayNetwork, model: str, clip: VideoClip, seconds: float) -> Markup:
@@ -130,7 +130,6 @@ def _details(net: MidwayNetwork, model: str, clip: VideoClip, seconds: float) ->
         ("model", f"{model} ({millions:.1f} M parameters)"),
         ("weights", [f"{file} sha256 {digest}" for file, digest in digests.items()]),
         ("video", f"{clip.name}, {width}×{height}, {len(clip)} frames, {clip.times[-1]:.2f} s{clip.remark}"),
-        ("resolution", "The demo reduces the frames, so the lines of Python give somewhat finer results."),
         ("run time", f"{seconds:.1f} s on {net.device}"),
     ]
     return pages.table(("item", "value"), rows)
@@ -166,7 +165,7 @@ class _Results:
             with ThreadPoolExecutor(1) as pool:  # encoding the GIF takes seconds, on one core
                 paths = submit_or_defer(pool, lambda: overview.write_overview(predictions, self.out, model=self.model))
                 if predictions.segmentation is not None:
-                    self._segmentation(predictions.segmentation)
+                    self._segmentation(len(predictions.segmentation.names))
                 if predictions.flow is not None:
                     self._flow(predictions.flow, predictions.frames)
                 if predictions.tracks is not None:
@@ -176,7 +175,7 @@ class _Results:
         if self.net.config.dynamics:
             numbers = range(self.clip.source, self.clip.source + self.clip.far + 1, self.clip.far)
             pair = figures.Pair(self.net, list(self.clip.frames(numbers)), self.draws)
-            self._latents(pair, numbers)
+            self._latents(numbers)
             self._correspondence(pair, numbers)
         self._features(feature_frames)
 
@@ -185,12 +184,19 @@ class _Results:
         self.files.append(name)
         return name
 
-    def _segmentation(self, result: mh.SegmentationResult) -> None:
-        classes = figures.finest_classes(self.net)
-        option = "" if classes is None else f"classes={classes!r}, "
-        code = f"mh.segment(clip, {option}{_slice(self.numbers[:1])}, model=net).plot()"
-        caption = f"Every pixel of frame {self.numbers[0]} gets one of {len(result.names)} classes."
-        self.examples.append(Example("Segmentation", self._save(result.plot(), "segmentation.png"), caption, code))
+    def _add_example(self, title: str, file: str, caption: str, task: str, **options: Any) -> None:
+        """Call a task on the clip, and show its plot beside that very call. Options that are None are left out."""
+        options["stretch"] = self.clip.stretched or None
+        options = {name: value for name, value in options.items() if value is not None}
+        image = getattr(mh, task)(self.clip.path, **options, model=self.net, progress=False).plot()
+        arguments = "".join(f"{name}={value!r}, " for name, value in options.items())
+        code = f"mh.{task}(clip, {arguments}model=net).plot()"
+        self.examples.append(Example(title, self._save(image, file), caption, code))
+
+    def _segmentation(self, count: int) -> None:
+        caption = f"Every pixel of frame {self.numbers[0]} gets one of {count} classes."
+        options = {"classes": figures.finest_classes(self.net), **_slice(self.numbers[:1])}
+        self._add_example("Segmentation", "segmentation.png", caption, "segment", **options)
 
     def _flow(self, result: mh.FlowResult, frames: list[Image.Image]) -> None:
         images, _ = figures.draw_flow(frames, result.flow, result.reliable)
@@ -201,9 +207,8 @@ class _Results:
             f"The motion of every pixel from frame {self.numbers[0]} to frame {self.numbers[1]}. Hue shows the "
             f"direction, and saturation the speed. {figures.unreliable_note(result.reliable[:1])}"
         )
-        code = f"mh.flow(clip, {_slice(self.numbers[:2])}, model=net).plot()"
-        image = self._save(result[0].plot(legend="corner"), "flow.png")
-        self.examples.append(Example("Optical flow", image, caption, code))
+        size = figures.FILM_SIDE if min(self.clip.own_size) > figures.FILM_SIDE else None
+        self._add_example("Optical flow", "flow.png", caption, "flow", **_slice(self.numbers[:2]), size=size)
 
     def _tracks(self, result: mh.TrackResult, frames: list[Image.Image]) -> None:
         # `result.plot` would count the frames from 0, because the tracker was given a list of them.
@@ -219,29 +224,25 @@ class _Results:
         numbers = self.numbers[: len(self.numbers) // 2 + 1]
         caption = f"Points of frame {numbers[0]}, followed to frame {numbers[-1]}. A faint cross marks a hidden point."
         points = overview.query_points(self.net, frames, self.clip.own_size)
-        code = f"mh.track(clip, {_points(points)}, {_slice(numbers)}, model=net).plot()"
-        image = self._save(images[len(numbers) - 1], "tracks.png")
-        self.examples.append(Example("Point tracks", image, caption, code))
+        query = {"grid": points} if isinstance(points, int) else {"points": _rounded(points)}
+        size = min(overview.TRACKING_SIDE, *frames[0].size)
+        self._add_example("Point tracks", "tracks.png", caption, "track", **query, **_slice(numbers), size=size)
 
-    def _latents(self, pair: figures.Pair, numbers: range) -> None:
+    def _latents(self, numbers: range) -> None:
         if self.net.config.has_warp_dynamics:
-            (image,) = latents.draw_grids(self.net, [figures.reduced(pair.frames[0])], pair.motion.latents[-1])
             caption = f"How the network encodes the motion from frame {numbers[0]} to frame {numbers[1]}. "
             caption += latents.GRID_CAPTION
         elif len(self.numbers) > 2:
             numbers = self.numbers
-            values = latents.infer(self.net, [*map(figures.reduced, self.clip.frames(numbers))], self.progress)
-            image = latents.plot_path(self.net, values, [self.clip.times[number] for number in numbers])
             caption = f"{latents.PATH_CAPTION} {figures.synthetic_note(self.model)}"
         else:
             return
-        code = f"mh.motion(clip, {_slice(numbers)}, model=net)"
-        self.examples.append(Example("Motion latents", self._save(image, "latents.png"), caption, code))
+        options = {**_slice(numbers), "size": figures.INPUT_SIDE}
+        self._add_example("Motion latents", "latents.png", caption, "motion", **options)
 
     def _correspondence(self, pair: figures.Pair, numbers: range) -> None:
         places = self.clip.queries or figures.corners(*pair.frames, grid=(2, 2))
-        responses = pair.responses(places, self.progress)
-        rows, top = figures.draw_responses(pair, places, responses)
+        rows, top = figures.correspondence(pair, places, self.progress)
         for number, panels in enumerate(rows):
             self._save(strip(panels), f"correspondence_{number}.png")
         self._save(scale_bar(f"{top:.2f}"), "scale.png")
@@ -251,27 +252,29 @@ class _Results:
             "perturbed. Its ring marks where the prediction of the second responds most. "
             f"{figures.synthetic_note(self.model)}"
         )
-        points = _points(figures.to_pixels(places, self.clip.own_size))
-        code = f"query_points(net, read_pair([clip], pair={tuple(numbers)}), {points}, size={figures.INPUT_SIDE})"
-        image = figures.draw_matches(pair, places, responses[pair.motion.levels[-1]])
-        self.examples.append(Example("Correspondence", self._save(image, "correspondence.png"), caption, code))
+        points = _rounded(figures.to_pixels(places, self.clip.own_size))
+        draws = None if self.net.config.has_warp_dynamics else self.draws  # their response is exact
+        options = {"at": points, "pair": tuple(numbers), "size": figures.INPUT_SIDE, "draws": draws}
+        self._add_example("Correspondence", "correspondence.png", caption, "perturb", **options)
 
     def _features(self, count: int) -> None:
         rows = figures.features(self.net, self.clip, count, self.progress, source=self.clip.source, gap=self.clip.gap)
-        names = [self._save(strip(panels), f"features_{number}.png") for number, panels in enumerate(rows)]
-        if not self.examples:  # the network is only an encoder
-            caption = "The first three principal components of the patch features, as red, green and blue."
-            frames = f"read_pair([clip], pair={tuple(self.numbers[:2])})"
-            code = f"net.encode(net.image_processor({frames})['pixel_values']).last"
-            self.examples.append(Example("Features", names[0], caption, code))
+        for number, panels in enumerate(rows):
+            self._save(strip(panels), f"features_{number}.png")
+
+        caption = (
+            f"The first three principal components of the features of frame {self.numbers[0]}, as red, green and blue. "
+            f"{figures.synthetic_note(self.model)}"
+        )
+        options = {**_slice(self.numbers[:1]), "size": figures.INPUT_SIDE}
+        self._add_example("Patch features", "patches.png", caption, "features", **options)
 
 
-def _slice(numbers: range) -> str:
+def _slice(numbers: range) -> dict[str, Any]:
     """Return the keywords that select frames."""
-    every = f", every={numbers.step}" if numbers.step > 1 and len(numbers) > 1 else ""
-    return f"start={numbers[0]}, end={numbers[-1] + 1}{every}"
+    every = numbers.step if numbers.step > 1 and len(numbers) > 1 else None
+    return {"start": int(numbers[0]), "end": int(numbers[-1]) + 1, "every": every}
 
 
-def _points(points: int | np.ndarray) -> str:
-    """Return the argument for a grid with so many points per row, or for coordinates (N, 2)."""
-    return f"grid={points}" if isinstance(points, int) else str([(round(x), round(y)) for x, y in points.tolist()])
+def _rounded(points: np.ndarray) -> list[tuple[int, int]]:
+    return [(round(x), round(y)) for x, y in points.tolist()]

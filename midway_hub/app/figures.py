@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 import torch.nn.functional as F
-from PIL import Image, ImageDraw
+from PIL import Image
 from torch import Tensor
 
 import midway_hub as mh
@@ -21,7 +21,7 @@ from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, VideoClip
 from midway_hub.inference.pictures import FeatureLook
-from midway_hub.media.drawing import MARK, mark_box, mark_ring, overlay_heat
+from midway_hub.media.drawing import mark_box, mark_ring, overlay_heat
 from midway_hub.media.flow import draw_arrows
 from midway_hub.media.labels import are_of_worlds
 from midway_hub.media.video.depth import evenly_spaced
@@ -317,16 +317,12 @@ class Pair:
 
 
 def correspondence(pair: Pair, places: Sequence[Place], progress: Progress = no_progress) -> tuple[list[Panels], float]:
-    """Perturb the patches at some points, and draw the result as `draw_responses` does."""
-    return draw_responses(pair, places, pair.responses(places, progress))
-
-
-def draw_responses(pair: Pair, places: Sequence[Place], responses: dict[int, Tensor]) -> tuple[list[Panels], float]:
     """Show each query patch in the source frame, and the responses to it in the target frame, level by level.
 
     Returns:
         The panels of each point, and the largest response, which the colours of all share.
     """
+    responses = pair.responses(places, progress)
     top = max(0.01, *(float(maps.max()) for maps in responses.values()))
     large = {level: pair.in_pixels(maps) for level, maps in responses.items()}
     results = []
@@ -340,17 +336,6 @@ def draw_responses(pair: Pair, places: Sequence[Place], responses: dict[int, Ten
             panels.append((caption, mark_ring(heat, (x, y), (box[2] - box[0]) * 2 / 3)))
         results.append(panels)
     return results, top
-
-
-def draw_matches(pair: Pair, places: Sequence[Place], heatmaps: Tensor) -> Image.Image:
-    """Draw both frames over each other, with a line from each query patch to the peak of its heatmap (N, h, w)."""
-    image = Image.blend(pair.frames[0], pair.frames[1], 0.5)
-    for box, heatmap in zip(pair.patches.boxes(pair.patches_at(places)), heatmaps, strict=True):
-        left, top, right, bottom = box
-        peak = pair.peak(heatmap)
-        ImageDraw.Draw(image).line([((left + right) / 2, (top + bottom) / 2), peak], fill=MARK, width=2)
-        image = mark_ring(mark_box(image, box), peak, (right - left) / 2)
-    return image
 
 
 # -- features ----------------------------------------------------------------------------------------------------------

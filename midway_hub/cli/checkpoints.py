@@ -15,12 +15,19 @@ from midway_hub.cli import options as opt
 from midway_hub.cli.options import CacheDir, Json, Name, Offline, Revision
 from midway_hub.cli.results import show
 from midway_hub.registry import HEAD_TASKS, PREDECESSORS, RECOMMENDED, TOY_MODEL, TOYS
+from midway_hub.registry.names import COMPLETED, DEFAULTS, NON_COMMERCIAL
 
 if TYPE_CHECKING:
     from midway_hub.config import MidwayConfig
     from midway_hub.models.storage.cards import Description, Weights
 
 EXCERPT = 12  # lines of a model card that are shown
+DEFAULT_USES = {  # by the keys of `DEFAULTS`
+    "segment": "most tasks",
+    "flow": "flow",
+    "embed": "embed, embed-clip, classify and mh.motion",
+    "features": "the commands features, motion and trajectories",
+}
 
 
 def list_(
@@ -46,21 +53,43 @@ def list_(
         console.print_json([{key: getattr(entry, key) for key in keys} for entry in entries])
         return
 
-    rows = {entry.name: (entry.name, ", ".join(entry.task), entry.licence, entry.summary) for entry in entries}
-    groups = {
-        "Recommended": RECOMMENDED,
-        "More checkpoints": [name for name in rows if name not in (*RECOMMENDED, *PREDECESSORS, *TOYS)],
-        "Predecessors, for existing programs": PREDECESSORS,
-        "Toys, for tests; not for real footage": TOYS,
-    }
-    for title, names in groups.items():
-        if group := [rows[name] for name in names if name in rows]:
-            console.table(title, ("name", "tasks", "licence", "summary"), group)
-    if not rows:
+    names = [entry.name for entry in entries]
+    in_table = [name for name in dict.fromkeys([*RECOMMENDED, *COMPLETED.values()]) if name in names]
+    rows = [
+        (
+            "\n".join(dict.fromkeys([entry.torch_hub or entry.name, entry.name])),
+            entry.licence,
+            f"{entry.summary} {_default_note(entry.name)}".strip(),
+        )
+        for entry in map(get_entry, in_table)
+    ]
+    if rows:
+        console.table("Recommended checkpoints, and the authors'", ("name", "licence", "summary"), rows)
+    if not names:
         console.say(f"No checkpoint matches {pattern!r}.")
-    if heads := list_heads(pattern, task=task):
-        console.say(f"Heads (for attach_head): {', '.join(heads)}")
+
+    groups = {
+        "More checkpoints": [name for name in names if name not in (*in_table, *PREDECESSORS, *TOYS)],
+        "Predecessors": [name for name in names if name in PREDECESSORS],
+        "Toys, for tests": [name for name in names if name in TOYS],
+        "Heads (for attach_head)": list_heads(pattern, task=task),
+    }
+    for title, group in groups.items():
+        if group:
+            console.say(f"{title}: {', '.join(name + '*' * (name in NON_COMMERCIAL) for name in group)}")
     console.say(f"External encoders (features only): {', '.join(ENCODERS)}, timm:NAME, transformers:ID")
+
+    for name in names:
+        if name not in in_table and (note := _default_note(name)):
+            console.say(f"{name}: {note}")
+    if any(name in NON_COMMERCIAL for group in groups.values() for name in group):
+        console.say("* Some of its training images allow only non-commercial use.")
+
+
+def _default_note(name: str) -> str:
+    """Return a sentence on the tasks that use a checkpoint by default; empty if none does."""
+    uses = [text for task, text in DEFAULT_USES.items() if DEFAULTS[task].model == name]
+    return f"The default of {', and of '.join(uses)}." if uses else ""
 
 
 def info(
@@ -261,7 +290,7 @@ def export(
     format: Annotated[
         str | None, Option(help="onnx, openvino or torch-export.", show_default="from the extension of -o")
     ] = None,
-    size: Annotated[str | None, Option(help="Fixed input size as HEIGHTxWIDTH.", show_default="dynamic")] = None,
+    size: Annotated[str | None, Option(help="Size of your frames, as HEIGHTxWIDTH.", show_default="dynamic")] = None,
     int8: Annotated[
         bool, Option("--int8", help="Quantise the weights to 8 bits: smaller, less accurate. ONNX only.")
     ] = False,
@@ -276,6 +305,7 @@ def export(
 
     Examples:
       midway-hub export midway_pico_flow_v3 --part flow --size 480x640
+      midway-hub export midway_dinov2_v3 --part segmentation --size 720x1280
       midway-hub export midway_vits_bdd100k -o encoder.onnx --size 480x640
     """
     from midway_hub.export.runtime import FORMATS, format_of
@@ -290,8 +320,11 @@ def export(
     if selection is not None and part != "segmentation":
         raise ValueError(f"--classes applies only to --part segmentation, got --part {part}")
     from midway_hub.export.writing import export_part
+    from midway_hub.models.default_heads import attach_default_head
 
     net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
+    if part in HEAD_TASKS:
+        attach_default_head(net, part)
     if selection is not None:
         net._select_classes(selection)
     with console.step_bars() as bars:

@@ -18,7 +18,7 @@ from midway_hub._utils.progress import Progress
 from midway_hub.inference import flow as flow_task
 from midway_hub.inference import keywords
 from midway_hub.inference.collecting import Stack, reporter, with_progress
-from midway_hub.inference.inputs import SingleImage, is_one_pair, open_clip, open_pairs
+from midway_hub.inference.inputs import SingleImage, is_one_pair, open_clip, open_pairs, read_one_pair
 from midway_hub.inference.keywords import StrPath
 from midway_hub.inference.labels import SegmentOptions, Slide
 from midway_hub.inference.loading import (
@@ -32,10 +32,10 @@ from midway_hub.inference.loading import (
     prepared_for,
     with_head,
 )
-from midway_hub.inference.results import ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
-from midway_hub.inference.sizes import Size, of_one_clip
+from midway_hub.inference.results import ArrayResult, FlowResult, LatentLayout, Result, SegmentationResult, TrackResult
+from midway_hub.inference.sizes import DEFAULT_SIDE, Size, of_one_clip, short_side
 from midway_hub.inference.stored_models import model_of_head
-from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading
+from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading, size_of
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.class_sets import ClassSelection
@@ -46,6 +46,8 @@ from midway_hub.tracking.propagation_protocols import FeatureSource
 
 R = TypeVar("R", bound=Result)
 T = TypeVar("T")
+
+PERTURBED_GRID = 6  # points per row that `perturb` takes by default
 
 logger = logging.getLogger("midway_hub")
 
@@ -621,7 +623,8 @@ def motion(
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
 
     Returns:
-        (T-1, M, D) float32 for M motion tokens of width D, or (M, D) for two images. It has `origins` and `save`.
+        (T-1, M, D) float32 for M motion tokens of width D, or (M, D) for two images.
+        The array has `origins`, `plot` and `save`.
 
     Raises:
         ValueError: The model has no dynamics; and as `flow`.
@@ -636,14 +639,161 @@ def motion(
     firsts, sequences = open_pairs(source, target, reading, task="motion", stream=True)  # no frame is kept
     net, name = model_for("embed", model, device=device, dtype=dtype, offline=offline)
     batcher = _batcher(net, batch, firsts, stream)
-    compute = partial(motion_of_frames, net, feature_processor(net, size), batcher)
+    processor = feature_processor(net, size)
+
+    def layout(frame: Frame) -> LatentLayout:
+        side = processor.size if isinstance(processor.size, int) else min(processor.size or size_of(frame.pixels))
+        return LatentLayout(
+            net.config.levels[-1], net.patch_size / side if net.config.has_warp_dynamics else None, stretch
+        )
+
+    compute = partial(motion_of_frames, net, processor, batcher)
     latents = (
-        _row(frame, rows, "the motion", name)
+        _row(frame, rows, "the motion", name, layout(frame))
         for results in batcher.map_clips(compute, map(of_one_clip, sequences))
         for (frame, _), (_, rows) in pairwise(results)
     )
     rows = _reported(latents, firsts, "motion", progress)
     return rows if stream else _stacked(rows, firsts, single=is_one_pair(source, target))
+
+
+@overload
+def features(
+    source: Any, *, stream: Literal[False] = False, **options: Unpack[keywords.Features]
+) -> "midway_hub.FeatureResult": ...
+@overload
+def features(
+    source: Any, *, stream: Literal[True], **options: Unpack[keywords.Features]
+) -> Iterator["midway_hub.FeatureResult"]: ...
+def features(
+    source: Any,
+    *,
+    model: Model = None,
+    size: Size = None,
+    layer: int = -1,
+    batch: int | None = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> "midway_hub.FeatureResult | Iterator[midway_hub.FeatureResult]":
+    """Compute the encoder's features of every patch of an image or a frame. Further arguments are those of `flow`.
+
+    Args:
+        source: An image, several images or a clip, as for `segment`.
+        model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
+        size: Short side of the network's input in pixels, or `"original"`; default: 224.
+        layer: The encoder block, from 0; negatives count from the last.
+
+    Returns:
+        A result whose `features` are (D, h, w) for an image and (T, D, h, w) for a clip.
+
+    Raises:
+        ValueError: There is no such layer; and as `flow`.
+
+    Examples:
+        >>> mh.features("street.jpg").features.shape
+        (384, 16, 38)
+    """
+    from midway_hub.inference.features import FeatureOptions, features_of_frames
+    from midway_hub.inference.patch_results import FeatureResult
+
+    side = short_side(size)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
+    clip = open_clip(source, reading, stream=stream, collection=True)
+    net, name = model_for("pca", model, device=device, dtype=dtype, offline=offline)
+
+    batcher = Batcher.for_frames(clip, net.device, batch)
+    processor = net.image_processor.with_short_side(side, multiple=net.patch_size)
+    compute = partial(features_of_frames, net, processor, FeatureOptions(keep=(), layers=(layer,)), batcher)
+    result_of = partial(FeatureResult, model=name, _side=side, _patch_size=net.patch_size, _has_time_axis=False)
+    maps = (
+        result_of(features=np.asarray(_row(frame, rows, "the feature map", name)), _source=frame)
+        for frame, rows in batcher.map_clip(compute, clip)
+    )
+    results = _reported(maps, clip, "features", progress)
+    return results if stream else _collected(results, clip, single=isinstance(clip, SingleImage))
+
+
+def perturb(
+    source: Any,
+    target: Any = None,
+    *,
+    at: Any = None,
+    pair: tuple[int, int] | None = None,
+    model: Model = None,
+    size: Size = None,
+    level: int | None = None,
+    draws: int = 16,
+    exact: bool = False,
+    device: Device = None,
+    offline: bool = False,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    progress: bool | Progress = True,
+) -> "midway_hub.CorrespondenceResult":
+    """Find where patches of one frame are in another, by forward feature perturbation (paper section 4.4).
+
+    Further arguments are those of `flow`.
+
+    Args:
+        source: The first image, or a clip.
+        target: The second image.
+        at: x and y in pixels of a point in the first frame, or (N, 2) of several; default: a grid of 6 per row.
+        pair: For a clip, the numbers of the two frames; default: (0, 1).
+        model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
+        size: Short side of the network's input in pixels, or `"original"`; default: at most 224.
+        level: The level of the dynamics, named by its encoder block; default: the finest.
+        draws: Random perturbations per point.
+        exact: Use the full Jacobian instead of random perturbations.
+
+    Returns:
+        A result with `peaks` (N, 2) in pixels of the second frame, and their `heatmaps` (N, H, W).
+
+    Raises:
+        ValueError: A point is outside the frame, there is no such pair or level, or the model has no dynamics.
+
+    Examples:
+        >>> mh.perturb("a.png", "b.png", at=[(120, 60), (40, 80)]).peaks.shape
+        (2, 2)
+    """
+    from midway_hub.inference import pictures, queries
+    from midway_hub.inference.patch_results import CorrespondenceResult
+
+    first, second = of_one_clip(read_one_pair(source, target, pair, Reading(reader=reader, stretch=stretch, bgr=bgr)))
+    frame_size = size_of(first.pixels)
+    side = short_side(size, default=min(DEFAULT_SIDE, *frame_size))
+    points, frames = queries.query_points(PERTURBED_GRID if at is None else at, frame_size)
+    if frames.any():
+        raise ValueError(f"at takes only x and y, got a point in frame {frames.max()}; choose the frames with pair=")
+    net, name = model_for("perturb", model, device=device, offline=offline)
+
+    level = min(net.config.levels, default=None) if level is None else level
+    with reporter(progress) as report:
+        options: dict[str, Any] = {"level": level, "draws": draws, "exact": exact, "size": side, "progress": report}
+        answered = pictures.query_points(net, [first.pixels, second.pixels], points.tolist(), **options)
+    responses = [query.answers[0] for query in answered]
+    return CorrespondenceResult(
+        points=points.astype(np.float32),
+        peaks=np.array([each.peak for each in responses], np.float32),
+        displacement=np.array([each.displacement for each in responses], np.float32),
+        confidence=np.array([each.confidence for each in responses], np.float32),
+        heatmaps=np.stack([each.heatmap for each in responses]),
+        model=name,
+        _source=first,
+        _target=second.rgb,
+        _queries=tuple(answered),
+        _has_time_axis=False,
+    )
 
 
 def _reported(results: Iterable[T], clip: Clip, task: str, progress: bool | Progress) -> Iterator[T]:
@@ -676,12 +826,14 @@ def _batcher(net: "midway_hub.MidwayNetwork", batch: int | None, clip: Clip, str
     return Batcher.for_frames(clip, net.device, batch) if stream or clip.count else Batcher(net.device, batch)
 
 
-def _row(frame: Frame, arrays: Mapping[str, np.ndarray] | None, what: str, model: str) -> ArrayResult:
+def _row(
+    frame: Frame, arrays: Mapping[str, np.ndarray] | None, what: str, model: str, layout: LatentLayout | None = None
+) -> ArrayResult:
     """Return the one row of the main array; a ValueError that calls it `what` refuses NaN and infinity."""
     assert arrays is not None
     (row,) = next(iter(arrays.values()))
     need_finite(row, what)
-    return ArrayResult.of(row.copy(), [frame.origin], model)  # a view may keep all tokens of the frame in memory
+    return ArrayResult.of(row.copy(), [frame.origin], model, layout)  # a view may keep all tokens in memory
 
 
 def _stacked(rows: Iterable[ArrayResult], clip: Clip, *, single: bool) -> ArrayResult:
@@ -694,4 +846,4 @@ def _stacked(rows: Iterable[ArrayResult], clip: Clip, *, single: bool) -> ArrayR
     for row in rows:
         stack.append(np.asarray(row))
         origins += row.origins
-    return ArrayResult.of(stack.result(), origins, row.model)
+    return ArrayResult.of(stack.result(), origins, row.model, row._layout)

@@ -295,6 +295,24 @@ def open_pairs(
     return firsts, zip(firsts, both.part(slice(len(sources), None)), strict=True)
 
 
+def read_one_pair(source: Any, target: Any, pair: Sequence[int] | None, reading: Reading) -> list[Frame]:
+    """Read two images, or the two frames of a clip that `pair` numbers; by default its first two.
+
+    Raises:
+        ValueError: The clip has no such frames, or `pair` is given beside two images; and as `open_clip`.
+    """
+    if target is not None and (pair is not None or _is_several(source) or _is_several(target)):
+        raise ValueError(f"pass either two single images, or one clip and pair=; got a target and pair={pair!r}")
+    numbers = np.asarray((0, 1) if pair is None else pair)
+    with open_clip(source if target is None else [source, target], reading) as clip:
+        if numbers.shape != (PAIR,) or numbers.dtype.kind not in "iu" or not np.isin(numbers, clip.numbers).all():
+            raise ValueError(
+                f"pair must be two frame numbers, got {numbers.tolist()} for an input of {clip.count} frame(s); to "
+                "compare two images, pass both"
+            )
+        return [clip.frame(number, clip.read([number])[0]) for number in numbers.tolist()]
+
+
 def is_one_pair(source: Any, target: Any) -> bool:
     """Return whether the arguments of `open_pairs` are two images, whose result has no time axis."""
     return target is not None and not _is_several(source)

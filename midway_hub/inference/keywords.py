@@ -42,6 +42,10 @@ class Network(Common, total=False):
     dtype: Dtype
 
 
+class Features(Network, total=False):
+    layer: int
+
+
 class Flow(Common, total=False):
     model: Model | FlowPeer
     size: FlowSize

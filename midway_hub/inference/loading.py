@@ -77,7 +77,8 @@ def model_for(task: str, model: Model, stored: StoredModel | None = None, **opti
     except (OSError, UnknownModelError) as error:
         if match := _find_by_digest(stored, default, options):
             return match
-        error.args = (f"{error} This continues what {name} made; --model (model=) names its new location.",)
+        if name not in list_models():
+            error.args = (f"{error} This continues what {name} made; --model (model=) names its new location.",)
         raise
 
 

@@ -16,11 +16,11 @@ from torch import Tensor
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.pca import MotionPath, PcaBasis, cls_attention, motion_path, nearest_moments
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
-from midway_hub.inference.inputs import SingleImage
+from midway_hub.inference.inputs import SingleImage, open_clip
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.inference.writers import joined_notes
 from midway_hub.media import drawing
-from midway_hub.media.clip import Reading, VideoClip, as_pixels
+from midway_hub.media.clip import FrameOrigin, Reading, VideoClip, as_pixels
 from midway_hub.media.outputs import check_places, checked_picture, save_picture
 from midway_hub.media.video import as_uint8, open_images, open_video
 from midway_hub.media.video.depth import evenly_spaced
@@ -29,6 +29,7 @@ from midway_hub.processing import load_frame
 from midway_hub.processing.geometry import Geometry
 from midway_hub.tracking.patch_tracker import PatchPlaces
 from midway_hub.tracking.points import checked_points
+from midway_hub.visualization.latents import draw_latent_grids
 
 PANEL_WIDTH, PANELS_IN_A_ROW = 360, 3
 
@@ -445,6 +446,29 @@ def write_trajectories(
     ]
     levels = [_path_facts(level, path, _nearest(path, clip.fps).tolist()) for level, path in paths.items()]
     return {"out": str(out), "moments": moments, "levels": levels, **joined_notes(clip.note)}
+
+
+def plot_latent_path(latents: np.ndarray, origins: Sequence[FrameOrigin], level: int) -> Image.Image:
+    """Plot the latents (T, M, D) of one level over time; `origins` are those of their source frames."""
+    seconds = [origin.time for origin in origins]
+    if not 2 <= len(latents) <= MOST_MOMENTS or seconds[-1] <= seconds[0]:
+        raise ValueError(
+            f"these latents have no coordinates, so they are plotted over time. That needs 2 to {MOST_MOMENTS} pairs "
+            f"of frames in their order, got {len(latents)}"
+        )
+    step = (seconds[-1] - seconds[0]) / (len(seconds) - 1)
+    return plot_trajectories({level: motion_path(torch.tensor(latents))}, [*seconds, seconds[-1] + step], 1 / step)
+
+
+def plot_latent_grid(
+    latents: np.ndarray, origin: FrameOrigin, image: Any, patch_share: float, *, stretch: bool
+) -> Image.Image:
+    """Draw the latents (M, 4) of warping dynamics over an image, or else over the frame that `origin` names."""
+    if image is None and origin.file is None:
+        raise ValueError(f"frame {origin.frame} did not come from a file, and was not kept; pass it as image=")
+    with open_clip(origin.file if image is None else image, Reading(stretch=stretch)) as clip:
+        frame = clip.frame(0 if isinstance(clip, SingleImage) else origin.frame).rgb
+    return draw_latent_grids([Image.fromarray(frame)], torch.tensor(latents)[None], patch_share)[0]
 
 
 def _nearest(path: MotionPath, fps: float) -> Tensor:

@@ -53,7 +53,7 @@ class Result(ABC):
     _sliced_from: Clip | None = None  # the frames of the whole result, if this is a slice
 
     _ARRAYS: ClassVar[tuple[str, ...]]  # names of the per-frame arrays, the main one first; others may be None
-    _FORMATS: ClassVar[tuple[str, ...]]  # extensions that `_save_arrays` takes; the empty one stands for a folder
+    _FORMATS: ClassVar[tuple[str, ...]] = (".npz",)  # that `_save_arrays` takes; the empty one stands for a folder
     _DEFAULT_FRAME: ClassVar[int] = 0
 
     @property
@@ -173,13 +173,13 @@ class Result(ABC):
     def _draw(self, position: int, look: Any) -> Image.Image:
         """Draw the result at a position."""
 
-    @abstractmethod
     def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: Any) -> None:
         """Write the results of a clip's frames as a video."""
+        raise NotImplementedError  # a result that never has a time axis needs none
 
-    @abstractmethod
     def _save_arrays(self, out: Path, suffix: str, look: Any) -> None:
         """Write the arrays in one of `_formats`."""
+        _save_npz(out, **self._stacked())
 
     def _formats(self) -> Sequence[str]:
         return self._FORMATS
@@ -447,6 +447,21 @@ def _reduce_array_type(cls: type) -> Any:
 copyreg.pickle(_ArrayResultType, _reduce_array_type)
 
 
+@dataclass(frozen=True)
+class LatentLayout:
+    """What is needed to draw motion latents.
+
+    Attributes:
+        level: The level that they are from.
+        patch_share: If they lie on a grid, the side of a patch relative to the short side of the network's input.
+        stretch: Whether their frames were read with `stretch`.
+    """
+
+    level: int
+    patch_share: float | None
+    stretch: bool
+
+
 class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
     """Embeddings or motion latents: a NumPy array that knows its frames.
 
@@ -461,14 +476,42 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
 
     origins: Sequence[FrameOrigin] = ()
     model = ""
+    _layout: LatentLayout | None = None
 
     @classmethod
-    def of(cls, array: np.ndarray, origins: Sequence[FrameOrigin], model: str) -> Self:
+    def of(
+        cls, array: np.ndarray, origins: Sequence[FrameOrigin], model: str, layout: LatentLayout | None = None
+    ) -> Self:
         """Attach origins and a model's name to an array, without copying it."""
         result = array.view(cls)
         result.origins = origins
         result.model = model
+        result._layout = layout
         return result
+
+    def plot(self, frame: int = 0, *, image: Any = None) -> Image.Image:
+        """Draw motion latents: those on a grid as arrows over a frame, and others as their path over time.
+
+        Args:
+            frame: For latents on a grid, the index along the time axis.
+            image: The first frame of that pair. It is needed only if the frames did not come from a file.
+
+        Returns:
+            An RGB image.
+
+        Raises:
+            IndexError: There is no such frame.
+            ValueError: These are not motion latents, `image` is needed, or a path has fewer than two pairs.
+        """
+        from midway_hub.inference.pictures import plot_latent_grid, plot_latent_path
+
+        layout = self._layout
+        if layout is None:
+            raise ValueError("only the result of midway_hub.motion can be plotted; midway_hub.features shows features")
+        latents = np.asarray(self).reshape(-1, *self.shape[-2:])
+        if layout.patch_share is None:
+            return plot_latent_path(latents, self.origins, layout.level)
+        return plot_latent_grid(latents[frame], self.origins[frame], image, layout.patch_share, stretch=layout.stretch)
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write the array as .npy; or embeddings as .npz or .csv, with the file, frame and time of every row.
@@ -509,10 +552,11 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         if not (has_time_axis and keeps_other_axes) or isinstance(rows, bool | np.bool_ | None) or np.ndim(rows) > 1:
             return selected
         positions = [rows] if isinstance(rows, int) else np.atleast_1d(np.arange(len(self))[rows]).tolist()
-        return self.of(selected, [self.origins[position] for position in positions], self.model)
+        layout = self._layout if selected.shape[-2:] == self.shape[-2:] else None
+        return self.of(selected, [self.origins[position] for position in positions], self.model, layout)
 
     def copy(self, order: Any = "C") -> Self:
-        return self.of(np.asarray(self).copy(order), self.origins, self.model)
+        return self.of(np.asarray(self).copy(order), self.origins, self.model, self._layout)
 
     def __copy__(self) -> Self:
         return self.copy("K")
@@ -525,15 +569,17 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         return plain[()] if plain.ndim == 0 else plain
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return _restore_array, (np.asarray(self), self.origins, self.model)
+        return _restore_array, (np.asarray(self), self.origins, self.model, self._layout)
 
     def __repr__(self) -> str:
         return repr(np.asarray(self))
 
 
-def _restore_array(array: np.ndarray, origins: Sequence[FrameOrigin], model: str) -> ArrayResult:
+def _restore_array(
+    array: np.ndarray, origins: Sequence[FrameOrigin], model: str, layout: LatentLayout | None = None
+) -> ArrayResult:
     """Unpickle an `ArrayResult`. Stored pickles refer to this function by name."""
-    return ArrayResult.of(array, origins, model)
+    return ArrayResult.of(array, origins, model, layout)
 
 
 def _save_npy(out: Path, array: np.ndarray) -> None:

@@ -63,13 +63,13 @@ DEFAULTS = {
     "propagate": FULL_DEFAULT,
     "segment_motion": FULL_DEFAULT,
     "index": FULL_DEFAULT,
-    "pca": FULL_DEFAULT,
+    "pca": FULL_DEFAULT,  # also of `mh.features`
     "perturb": FULL_DEFAULT,
     "track": Default(CURRENT.full_model, offline=CURRENT.flow_model),
     "app": Default(CURRENT.full_model, offline=CURRENT.flow_model),  # also of `demo`
     # Also of `mh.motion`, `embed_clip` and `classify`. It is fixed, to keep stored vectors comparable.
     "embed": Default(RELEASES["v2"].full_model, offline=TOY_MODEL),
-    # Also of the commands `motion` and `trajectories`. It is fixed, because programs rely on its shapes.
+    # Of the commands `features`, `motion` and `trajectories`. It is fixed, because programs rely on its shapes.
     "features": Default(TOY_MODEL),
 }
 
@@ -97,6 +97,15 @@ _SUPERSEDED = [
 RECOMMENDED = (DEFAULT_CHECKPOINT, FLOW_MODEL, "midway_vits_bdd100k")  # as in the README
 PREDECESSORS = ("midway_dinov2", MOTION_MODEL, "midway_vits_flow", "midway_pico_flow", *_SUPERSEDED)
 TOYS = (TOY_MODEL, "midway_pico_fast", "midway_pico_synthetic", "midway_pico_untrained")
+NON_COMMERCIAL = (  # some of their training images allow only non-commercial use
+    "midway_dinov2",
+    "midway_dinov2_v2",
+    "midway_dino_s16",
+    "midway_pico_flow_v2",
+    "midway_vits_flow_v2",
+    ALL_PAIRS_HEAD,
+    SEGMENTATION_HEAD,
+)
 
 COMPLETED = {
     "midway_vits_seg": "midway_vits_bdd100k",

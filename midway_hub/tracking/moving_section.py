@@ -125,6 +125,7 @@ class MovingSection:
     def _subjects_linger(self) -> bool:
         """Return whether what moves stays in one place, so that it is part of the median frame."""
         model, appearances = self._fit(self._cues_of(self.distinct, PROBES))
+        self.is_doubtful = False  # these masks are only a trial
         masks = torch.cat([*map(model.soft_mask, appearances.values())]) > 0.5
         is_covered = masks.float().mean(0) > 0.5
         return bool((masks & is_covered).sum() > MAX_LINGERING * masks.sum())

@@ -34,9 +34,16 @@ def page(tmp_path_factory):
 def test_page_has_a_video_and_one_picture_per_result(page):
     html = page[0].read_text()
     headings = re.findall(r"<h2>([^<]*)</h2>", html)
-    assert headings == ["Optical flow", "Point tracks", "Motion latents", "Correspondence", "Try your own video"]
+    assert headings == [
+        "Optical flow",
+        "Point tracks",
+        "Motion latents",
+        "Correspondence",
+        "Patch features",
+        "Try your own video",
+    ]
     pictures = re.findall(r'<img src="([^"]+)" alt=', html)
-    assert pictures == ["flow.png", "tracks.png", "latents.png", "correspondence.png"]
+    assert pictures == ["flow.png", "tracks.png", "latents.png", "correspondence.png", "patches.png"]
     assert html.count("<video") == html.count("autoplay loop muted") == 1
     assert code_blocks(html)[-1] == "midway-hub demo your_video.mp4"
 
@@ -54,7 +61,7 @@ def code_blocks(html):
 
 
 @pytest.mark.whole
-def test_lines_of_python_run(video, tmp_path, monkeypatch):
+def test_each_line_makes_its_picture(video, tmp_path, monkeypatch):
     shrink(monkeypatch)
     clip = video("it's <b>.mp4")
     html = run_demo(clip, out=tmp_path / "demo", model="midway_pico_flow_v3", frames=2, draws=1).read_text()
@@ -64,11 +71,9 @@ def test_lines_of_python_run(video, tmp_path, monkeypatch):
 
     names = {}
     exec(setup, names)
-    flow, tracks, latents, queries = (eval(line, names) for line in lines)
-    assert flow.height >= 64
-    assert tracks.height >= 64
-    assert len(latents) == 3
-    assert len(queries) == len(list((tmp_path / "demo").glob("correspondence_*.png")))
+    assert re.findall(r"import .*", setup) == ["import midway_hub as mh"]
+    for line, file in zip(lines, re.findall(r'<img src="([^"]+)"', html), strict=True):
+        np.testing.assert_array_equal(eval(line, names), Image.open(tmp_path / "demo" / file), err_msg=line)
 
 
 @pytest.mark.whole

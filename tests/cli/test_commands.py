@@ -13,6 +13,7 @@ from safetensors.numpy import load_file
 
 from midway_hub import __version__, list_models
 from midway_hub.media.samples import sample_clip
+from midway_hub.models.storage.cards import card_of
 
 SAMPLE = str(sample_clip())
 
@@ -60,9 +61,14 @@ def test_everyday_options_come_first(command, option):
 
 
 def test_recommended_checkpoints_come_first():
-    names = re.findall(r"(?m)^\W+(midway_\w+)", cli("list").stdout)
-    assert (names[0], names[-1]) == ("midway_dinov2_v3", "midway_pico_untrained")
-    assert sorted(names) == sorted(list_models())
+    text = cli("list").stdout
+    in_table = re.findall(r"(?m)^\W+(midway_\w+)", text)
+    assert in_table[:3] == ["midway_dinov2_v3", "midway_pico_flow_v3", "midway_vits"]
+    assert "midway_pico" not in in_table
+    assert set(list_models()) <= set(re.findall(r"midway_\w+", text))
+    assert set(re.findall(r"(midway_\w+)\*", text)) == {
+        name for name in list_models() if "only non-commercial" in card_of(name)
+    }
 
 
 def test_help_all_names_every_command():

@@ -98,6 +98,8 @@ def analysis():
         features = net.encode(pixels).last
         assert PcaBasis.fit(features).colours(features[0]).dtype == torch.float32
         assert motion_path(torch.rand(3, 2, 4).cuda()).points.shape == (3, 2)
+    assert midway_hub.features("clip.mp4", model=net, size=32).plot().size == (112, 64)
+    assert midway_hub.perturb("clip.mp4", at=(20, 20), model=net, size=32, draws=1).peaks.shape == (1, 2)
 
 
 def tracker_waits(task, **options):
@@ -184,6 +186,15 @@ def pretrain_and_resume():
     torch.testing.assert_close(load_file(last / "network.safetensors"), expected, rtol=0, atol=0)
 
 
+def nano():
+    """A whole run from random weights, with its cache of frames, its validation and its report."""
+    with open_video(sample_clip()) as video:
+        write_video("street.mp4", video.get_frames(range(138, 186))[:, ::4, ::4], fps=5)
+    short = "steps=2 method.shift_only_steps=1 data.visits_per_step=2"
+    run(training_commands, f"pretrain nano {ENGINE} {short} data.path=street.mp4 --run-dir nano")
+    assert Path("nano/held_out_after.png").is_file()
+
+
 def finetune(task, recipe):
     evaluation = "evaluation.every_steps=1 evaluation.limit=1"
     run(training_commands, f"{task} {recipe} {ENGINE} {FINETUNING} {evaluation} steps=1 --run-dir {task}")
@@ -238,6 +249,7 @@ SCENARIOS = {
     **{f"step {name}": partial(step, *arguments) for name, arguments in STEPS.items()},
     "numerics": numerics,
     "pretrain and resume": pretrain_and_resume,
+    "nano": nano,
     "finetune flow": partial(finetune, "flow", "small/flow"),
     "finetune segmentation": partial(finetune, "segmentation", "segmentation_synthetic_small"),
 }

@@ -29,13 +29,14 @@ EARLIER_TRACKER_THINGS = Path("data/coco_things")
 
 START_HERE = (
     ("Check the installation (CPU, minutes)", "pretrain smoke"),
+    ("Learn from random weights on your videos (CPU)", "pretrain nano data.path=VIDEOS"),
     ("Continue pretraining on your videos (CPU)", "pretrain continue_dino data.path=VIDEOS"),
     ("The same, with the encoder trained too (CPU)", "pretrain continue_small data.path=VIDEOS"),
     ("Continue from the paper's ViT-S (GPU)", "pretrain continue data.path=VIDEOS"),
-    ("Pretrain a small network from scratch (CPU)", "pretrain small/midway data.source=videos data.path=VIDEOS"),
     ("Add flow and segmentation to a checkpoint (CPU)", "complete midway_vits"),
     ("Learn optical flow from your videos (GPU)", "flow flow_unsupervised_videos data.path=VIDEOS"),
     ("Reproduce the paper's pretraining (GPUs)", "pretrain paper/bdd_vits data.path=BDD100K/videos/train"),
+    ("The same, with the paper's heads (GPUs)", "reproduce midway_vits"),
 )
 RECIPE_GROUPS = {
     "": "General recipes",
@@ -204,7 +205,7 @@ def resume(run_dir: RunDir, overrides: Overrides = None) -> None:
         _run_and_report(run)
 
 
-@command(more, panel="More")
+@command(app, panel="Train")
 @exit_on_signal()
 def reproduce(
     name: Annotated[str, typer.Argument(help="Checkpoint to train, e.g. midway_vits, or a YAML file of kind chain.")],

@@ -1,0 +1,107 @@
+"""The results on the patch grid: features, and correspondence by perturbation."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Self
+
+import numpy as np
+import torch
+from PIL import Image, ImageDraw
+
+from midway_hub.analysis.pca import PcaBasis
+from midway_hub.inference.pictures import SAMPLES, Query, perturbation_picture
+from midway_hub.inference.results import Result
+from midway_hub.media.clip import Clip, as_pixels, size_of
+from midway_hub.media.drawing import MARK, mark_box, mark_ring
+from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.processing.geometry import nearest_from_model, place
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class FeatureResult(Result):
+    """The patch features of an image, of several images or of a video.
+
+    `save` writes them as .npy or .npz. `plot` shows their first three principal components as red, green and blue,
+    with one basis for all frames. The drawing option is `side_by_side` (show the frame too).
+
+    Attributes:
+        features: (D, h, w) or (T, D, h, w) float32, after the encoder's final norm; a list if the grids differ. The
+            last row and column of patches may reach beyond the frame.
+        model: The name of the model that ran.
+    """
+
+    features: np.ndarray | list[np.ndarray]
+    _side: int | None  # short side of the network's input; None: the original size
+    _patch_size: int
+
+    _ARRAYS = ("features",)
+
+    @staticmethod
+    def _look(*, side_by_side: bool = False) -> bool:
+        return side_by_side
+
+    @cached_property
+    def _basis(self) -> PcaBasis:
+        return PcaBasis.fit(torch.tensor(self[position].features) for position in evenly_spaced(len(self), SAMPLES))
+
+    def _draw(self, position: int, look: bool) -> Image.Image:
+        return Image.fromarray(self._colours(self[position], side_by_side=look))
+
+    def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: bool) -> None:
+        self._stacked()
+        clip.write_video(out, (self._colours(row, side_by_side=look) for row in rows))
+
+    def _colours(self, row: Self, *, side_by_side: bool) -> np.ndarray:
+        frame = row.frame
+        side = self._side or min(size_of(frame))
+        placement, model_size = place(size_of(frame), "shortest", (side, side), self._patch_size)
+        colours = self._basis.colours(torch.tensor(row.features)).movedim(-1, 0)
+        image = as_pixels(nearest_from_model(colours, placement, model_size))
+        return np.hstack([frame, image]) if side_by_side else image
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class CorrespondenceResult(Result):
+    """Where N patches of one frame are in another. Coordinates are x and y in pixels of the input.
+
+    `save` writes `peaks` as .npy, or all arrays as .npz. `plot` blends both frames, and joins each patch to its peak.
+    With the drawing option `heatmaps`, it shows each point's heatmap instead, as the command does.
+
+    Attributes:
+        points: (N, 2) float32, the points whose patches were perturbed.
+        peaks: (N, 2) float32, the centre of the target's patch that responds most.
+        displacement: (N, 2) float32, from the centre of the perturbed patch to the peak.
+        confidence: (N,) float32: 1 if perturbing the peak leads back to the patch, and 0.37 if it misses by one patch.
+        heatmaps: (N, H, W) float32, the response of the whole target frame; at most 1.
+        model: The name of the model that ran.
+    """
+
+    points: np.ndarray
+    peaks: np.ndarray
+    displacement: np.ndarray
+    confidence: np.ndarray
+    heatmaps: np.ndarray
+    _target: np.ndarray  # (H, W, 3) uint8
+    _queries: tuple[Query, ...]
+
+    _ARRAYS = ("peaks", "points", "displacement", "confidence", "heatmaps")
+
+    @staticmethod
+    def _look(*, heatmaps: bool = False) -> bool:
+        return heatmaps
+
+    def _draw(self, position: int, look: bool) -> Image.Image:
+        source = Image.fromarray(self.frame)
+        target = Image.fromarray(self._target)
+        if look:
+            return perturbation_picture([source, target], self._queries, names=("source", "target"), how="perturbation")
+
+        image = Image.blend(source, target, 0.5)
+        for query, (x, y) in zip(self._queries, self.peaks.tolist(), strict=True):
+            left, top, right, bottom = query.box
+            centre = ((left + right) / 2, (top + bottom) / 2)
+            ImageDraw.Draw(image).line([centre, (x, y)], fill=MARK, width=max(2, image.width // 400))
+            image = mark_ring(mark_box(image, query.box), (x, y), (right - left) / 2)
+        return image

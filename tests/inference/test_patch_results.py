@@ -1,0 +1,83 @@
+"""`features`, `perturb`, and the plots of motion latents."""
+
+import pickle
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+
+import midway_hub as mh
+
+TINY = {"model": "midway_pico", "size": 32}
+
+
+@pytest.fixture(scope="module")
+def shifted():
+    """Two frames, in which everything moves 28 pixels to the right."""
+    with mh.open_video(mh.sample_clip()) as video:
+        frame = video.get_frames([196])[0, ::2, ::2]
+    return frame[:112, 28:190], frame[:112, :162]
+
+
+def test_features_are_the_encoders(shifted):
+    net = mh.MidwayNetwork.from_pretrained("midway_pico")
+    with torch.no_grad():
+        expected = net.encode(net.image_processor.with_short_side(32)(list(shifted))["pixel_values"], layers=[1])
+    np.testing.assert_allclose(mh.features(shifted, **TINY).features, expected.last, atol=1e-4)
+    np.testing.assert_allclose(mh.features(shifted[0], layer=1, **TINY).features, expected.layers[0][0], atol=1e-4)
+    assert [each.features.shape for each in mh.features(iter(shifted), stream=True, **TINY)] == [(64, 4, 6)] * 2
+    with pytest.raises(ValueError, match="99"):
+        mh.features(shifted, layer=99, **TINY)
+
+
+def test_features_are_drawn_on_their_patches(shifted, tmp_path):
+    result = pickle.loads(pickle.dumps(mh.features(shifted, size="original")))
+    assert result.model == "midway_dinov2_v3"
+    image = np.asarray(result.plot(1))
+    assert image.shape == shifted[1].shape
+    assert np.flatnonzero(np.diff(image, axis=1).any((0, 2))).tolist() == [*range(13, 161, 14)]
+    with mh.open_video(result.save(tmp_path / "a.mp4", side_by_side=True)) as video:
+        assert (len(video), video.width) == (2, 324)
+    np.testing.assert_array_equal(np.load(result.save(tmp_path / "a.npz"))["features"], result.features)
+
+
+def test_perturb_finds_a_shift(shifted, tmp_path):
+    result = mh.perturb(*shifted, at=[(60, 50), (90, 75)])
+    assert result.displacement.tolist() == [[28, 0], [28, 0]]
+    assert result.heatmaps.shape == (2, 112, 162)
+    assert mh.perturb(shifted, at=result.peaks[0], pair=(1, 0)).displacement.tolist() == [[-28, 0]]
+    assert result.plot().size == (162, 112)
+    assert Image.open(result.save(tmp_path / "a.png", heatmaps=True)).height > 2 * 112
+    np.testing.assert_array_equal(np.load(result.save(tmp_path / "a.npy")), result.peaks)
+
+
+@pytest.mark.parametrize(
+    ("options", "value"),
+    [
+        ({"pair": (0, 7)}, "7"),
+        ({"pair": 1}, "1"),
+        ({"at": (500, 3)}, "500"),
+        ({"at": "3,3@4"}, "4"),
+        ({"level": 9}, "9"),
+    ],
+)
+def test_perturb_names_a_wrong_value(shifted, options, value):
+    with pytest.raises(ValueError, match=value):
+        mh.perturb(shifted, **options, **TINY)
+
+
+def test_latents_are_drawn_over_their_frame(shifted):
+    latents = mh.motion(mh.sample_clip(), start=196, end=199, size=56, model="midway_dinov2_v3")
+    with mh.open_video(mh.sample_clip()) as video:
+        expected = latents.plot(1, image=video.get_frames([197])[0])
+    np.testing.assert_array_equal(pickle.loads(pickle.dumps(latents))[1].plot(), expected)
+    with pytest.raises(ValueError, match="image="):
+        mh.motion(*shifted, size=56, model="midway_dinov2_v3").plot()
+
+
+def test_what_cannot_be_plotted_is_refused(shifted):
+    with pytest.raises(ValueError, match="got 1"):
+        mh.motion(*shifted, **TINY).plot()
+    with pytest.raises(ValueError, match="features"):
+        mh.embed(shifted, **TINY).plot()
