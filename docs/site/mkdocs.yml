@@ -49,11 +49,12 @@ validation: {links: {not_found: warn, anchors: warn, unrecognized_links: warn, a
 nav:
   - Home: index.md
   - Use:
-      - The network: docs/network.md
       - Installation: docs/installation.md
+      - The network: docs/network.md
       - Guide: docs/guide.md
       - Inputs and outputs: docs/files.md
       - Checkpoints: docs/checkpoints.md
+      - Deployment: docs/deployment.md
       - Experimental features: docs/experimental.md
       - Troubleshooting: docs/troubleshooting.md
   - Model:

@@ -64,6 +64,14 @@ def embed_clip(
     Raises:
         ValueError: The source is a still image, or the model has no dynamics; and as `flow`.
 
+    Note:
+        Row i belongs to input i, also if a path is repeated. An item that is itself a collection, such as a folder of
+        videos, gives one row for each of its clips. If a clip is left out, the later rows move up.
+
+        A folder of frames may also contain a preview, or flow images, masks and depth maps with names such as
+        `flow_x_00001.jpg`. Only its frames are read. A folder with two sequences, such as `left_1.png` and
+        `right_1.png`, is skipped. So are images beside videos.
+
     Examples:
         >>> mh.embed_clip("videos/", part="appearance").shape
         (12, 768)
@@ -128,6 +136,19 @@ def classify(
     Raises:
         ValueError: There are fewer than two classes, a class has no readable clip, or the classifier was fitted on
             another model; and as `embed_clip`.
+
+    Note:
+        All classes weigh the same, however many examples they have. Copies of a clip count as one example, unless they
+        were resized or strongly compressed.
+
+        The column of paths may also be called `file`, `filename`, `video` or `video_id`, and that of labels `class`,
+        `action` or `category`.
+
+        If none of a labelled list's clips is found beside it, they are looked for in the subfolders of its folder, and
+        then in its parent. If its folder has no subfolders, the folders beside that are searched too.
+
+        If no installed font has the characters of a class name, charts and videos show `class 0`, `class 1` and so on.
+        A warning lists the names.
 
     Examples:
         >>> mh.classify("clip.mp4", examples="gestures").label

@@ -97,8 +97,8 @@ def flow(
         target: The second image; for a batch, a list or stack of as many.
         model: A checkpoint's name or path, a loaded `MidwayNetwork`, or a baseline such as `"dis"`. Default:
             `midway_pico_flow_v3`. A model is loaded once and kept for later calls.
-        size: Short side of the network's input in pixels, `"half"` or `"original"`; default: what suits the model.
-            Results are always in pixels of the input.
+        size: Short side of the network's input in pixels, `"half"` or `"original"`; default: what suits the model,
+            which for a DPT head depends on its training size. Results are always in pixels of the input.
         iterations: Refinement iterations; more are slower and more precise. Default: the checkpoint's.
         bidirectional: Also estimate the backward flow and the occlusions.
         uncertainty: Also return how uncertain the flow of each pixel is.
@@ -128,6 +128,15 @@ def flow(
         MemoryError: The result is too large for memory; use `stream=True`.
         OSError: A file or the model cannot be read or downloaded.
         ValueError: There are fewer than two frames, their sizes differ, or an option is invalid.
+
+    Note:
+        Three grey frames look like one colour image, so give them a channel axis. For a tensor, this also holds for one
+        and for four frames. A clip with its channels first, (C, T, H, W), is refused. With four frames it looks like
+        three RGBA frames, and only gets a warning. With three frames it cannot be recognised at all.
+
+        torch's threads usually work on separate batches. They share one batch for iterators, above 1080p, on Windows,
+        and while forward hooks or torch modes are active. With forward hooks, the default batch is one frame.
+        Baselines, and heads that start from the previous flow, always take one pair at a time.
 
     Examples:
         >>> mh.flow("a.png", "b.png").flow.shape
@@ -217,6 +226,16 @@ def segment(
     Raises:
         MissingHeadError: The model has no segmentation head, and there are no `examples`.
         ValueError: The examples or an option are invalid; and as `flow`.
+
+    Note:
+        A name such as `wall` or `food` is both a class and a group. In a list, it means the group. `person` and `sky`
+        are alone in their groups, and count as classes unless the rest of the list is groups.
+
+        A class that is listed beside its group is taken out of it. With `["dog", "animal"]`, `animal` means all other
+        animals.
+
+        A list works with any head. `"all"` gives the classes of your own head, and is an error for a head that has only
+        COCO-Stuff's 27 groups.
 
     Examples:
         >>> mh.segment("street.jpg").mask("vehicle").mean()
@@ -426,6 +445,15 @@ def propagate(
     Raises:
         OSError: SAM 2.1 is needed, and cannot be downloaded.
         ValueError: There is no prompt, or one is malformed or does not fit the clip; and as `flow`.
+
+    Note:
+        A mask's pixel values are its object ids, and a black-and-white mask is object 1. A second such mask therefore
+        corrects object 1. To add a new object in frame 30, give it an id: `"2=cat.png@30"`.
+
+        An array or tensor of shape (3, H, W) or (4, H, W) can be an image in colour, or a stack of masks. Booleans are
+        always a stack. Other arrays are read as colours if they contain values other than 0 and 1, if their planes
+        overlap, or if one of three planes is empty. Four planes that overlap are a stack if the last cannot be an alpha
+        channel.
 
     Examples:
         >>> mh.propagate("clip.mp4", box=(40, 30, 180, 160)).mask("object 1").shape

@@ -193,6 +193,12 @@ class MidwayBase(MidwayPreTrainedModel):
 
         Raises:
             ValueError: `blocks` is not between 1 and the encoder's depth.
+
+        Note:
+            `net.requires_grad_(True)` leaves a downloaded encoder frozen. On a model around the network,
+            `requires_grad_(True)` unfreezes it, and `apply(init)` overwrites its weights. All three warn.
+
+            After loading, all blocks are trainable. To train only some, call this again.
         """
         self._unfreeze_encoder(blocks)
         if self.config.encoder is not None:

@@ -142,6 +142,10 @@ class MidwayPreTrainedModel(MidwayModule):
                 `dtype` and `torch_dtype` conflict; an argument of transformers is not supported; or a head is
                 incompatible, as for `attach_head`.
             OSError: The Hub cannot be reached, has no such revision, or a file is truncated or corrupted.
+
+        Note:
+            The defaults of the tasks and the entries of torch.hub always mean the registered checkpoint, even beside a
+            folder of that name. `proxies` is ignored, so set `HTTPS_PROXY` instead.
         """
         started = time.perf_counter()
         load_options.check_keywords(kwargs)
@@ -295,6 +299,10 @@ class MidwayPreTrainedModel(MidwayModule):
             ValueError: The name is unknown, the source has no such head, or `settings` are unknown or change the
                 shapes of the weights or the features that the head reads.
             OSError: The files cannot be found or downloaded, or are damaged.
+
+        Note:
+            A head that was trained on a frozen encoder fits the checkpoint that its run started from. Flow finetuning
+            keeps only one of the authors' two encoders, so attach such a head to `net.with_shared_encoder()`.
 
         Examples:
             >>> net = MidwayNetwork.from_pretrained("midway_pico_untrained").attach_head("midway_pico_fast")

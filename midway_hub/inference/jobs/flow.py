@@ -127,6 +127,10 @@ def run_flow_job(
         ValueError: A format is unknown, two have one extension, an option does not apply to `net`, or files would be
             written into an input folder.
         OutputExistsError: The folder contains files that were made with other options or from other inputs.
+
+    Note:
+        After resuming, the automatic colour scale may grow at another frame than in an uninterrupted run. After an
+        interrupted `overwrite`, the next run replaces the remaining files.
     """
     options.check(net)
     job = FlowJob(

@@ -63,6 +63,14 @@ def open_video(
         ValueError: The reader is unknown, `num_threads` is negative, or a folder's images are not one clip.
         VideoError: The file cannot be opened, has no such stream, or the requested reader is missing or would misread
             it.
+
+    Note:
+        Of an ImageJ hyperstack, only the first channel and slice are read, with a warning.
+
+        `stretch` measures the range on 16 frames from all over the clip, and ignores the most extreme 0.01% of the
+        pixels. For an iterator, the tasks use the first frame. The commands stretch separate images separately, whereas
+        the functions use one range per call. `demo`, `live` and the web app work at 8 bits, and stretch a narrow range
+        automatically.
     """
     if reader != "auto" and reader not in READERS:
         close = difflib.get_close_matches(str(reader), ["auto", *READERS])
