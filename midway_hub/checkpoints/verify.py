@@ -18,6 +18,7 @@ from midway_hub.checkpoints.prediction import prediction_errors
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import GOLDEN
+from midway_hub.media.files import whole_file
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.states import stored_form
@@ -86,7 +87,8 @@ def golden_outputs(net: MidwayNetwork) -> dict[str, Tensor]:
 def save_golden(net: MidwayNetwork, directory: Path) -> None:
     """Store the golden outputs of a float32 network beside its weights; a composition's in its `bundled_folder`."""
     directory.mkdir(exist_ok=True)
-    save_file(golden_outputs(net), directory / GOLDEN, metadata={"format": "pt"})
+    with whole_file(directory / GOLDEN) as temporary:
+        save_file(golden_outputs(net), temporary, metadata={"format": "pt"})
 
 
 def verify(name_or_path: str | Path, *, motion: bool = False, **kwargs: Any) -> list[Check]:

@@ -17,6 +17,7 @@ from safetensors import SafetensorError, safe_open
 from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
 from midway_hub.media.files import (
     DamagedFileError,
+    apply_umask,
     hash_file,
     read_json,
     refuse_irregular,
@@ -140,6 +141,7 @@ def replacing_checkpoint(directory: Path, variant: str | None = None) -> Iterato
         yield Path(staging)
         saved = {path.name: path for path in Path(staging).iterdir()}
         for name, path in saved.items():
+            apply_umask(path)
             path.replace(directory / name)
     if any(is_weight_file(name, variant) for name in saved):  # not where only an adapter was saved
         for path in directory.iterdir():

@@ -224,6 +224,19 @@ def no_empty_folder(path: Path) -> Iterator[None]:
                 folder.rmdir()
 
 
+def apply_umask(path: Path) -> None:
+    """Give a new `.safetensors` file the permissions of any new file. Its library lets only the owner read it."""
+    with suppress(OSError):  # not every file system has permissions
+        if path.suffix != ".safetensors" or stat.S_IMODE(path.lstat().st_mode) != stat.S_IRUSR | stat.S_IWUSR:
+            return
+        probe = path.with_name(f".mode.{secrets.token_hex(4)}.partial")  # reading the umask would change it
+        probe.touch()
+        try:
+            shutil.copymode(probe, path)
+        finally:
+            probe.unlink()
+
+
 def publish(partial: Path, path: Path) -> None:
     """Give a finished file or folder its name, once it is on the disk."""
     sync(partial)
@@ -242,6 +255,7 @@ def whole_file(path: Path, *, durable: bool = True) -> Iterator[Path]:
     try:
         with explain_full_disk(path.parent):
             yield partial
+            apply_umask(partial)
             (publish if durable else Path.replace)(partial, path)
     finally:
         partial.unlink(missing_ok=True)
@@ -258,6 +272,7 @@ def whole_folder(path: Path) -> Iterator[Path]:
             partial.mkdir(parents=True)
             yield partial
             for file in partial.iterdir():
+                apply_umask(file)
                 sync(file)
             if path.exists():
                 path.rename(old)

@@ -33,6 +33,19 @@ def test_folder_with_its_encoder_loads_offline(tmp_path):
     np.testing.assert_allclose(*(mh.motion(frames(196, 198), model=each, size=56) for each in (net, loaded)), atol=1e-4)
 
 
+@pytest.mark.parametrize("umask", [0o022, 0o077])
+def test_saved_files_follow_the_umask(umask, tmp_path):
+    before = os.umask(umask)
+    try:
+        net = mh.MidwayNetwork.from_pretrained("midway_pico_flow_v3", cache_dir=tmp_path / "cache")
+        net.save_pretrained(tmp_path / "net")
+        net.save_head("flow", tmp_path / "head")
+    finally:
+        os.umask(before)
+    files = [path for path in tmp_path.rglob("*") if path.is_file() and not path.is_symlink()]
+    assert {path.stat().st_mode & 0o777 for path in files} == {0o666 & ~umask}
+
+
 def test_encoder_that_cannot_be_included_is_named(tmp_path):
     with pytest.raises(ValueError, match="timm:test_vit"):
         mh.MidwayNetwork.from_pretrained("timm:test_vit@untrained").save_pretrained(tmp_path, include_encoder=True)
