@@ -33,7 +33,7 @@ def untraced(net, part, size):
     return ExportedPart(describe(module, size), run)
 
 
-def assert_equals_task(part, net, size, record_property):
+def assert_equals_task(part, net, size):
     a, b = pair(size)
     if part.about.part == "flow":
         error = np.linalg.norm(part(a, b)["flow"][0].transpose(1, 2, 0) - mh.flow(a, b, model=net).flow, axis=2).mean()
@@ -43,7 +43,6 @@ def assert_equals_task(part, net, size, record_property):
         error = np.abs(part(a)["cls"][0] - mh.embed(a, model=net, size="original")).max()
     else:
         error = np.abs(part(a, b)["latents_2"][0] - mh.motion(a, b, model=net, size="original")).max()
-    record_property("error", error)
     assert error < 0.01
 
 
@@ -58,8 +57,8 @@ def assert_equals_task(part, net, size, record_property):
         (DEFAULT_CHECKPOINT, "motion", (45, 80)),
     ],
 )
-def test_part_equals_its_task(model, part, size, record_property):
-    assert_equals_task(untraced(network(model), part, size), network(model), size, record_property)
+def test_part_equals_its_task(model, part, size):
+    assert_equals_task(untraced(network(model), part, size), network(model), size)
 
 
 @pytest.mark.slow
@@ -78,9 +77,9 @@ def test_part_equals_its_task(model, part, size, record_property):
         ("midway_pico", "segmentation.onnx", (480, 640)),
     ],
 )
-def test_file_equals_its_task(model, file, size, tmp_path, record_property):
+def test_file_equals_its_task(model, file, size, tmp_path):
     export_part(network(model), tmp_path / file, part=file.partition(".")[0], size=size)
-    assert_equals_task(load(tmp_path / file), network(model), size, record_property)
+    assert_equals_task(load(tmp_path / file), network(model), size)
 
 
 def test_size_resizes_as_the_tasks_do():
