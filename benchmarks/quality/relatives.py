@@ -18,6 +18,10 @@ table is printed of those that are done with `--table`.
 
 All of it is hours of work. What is measured goes into a file of results (`--results`), which is kept with the code:
 runs that it has are not done again, so that the table can be filled in parts and by several machines.
+
+With `--videos`, it makes the paper's Table 1 on real video instead, on one core; see relatives_on_video.py.
+
+    python benchmarks/quality/relatives.py --videos VIDEOS --data DATA --seeds 0 1 --flow-steps 1000
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ from threading import Lock
 from typing import Any
 
 import torch
+from relatives_on_video import ROWS, Comparison
 from rich.console import Console
 from rich.table import Table
 from seeded_runs import FIRST, ONE_THREAD, train_all, train_once
@@ -282,11 +287,17 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--results", type=Path, default=RESULTS, help="file of what was measured")
     parser.add_argument("--table", action="store_true", help="print what is there, and train nothing")
+    parser.add_argument("--videos", type=Path, help="pretrain on these, at the size of nano")
+    parser.add_argument("--data", type=Path, default=Path("data"), help="with --videos: the benchmark subsets")
+    parser.add_argument("--rows", nargs="+", default=ROWS, choices=ROWS, help="with --videos")
     for name in ("--measure", "--untrained"):
         parser.add_argument(name, type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--steps-of", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
+    if arguments.videos:
+        comparison = Comparison(arguments.videos, arguments.data, arguments.out.absolute(), arguments.flow_steps)
+        return comparison.print_table(arguments.rows, arguments.seeds)
     if arguments.measure:
         return measure(arguments.measure, arguments.flow_steps)
     if arguments.untrained:

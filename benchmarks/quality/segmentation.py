@@ -84,9 +84,11 @@ class LinearProbe:
 
     @staticmethod
     @torch.no_grad()
-    def patches(net: MidwayNetwork, sample: LabelledImage, classes: int) -> tuple[Tensor, Tensor]:
+    def patches(
+        net: MidwayNetwork, sample: LabelledImage, classes: int, count: int = PROBE_PATCHES
+    ) -> tuple[Tensor, Tensor]:
         """Return the features (N, D) and class shares (N, K) of an image's mostly labelled patches."""
-        scale = (PROBE_PATCHES / sample.labels.size) ** 0.5
+        scale = (count / sample.labels.size) ** 0.5
         grid = [round(scale * side) for side in sample.labels.shape]
         size = [net.patch_size * side for side in grid]
         features = net.encode(F.interpolate(pixels_of(net, sample.image), size, mode="bilinear", antialias=True)).last
