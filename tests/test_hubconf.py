@@ -127,6 +127,7 @@ def test_missing_dependencies_are_named(monkeypatch):
 
 def test_no_repository_without_an_organisation(monkeypatch):
     monkeypatch.delenv("MIDWAY_HUB_ORGANISATION", raising=False)
+    monkeypatch.setattr("midway_hub.hub.completed.ORGANISATION", "")  # whatever `make configure` has set
     with pytest.raises(UnknownModelError, match="midway_vits_seg"):
         completed_repository("midway_vits_seg")
 

@@ -11,9 +11,8 @@ import midway_hub as mh
 from midway_hub._utils.progress import Progress
 from midway_hub.analysis.pca import motion_path
 from midway_hub.app import figures
-from midway_hub.inference.pictures import plot_trajectories
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.visualization.latents import draw_latent_grids
+from midway_hub.visualization.latents import draw_latent_grids, plot_trajectories
 
 GRID_CAPTION = (
     "Each cell is one latent. Its arrow is the displacement that it encodes, and its colour shows its principal "

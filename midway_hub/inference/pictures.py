@@ -14,13 +14,13 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.analysis.pca import MotionPath, PcaBasis, cls_attention, motion_path, nearest_moments
+from midway_hub.analysis.pca import MotionPath, PcaBasis, cls_attention, motion_path
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
-from midway_hub.inference.inputs import SingleImage, open_clip
+from midway_hub.inference.inputs import SingleImage
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.inference.writers import joined_notes
 from midway_hub.media import drawing
-from midway_hub.media.clip import FrameOrigin, Reading, VideoClip, as_pixels
+from midway_hub.media.clip import Reading, VideoClip, as_pixels
 from midway_hub.media.outputs import check_places, checked_picture, save_picture
 from midway_hub.media.video import as_uint8, open_images, open_video
 from midway_hub.media.video.depth import evenly_spaced
@@ -29,7 +29,7 @@ from midway_hub.processing import load_frame
 from midway_hub.processing.geometry import Geometry
 from midway_hub.tracking.patch_tracker import PatchPlaces
 from midway_hub.tracking.points import checked_points
-from midway_hub.visualization.latents import draw_latent_grids
+from midway_hub.visualization.latents import MOST_MOMENTS, plot_trajectories, similar_moments
 
 PANEL_WIDTH, PANELS_IN_A_ROW = 360, 3
 
@@ -391,9 +391,6 @@ def write_video_features(
 
 # -- trajectories of motion latents ------------------------------------------------------------------------------------
 
-MOST_MOMENTS = 4000  # beyond that, the distances between all of them take too much memory
-APART = 0.25  # seconds: moments closer in time than that move alike by themselves
-
 
 @torch.no_grad()
 def write_trajectories(
@@ -444,75 +441,8 @@ def write_trajectories(
         {"frames": list(pair), "seconds": [round(seconds[number], 9), round(seconds[number + 1], 9)]}
         for number, pair in enumerate(pairwise(clip.numbers))
     ]
-    levels = [_path_facts(level, path, _nearest(path, clip.fps).tolist()) for level, path in paths.items()]
+    levels = [_path_facts(level, path, similar_moments(path, clip.fps).tolist()) for level, path in paths.items()]
     return {"out": str(out), "moments": moments, "levels": levels, **joined_notes(clip.note)}
-
-
-def plot_latent_path(latents: np.ndarray, origins: Sequence[FrameOrigin], level: int) -> Image.Image:
-    """Plot the latents (T, M, D) of one level over time; `origins` are those of their source frames."""
-    seconds = [origin.time for origin in origins]
-    if not 2 <= len(latents) <= MOST_MOMENTS or seconds[-1] <= seconds[0]:
-        raise ValueError(
-            f"these latents have no coordinates, so they are plotted over time. That needs 2 to {MOST_MOMENTS} pairs "
-            f"of frames in their order, got {len(latents)}"
-        )
-    step = (seconds[-1] - seconds[0]) / (len(seconds) - 1)
-    return plot_trajectories({level: motion_path(torch.tensor(latents))}, [*seconds, seconds[-1] + step], 1 / step)
-
-
-def plot_latent_grid(
-    latents: np.ndarray, origin: FrameOrigin, image: Any, patch_share: float, *, stretch: bool
-) -> Image.Image:
-    """Draw the latents (M, 4) of warping dynamics over an image, or else over the frame that `origin` names."""
-    if image is None and origin.file is None:
-        raise ValueError(f"frame {origin.frame} did not come from a file, and was not kept; pass it as image=")
-    with open_clip(origin.file if image is None else image, Reading(stretch=stretch)) as clip:
-        frame = clip.frame(0 if isinstance(clip, SingleImage) else origin.frame).rgb
-    return draw_latent_grids([Image.fromarray(frame)], torch.tensor(latents)[None], patch_share)[0]
-
-
-def _nearest(path: MotionPath, fps: float) -> Tensor:
-    """Return for every moment the most similar one that is at least `APART` seconds away, or -1."""
-    return nearest_moments(path.distances, apart=max(1, round(APART * fps)))[:, 0]
-
-
-def plot_trajectories(paths: dict[int, MotionPath], seconds: Sequence[float], fps: float) -> Image.Image:
-    """Plot of every level the moments along two principal components, and the distances between all of them.
-
-    Args:
-        paths: By level, the T-1 moments.
-        seconds: The times of their T frames.
-        fps: The rate of these frames.
-    """
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(9.6, 4.2 * len(paths)), layout="constrained")
-    half = (seconds[-1] - seconds[0]) / (len(seconds) - 1) / 2
-    times, ends = seconds[:-1], (seconds[0] - half, seconds[-2] + half)
-    for (way, matrix), (level, path) in zip(figure.subplots(len(paths), 2, squeeze=False), paths.items(), strict=True):
-        (x, y), shares = path.points.numpy().T[:2], 100 * path.explained.numpy()
-        way.plot(x, y, color="0.8", linewidth=1, zorder=1)
-        figure.colorbar(way.scatter(x, y, c=times, cmap="viridis", s=20), ax=way, label="seconds")
-        way.set_title(f"level {level}: motion latents")
-        way.set_xlabel(f"first component ({shares[0]:.0f}% of the variance)")
-        way.set_ylabel(f"second component ({shares[1]:.0f}%)")
-        shown = matrix.imshow(path.distances.numpy(), cmap="inferno", extent=(*ends, *ends[::-1]), aspect="auto")
-        figure.colorbar(shown, ax=matrix, label="RMS difference of latents")
-        matrix.set(title=f"level {level}: distance between frame pairs", xlabel="seconds", ylabel="seconds")
-        nearest = _nearest(path, fps)
-        known = (nearest >= 0).nonzero()[:, 0]
-        if len(known):
-            first = int(known[path.distances[known, nearest[known]].argmin()])
-            a, b = sorted((first, int(nearest[first])))
-            ring = {"s": 160, "facecolors": "none", "edgecolors": "red", "zorder": 3}
-            way.scatter(x[[a, b]], y[[a, b]], **ring)
-            for moment, name in ((a, "a"), (b, "b")):
-                way.annotate(name, (x[moment], y[moment]), (8, 8), textcoords="offset points", color="red")
-            matrix.scatter([times[b]], [times[a]], **ring)
-    text = (
-        f"a, b: the two frame pairs at least {APART:g} s apart with the most similar motion; also circled on the right."
-    )
-    return drawing.captioned_sheet(drawing.plotted(figure), [text])
 
 
 def _path_facts(level: int, path: MotionPath, nearest: list[int]) -> dict[str, Any]:

@@ -15,13 +15,15 @@ from types import EllipsisType
 from typing import Any, ClassVar, Self
 
 import numpy as np
+import torch
 from PIL import Image
 
 from midway_hub._utils.warnings import warn_user
 from midway_hub.inference import writers
 from midway_hub.inference.feature_files import TABLES, FeatureTable
+from midway_hub.inference.inputs import SingleImage, open_clip
 from midway_hub.inference.object_files import OBJECT_SUFFIXES, ObjectFile
-from midway_hub.media.clip import Clip, Frame, FrameOrigin
+from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading
 from midway_hub.media.files import need_folder, whole_file
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.labels import Palette
@@ -503,7 +505,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
             IndexError: There is no such frame.
             ValueError: These are not motion latents, `image` is needed, or a path has fewer than two pairs.
         """
-        from midway_hub.inference.pictures import plot_latent_grid, plot_latent_path
+        from midway_hub.visualization.latents import draw_latent_grids, plot_latent_path  # it imports the network
 
         layout = self._layout
         if layout is None:
@@ -511,7 +513,13 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         latents = np.asarray(self).reshape(-1, *self.shape[-2:])
         if layout.patch_share is None:
             return plot_latent_path(latents, self.origins, layout.level)
-        return plot_latent_grid(latents[frame], self.origins[frame], image, layout.patch_share, stretch=layout.stretch)
+
+        origin = self.origins[frame]
+        if image is None and origin.file is None:
+            raise ValueError(f"frame {origin.frame} did not come from a file, and was not kept; pass it as image=")
+        with open_clip(origin.file if image is None else image, Reading(stretch=layout.stretch)) as clip:
+            source = Image.fromarray(clip.frame(0 if isinstance(clip, SingleImage) else origin.frame).rgb)
+        return draw_latent_grids([source], torch.tensor(latents[[frame]]), layout.patch_share)[0]
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write the array as .npy; or embeddings as .npz or .csv, with the file, frame and time of every row.

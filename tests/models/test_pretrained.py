@@ -214,7 +214,8 @@ def test_save_table_is_complete():
     ours, original = (
         list(inspect.signature(cls.save_pretrained).parameters) for cls in (MidwayNetwork, PreTrainedModel)
     )
-    assert ours[:-1] == original[: len(ours) - 1]
+    positional = ours[: ours.index("include_encoder")]  # which is keyword-only
+    assert positional == original[: len(positional)]
 
 
 @pytest.mark.parametrize("name", SAVE_WORKS)

@@ -36,7 +36,6 @@ START_HERE = (
     ("Add flow and segmentation to a checkpoint (CPU)", "complete midway_vits"),
     ("Learn optical flow from your videos (GPU)", "flow flow_unsupervised_videos data.path=VIDEOS"),
     ("Reproduce the paper's pretraining (GPUs)", "pretrain paper/bdd_vits data.path=BDD100K/videos/train"),
-    ("The same, with the paper's heads (GPUs)", "reproduce midway_vits"),
 )
 RECIPE_GROUPS = {
     "": "General recipes",
