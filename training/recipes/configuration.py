@@ -137,10 +137,11 @@ def read_values(
         values = completed(values, root)
 
     result = overridden(values, overrides, root)
-    if result.get("start") == values.get("start"):
+    before, after = (each.get("start") for each in (values, result))
+    if isinstance(before, Mapping) and isinstance(after, Mapping) and before.get("weights") == after.get("weights"):
         return result
 
-    # The overrides changed `start`. Starting weights bring their own architecture, so drop the recipe's and reapply.
+    # Other starting weights bring their own architecture, so drop the recipe's and reapply.
     return overridden(giving_way(values, result), overrides, root)
 
 

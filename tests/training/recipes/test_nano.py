@@ -53,6 +53,12 @@ def test_resumes_exactly_without_its_cache(monkeypatch):
     torch.testing.assert_close(*states, rtol=0, atol=0)
 
 
+def test_only_other_weights_replace_the_architecture():
+    Path("mine.yaml").write_text("base: continue_small\nmodel: {image_size: 96}")
+    assert Pretraining.load("mine.yaml", ["data.path=.", "start.layer_decay=0.5"]).model == {"image_size": 96}
+    assert Pretraining.load("mine.yaml", ["data.path=.", "start.weights=midway_vits"]).model == {}
+
+
 def test_too_little_footage_is_refused():
     with pytest.raises(ConfigError, match=r"clip\.mp4.*150"):
         train("run")
