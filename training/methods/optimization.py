@@ -308,7 +308,7 @@ class Muon(AdamW):
                 # A tall matrix is transposed, which makes its Gram matrix smaller.
                 is_tall = len(update) > update.shape[1]
                 update = (update.T if is_tall else update) / (update.norm() + 1e-12)
-                for _ in range(5):
+                for _ in range(5 if group["lr"] else 0):  # pretrained weights rest during a head's warm-up
                     gram = update @ update.T
                     update = update.addmm(gram.addmm(gram, gram, beta=-4.775, alpha=2.0315), update, beta=3.4445)
                 update = update.T if is_tall else update
