@@ -23,6 +23,8 @@ TRAIN := $(READY:.ready=.train)
 # For releases: an environment with only the tools that build and upload, and one with only the wheel.
 TOOLS := .venv-tools
 WHEEL := .venv-wheel
+# Only from the command line: some shells export a GROUP.
+GROUP :=
 MKDOCS = NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
 .PHONY: demo test test-all test-lowest bench docs lint wheel clean

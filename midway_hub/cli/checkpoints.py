@@ -324,7 +324,7 @@ def export(
 
     net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
     if part in HEAD_TASKS:
-        attach_default_head(net, part)
+        attach_default_head(net, part, warn=console.warning)
     if selection is not None:
         net._select_classes(selection)
     with console.step_bars() as bars:

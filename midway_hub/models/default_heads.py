@@ -98,9 +98,9 @@ def with_default_head(net: N, task: str, *, offline: bool | None = None, warn: C
     return cast(N, view)
 
 
-def attach_default_head(net: MidwayBase, task: str) -> None:
+def attach_default_head(net: MidwayBase, task: str, *, warn: Callable[[str], None] = warn_user) -> None:
     """Make a checkpoint's default head a part of the network, if it needs one; errors are as in `with_default_head`."""
-    view = with_default_head(net, task)
+    view = with_default_head(net, task, warn=warn)
     if view is not net:
         net.add_module(f"{task}_head", view.heads[task].requires_grad_(True))
         net.__dict__.update({attribute: getattr(view, attribute) for attribute in CHANGED_BY_ATTACHING})

@@ -30,7 +30,7 @@ from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import CONFIG, HEAD_TYPE, INDEX, WEIGHTS, read_object, stored_type, weight_files
 from midway_hub.media.files import some_of, whole_file, write_json
 from midway_hub.models.auxiliary import auxiliary_of
-from midway_hub.models.encoders.importing import is_importable
+from midway_hub.models.encoders.importing import includes_encoder
 from midway_hub.models.heads.base import Head, build_head, head_config
 from midway_hub.models.states import below, stored_form
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
@@ -80,7 +80,7 @@ class Trunk:
         default = Normalisation.of_transformers(config.encoder) if config.encoder else Normalisation()
         processor = read_processor(beside(checkpoint.directory, source), normalisation=default)
         tensors = map_tensors(checkpoint)
-        if is_importable(config):  # `include_encoder` stores the weights that the configuration already identifies
+        if includes_encoder(config, tensors):  # the configuration already identifies these weights
             tensors = {key: tensor for key, tensor in tensors.items() if not key.startswith("student.")}
         return cls(config, tensors, processor.normalisation)
 

@@ -1,7 +1,7 @@
 """The weights of DINO and DINOv2 in a `MidwayEncoder`, so that they run the code of the authors' checkpoints."""
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import torch
@@ -90,6 +90,11 @@ def known_source(name: str | None) -> FrozenEncoderConfig | None:
 def is_importable(config: MidwayConfig) -> bool:
     """Return whether a network has an external encoder that the built-in one can replace."""
     return config.encoder is not None and _is_known(FrozenEncoderConfig.of(config.encoder))
+
+
+def includes_encoder(config: MidwayConfig, keys: Container[str]) -> bool:
+    """Return whether a checkpoint with some tensors was saved with `include_encoder`."""
+    return is_importable(config) and "student.patch_embed.proj.weight" in keys
 
 
 def with_builtin_encoder(config: MidwayConfig) -> MidwayConfig:

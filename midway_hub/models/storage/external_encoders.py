@@ -15,7 +15,7 @@ from midway_hub.hub.connection import WeightsError
 from midway_hub.hub.credits import Origin, encoder_origin
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
-from midway_hub.models.encoders.importing import empty_encoder, imported, is_importable
+from midway_hub.models.encoders.importing import empty_encoder, imported, includes_encoder, is_importable
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.parts import map_tensors
 from midway_hub.models.states import below
@@ -28,7 +28,7 @@ def load_stored_encoder(config: MidwayConfig, files: hub.Resolved, access: Mappi
         return None
     source = FrozenEncoderConfig.of(config.encoder)
     encoder: AnyEncoder
-    if is_importable(config) and "student.patch_embed.proj.weight" in files.shapes:
+    if includes_encoder(config, files.shapes):
         with torch.inference_mode(False):
             encoder = empty_encoder(source).to_empty(device="cpu").float()
     else:
