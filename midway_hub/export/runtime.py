@@ -101,8 +101,8 @@ class ExportedPart:
                 of `midway_hub.embed`. Default: the original size.
 
         Returns:
-            Outputs by name, with a batch dimension. `flow` (B, 2, H, W) and `labels` (B, H, W) are in the frames'
-            pixels. `logits` (B, K, h, w) cover exactly the frames, and `last` (B, D, h, w) has their patches.
+            Outputs by name, with a batch dimension. `flow` (B, 2, H, W) is in the frames' pixels.
+            `logits` (B, K, h, w) cover exactly the frames, and `last` (B, D, h, w) has their patches.
 
         Raises:
             ValueError: The frames have the wrong count, shape or dtype, or exceed a fixed size; or `size` is invalid.
@@ -120,6 +120,27 @@ class ExportedPart:
             results = [np.concatenate(column) for column in zip(*rows, strict=True)]
         outputs = dict(zip(self.about.outputs, results, strict=True))
         return outputs | self._restore(outputs, original, resized, padded)
+
+    def labels(self, frame: np.ndarray, *, size: int | None = None) -> np.ndarray:
+        """Classify every pixel, as `midway_hub.segment` does.
+
+        Args:
+            frame: (H, W, 3) or a batch (B, H, W, 3), uint8 RGB.
+            size: As for a call.
+
+        Returns:
+            (B, H, W) uint8, indices into `about.classes`.
+
+        Raises:
+            ValueError: The file is no segmentation; and as a call.
+        """
+        if self.about.part != "segmentation":
+            raise ValueError(f"labels need an export of the part segmentation, got one of {self.about.part}")
+        logits = self(frame, size=size)["logits"]
+        height, width = np.shape(frame)[-3:-1]
+        if self.about.multiple > 1:  # they may be on the head's grid; else they are in the pixels that the task uses
+            logits = resize(logits, _with_short_side((height, width), size))
+        return resize_labels(logits.argmax(1).astype(np.uint8), (height, width))
 
     def _as_batches(self, frames: Sequence[np.ndarray]) -> list[np.ndarray]:
         if len(frames) != self.about.frames:
@@ -166,7 +187,7 @@ class ExportedPart:
     def _restore(
         self, outputs: dict[str, np.ndarray], original: Size, resized: Size, padded: Size
     ) -> dict[str, np.ndarray]:
-        """Return the dense outputs without their padding, and the labels of a segmentation."""
+        """Return the dense outputs without their padding."""
         height, width = resized
         if "flow" in outputs:
             scale = np.array([original[1] / width, original[0] / height], np.float32)[:, None, None]
@@ -174,15 +195,9 @@ class ExportedPart:
         if "last" in outputs:
             rows, columns = self._patch_grid(resized)
             return {"last": outputs["last"][..., :rows, :columns]}
-        if "logits" not in outputs:
-            return {}
-
-        logits = outputs["logits"]
-        if resized != padded:
-            logits = resize(logits, padded)[..., :height, :width]
-        is_on_head_grid = self.about.multiple > 1  # else they are in the pixels that the task would classify
-        labels = (resize(logits, resized) if is_on_head_grid else logits).argmax(1).astype(np.uint8)
-        return {"logits": logits, "labels": resize_labels(labels, original)}
+        if "logits" in outputs and resized != padded:
+            return {"logits": resize(outputs["logits"], padded)[..., :height, :width]}
+        return {}
 
 
 def _with_short_side(size: Size, side: int | None) -> Size:

@@ -38,7 +38,7 @@ def assert_equals_task(part, net, size):
     if part.about.part == "flow":
         error = np.linalg.norm(part(a, b)["flow"][0].transpose(1, 2, 0) - mh.flow(a, b, model=net).flow, axis=2).mean()
     elif part.about.part == "segmentation":
-        error = (part(a)["labels"][0] != mh.segment(a, model=net).labels).mean()
+        error = (part.labels(a)[0] != mh.segment(a, model=net).labels).mean()
     elif part.about.part == "encoder":
         error = np.abs(part(a)["cls"][0] - mh.embed(a, model=net, size="original")).max()
     else:
@@ -98,9 +98,9 @@ def test_padding_is_cropped():
     with pytest.warns(UserWarning, match="63x112"):
         outputs = segment(frame) | untraced(net, "encoder", (112, 112))(frame)
     assert (outputs["logits"].shape, outputs["last"].shape) == ((1, 27, 63, 112), (1, 384, 5, 8))
-    whole = segment(np.pad(frame, ((0, 49), (0, 0), (0, 0)), "edge"))
-    assert whole["logits"].shape == (1, 27, 32, 32)
-    np.testing.assert_array_equal(outputs["labels"], whole["labels"][:, :63])
+    padded = np.pad(frame, ((0, 49), (0, 0), (0, 0)), "edge")
+    assert segment(padded)["logits"].shape == (1, 27, 32, 32)
+    np.testing.assert_array_equal(outputs["logits"].argmax(1), segment.labels(padded)[:, :63])
 
 
 @pytest.mark.slow
