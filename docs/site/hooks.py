@@ -16,18 +16,17 @@ PAGES = (
     *("model_cards/**/*.md", "benchmarks/subsets.md", "benchmarks/results/machines/*.md"),
 )
 REFERENCE = {
-    "Tasks": tuple(f"midway_hub.{name}" for name in ("flow", "segment", "track", "propagate", "segment_motion")),
-    "Features": tuple(
-        f"midway_hub.{name}"
-        for name in ("features", "embed", "motion", "perturb", "FeatureResult", "CorrespondenceResult")
+    "Tasks": (
+        *(f"midway_hub.{name}" for name in ("flow", "segment", "track", "propagate", "segment_motion")),
+        *(f"midway_hub.{name}" for name in ("features", "embed", "motion", "perturb")),
     ),
     "Actions": (
         *("midway_hub.classify", "midway_hub.embed_clip", "midway_hub.ClassificationResult"),
         "midway_hub.actions.classifier.ClipClassifier",
     ),
-    "Results": tuple(
-        f"midway_hub.{name}"
-        for name in ("FlowResult", "SegmentationResult", "TrackResult", "ArrayResult", "FrameOrigin")
+    "Results": (
+        *(f"midway_hub.{name}Result" for name in ("Flow", "Segmentation", "Track", "Feature", "Correspondence")),
+        *("midway_hub.ArrayResult", "midway_hub.FrameOrigin"),
     ),
     "Trackers": ("midway_hub.ObjectTracker", "midway_hub.PointTracker", "midway_hub.Prompt"),
     "Fitting a segmentation head": ("midway_hub.segmentation",),

@@ -231,7 +231,7 @@ def test_an_export_computes_what_the_network_does(task, kind, saved, tmp_path):
     images = np.random.default_rng(0).integers(0, 256, (2 if task == "flow" else 1, *SIZE, 3), dtype=np.uint8)
     frames = net.image_processor.with_short_side(None)(list(images))["pixel_values"].split(1)
     with torch.no_grad():
-        expected = net.predict_flow(*frames)[:, :2] if task == "flow" else net.predict_classes(*frames)
+        expected = net.flow(*frames, prefer_nearest=True).flow if task == "flow" else net.predict_classes(*frames)
     (exported,) = load(tmp_path / "head.pt2")(*images).values()
     np.testing.assert_allclose(exported, expected, atol=1e-3, rtol=1e-3)
 
