@@ -19,6 +19,7 @@ SPREAD = "feature_spread"
 TRANSFER = "motion_transfer"
 
 COPYING_ERROR = 0.95  # a predictor whose relative error is above this counts as copying
+IMPROVED_ERROR = 0.99  # a prediction counts as improved below this fraction of its initial error
 BLURRING_TRANSFER = 0.9  # latents whose transfer error is above this count as carrying no motion
 SHIFTS = ((1, 0), (-1, 0), (0, 1), (0, -1))  # patches, across and down
 COLLAPSED_SPREAD = 0.6  # features count as collapsed below this fraction of their initial spread
@@ -137,6 +138,15 @@ def describe_learning(metrics: Mapping[str, float], initial: Mapping[str, float]
         elif name in metrics:
             parts.append(f"{label} {metrics[name]:.3f}")
     return "; ".join(parts)
+
+
+def shows_learning(metrics: Mapping[str, float], initial: Mapping[str, float]) -> bool:
+    """Return whether the prediction has improved and passes every check, with no allowance for a warm-up."""
+    return (
+        TRANSFER in metrics
+        and metrics[ERROR] < IMPROVED_ERROR * initial.get(ERROR, 0.0)
+        and not find_failures(metrics, initial, warmed_up=True)
+    )
 
 
 def find_failures(metrics: Mapping[str, float], initial: Mapping[str, float], *, warmed_up: bool) -> dict[str, str]:

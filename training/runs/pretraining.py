@@ -28,7 +28,7 @@ from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.loop import Outcome, run_probes
 from midway_hub.training.engine.processes import Collectives, processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, Trainable
-from midway_hub.training.evaluation.learning import BLURRING_TRANSFER, SPREAD, TRANSFER
+from midway_hub.training.evaluation.learning import SPREAD, shows_learning
 from midway_hub.training.evaluation.pretraining import Probe, ProbeSettings, held_out_pairs, make_probes
 from midway_hub.training.evaluation.pretraining import run_probes as measure
 from midway_hub.training.methods import Method, make_method
@@ -188,11 +188,8 @@ class Pretraining(TrainingRun[RunConfig]):
             contact_sheet(clip, draw).save(folder / f"{index}.jpg", quality=85)
 
     def has_learned(self) -> bool:
-        """Return whether the last validation found motion in the latents, and no failure."""
         metrics = last_values(self.directory, f"{Validation.name}/")
-        if self.monitor is None or TRANSFER not in metrics or metrics[TRANSFER] > BLURRING_TRANSFER:
-            return False
-        return not self.monitor.review(self.plan.run_length.steps, metrics).warnings
+        return isinstance(self.monitor, Validation) and shows_learning(metrics, self.monitor.initial_metrics())
 
     def learned(self) -> str | None:
         """Summarise the last validation, or else the probes on held-out synthetic scenes."""

@@ -115,9 +115,7 @@ class Validation:
             record = {"before": metrics.get(ERROR), "spread": metrics[SPREAD], "with_still": self._with_still()}
             write_json(self._file, record | {"transfer": metrics.get(TRANSFER)})
 
-        record = self._read_record()
-        stored = {ERROR: record.get("before"), SPREAD: record.get("spread"), TRANSFER: record.get("transfer")}
-        initial = {name: value for name, value in stored.items() if step and value is not None}
+        initial = self.initial_metrics() if step else {}
 
         # Loaded weights start their warm-up when the new ones have had theirs
         warmup_steps = self._method.continued.alone + self._method.warmup_steps
@@ -128,6 +126,12 @@ class Validation:
             summary=f"on {description}: {describe_learning(metrics, initial)}",
             warnings=find_failures(metrics, initial, warmed_up=warmed_up),
         )
+
+    def initial_metrics(self) -> dict[str, float]:
+        """Return the metrics before training, as far as they were recorded."""
+        record = self._read_record()
+        stored = {ERROR: record.get("before"), SPREAD: record.get("spread"), TRANSFER: record.get("transfer")}
+        return {name: value for name, value in stored.items() if value is not None}
 
     def _read_record(self) -> dict[str, Any]:
         return read_json(self._file, keys=("before",)) if self._file.is_file() else {}

@@ -11,7 +11,7 @@ from task_values import frames
 from midway_hub import MidwayNetwork, sample_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.evaluation.learning import ERROR, SPREAD, TRANSFER, find_failures
+from midway_hub.training.evaluation.learning import ERROR, SPREAD, TRANSFER, find_failures, shows_learning
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.pretraining import Pretraining
 
@@ -73,6 +73,15 @@ def test_motionless_footage_is_refused():
 @pytest.mark.parametrize(("transfer", "failures"), [(0.94, ["blurring"]), (0.3, [])])
 def test_beating_copying_is_not_enough(transfer, failures):
     assert [*find_failures({ERROR: 0.86, SPREAD: 0.9, TRANSFER: transfer}, {}, warmed_up=True)] == failures
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "transfer", "expected"),
+    [(1.05, 0.79, 0.3, True), (1.05, 0.86, 0.94, False), (1.2, 0.99, 0.3, False), (0.7, 0.699, 0.1, False)],
+    ids=["learns", "blurs", "copies", "was trained already"],
+)
+def test_what_counts_as_learned(before, after, transfer, expected):
+    assert shows_learning({ERROR: after, SPREAD: 0.9, TRANSFER: transfer}, {ERROR: before}) == expected
 
 
 @pytest.mark.slow
