@@ -7,7 +7,7 @@ reads Midway's dynamics, CroCo's decoder, or else new dynamics that start as tho
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
@@ -30,7 +30,6 @@ from midway_hub.training.runs.pretraining_config import load_config
 
 RECIPE = "nano"
 ROWS = ("untrained", "midway", "midway_encoder", "dino", "croco")
-RATE_FACTORS = (1, 0.3, 3)  # of the recipe's learning rate
 SIDE = 104  # short side in pixels of the frames that are scored, so that objects are as large as in training
 WHITENING_STEPS = 10  # batches on which the projection of new dynamics is fitted
 FINETUNING = (  # overrides of `flow_dino_s16`; all weights are trained, as in the paper
@@ -61,12 +60,16 @@ class Comparison:
         console.table("A linear probe on CamVid, and flow errors over those of no motion", header, lines)
 
     def best_factor(self, row: str, seed: int) -> float:
-        pretrained = partial(self.pretrained, row, seed)
-        if row == "dino":
-            return max(RATE_FACTORS, key=lambda factor: self.probe(pretrained(factor)))
-        if row == "croco":
-            return min(RATE_FACTORS, key=lambda factor: self.flow_errors(row, seed, pretrained(factor))[-1])
-        return 1
+        """Return a row's multiple of the learning rate. The third candidate lies beyond the better of the others."""
+        if row not in ("dino", "croco"):
+            return 1
+
+        @cache
+        def score(factor: float) -> float:
+            export = self.pretrained(row, seed, factor)
+            return self.probe(export) if row == "dino" else -self.flow_errors(row, seed, export)[-1]
+
+        return max((1, 0.3, 3 if score(1) > score(0.3) else 0.1), key=score)
 
     def pretrained(self, row: str, seed: int, factor: float) -> Path:
         """Train or resume a run, and return its export."""
