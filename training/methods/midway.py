@@ -36,7 +36,7 @@ from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.dino import Dino, DinoNetwork, DinoSettings, require_views
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics
 from midway_hub.training.methods.losses import dino_loss, prediction_loss
-from midway_hub.training.methods.running_projection import RunningStatistics
+from midway_hub.training.methods.running_projection import MIN_VARIANCE, RunningStatistics
 from midway_hub.training.methods.token_augmentation import TokenAugmentation, augment_tokens, shift_frames
 
 
@@ -59,6 +59,11 @@ class MidwaySettings(DinoSettings):
     projection_momentum: float | None = Field(None, ge=0, lt=1)
     """For projected dynamics: whiten the features by moving averages of the teacher's statistics, with this momentum.
     Null keeps the projection fixed, which suits only an encoder that hardly changes.
+    """
+
+    whitening_floor: float = Field(MIN_VARIANCE, gt=0)
+    """With `projection_momentum`: the fraction of the mean variance that is added to each variance. A wide, pretrained
+    encoder needs about 1, because its many weak components are hard to predict.
     """
 
     shift_only_steps: int = Field(0, ge=0)
@@ -160,8 +165,9 @@ class MidwayPretrainingNetwork(DinoNetwork):
 
     def update_projections(self) -> None:
         """Bring the statistics of this step, from all processes, into the projections of the dynamics."""
+        momentum, floor = self.settings.projection_momentum, self.settings.whitening_floor
         for block, statistics in self.statistics.items():
-            statistics.update(self.model.dynamics.projections[block], self.settings.projection_momentum)
+            statistics.update(self.model.dynamics.projections[block], momentum, floor)
 
     def after_update(self) -> None:
         self.update_projections()

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from midway_hub.models.dynamics.projected import FeatureProjection
 from midway_hub.training.methods.losses import exactly
 
-MIN_VARIANCE = 1e-3  # of the mean variance is added to each, so that noise is not amplified without bound
+MIN_VARIANCE = 1e-3  # default floor, so that noise is not amplified without bound
 
 
 class RunningStatistics(nn.Module):
@@ -47,11 +47,12 @@ class RunningStatistics(nn.Module):
         self._sums.clear()
 
     @torch.no_grad()
-    def update(self, projection: FeatureProjection, momentum: float) -> None:
+    def update(self, projection: FeatureProjection, momentum: float, floor: float = MIN_VARIANCE) -> None:
         """End a step, and make a projection centre and whiten the tokens.
 
         The whitening is symmetric (ZCA), so its channels keep their meaning from step to step, which principal
-        components would not. A narrower projection takes the first channels.
+        components would not. A narrower projection takes the first channels. `floor` times the mean variance is added
+        to each variance.
         """
         sums = torch.stack(self._sums).sum(dim=0)
         self.discard()
@@ -65,6 +66,6 @@ class RunningStatistics(nn.Module):
         self.covariance.lerp_(covariance.view_as(self.covariance), rate)
 
         variances, axes = torch.linalg.eigh(self.covariance)
-        scales = (variances.clamp(min=0) + MIN_VARIANCE * variances.mean() + 1e-12).rsqrt()
+        scales = (variances.clamp(min=0) + floor * variances.mean() + 1e-12).rsqrt()
         projection.weight.copy_(axes[: len(projection.weight)] * scales @ axes.T)
         projection.position_mean.copy_(F.linear(self.mean, projection.weight))
