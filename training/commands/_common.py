@@ -44,11 +44,25 @@ def parsed_options(options: list[str] | None, root: type[Settings] | None = None
     return overridden({}, options or (), root)
 
 
+class _RepeatedWarningFilter(logging.Filter):
+    """Drops a warning that equals the previous one. A run opens its data several times, and each time may warn."""
+
+    _previous: str | None = None
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.levelno != logging.WARNING:
+            return True
+        is_new = record.getMessage() != self._previous
+        self._previous = record.getMessage()
+        return is_new
+
+
 def _log_to_stderr() -> None:
     logger = logging.getLogger("midway_hub")
     if not logger.handlers:
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s", "%H:%M:%S"))
+        handler.addFilter(_RepeatedWarningFilter())
         logger.addHandler(handler)
         logger.setLevel(logging.INFO)
 

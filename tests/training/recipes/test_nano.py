@@ -1,5 +1,6 @@
 """The recipe that learns from random weights, with its cache of frames and its check of the motion latents."""
 
+import logging
 import shutil
 from pathlib import Path
 
@@ -7,9 +8,11 @@ import numpy as np
 import pytest
 import torch
 from task_values import frames
+from typer.testing import CliRunner
 
 from midway_hub import MidwayNetwork, sample_clip
 from midway_hub.media.video.writer import write_video
+from midway_hub.training.__main__ import app
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.evaluation.learning import ERROR, SPREAD, TRANSFER, find_failures, shows_learning
 from midway_hub.training.report.record import read_run
@@ -62,6 +65,13 @@ def test_only_other_weights_replace_the_architecture():
 def test_too_little_footage_is_refused():
     with pytest.raises(ConfigError, match=r"clip\.mp4.*150"):
         train("run")
+
+
+def test_the_command_warns_of_other_files_once(monkeypatch):
+    monkeypatch.setattr(logging.getLogger("midway_hub"), "handlers", [])
+    Path("notes.tsv").write_text("")
+    result = CliRunner().invoke(app, ["pretrain", "nano", "data.path=.", "--run-dir", "run"])
+    assert result.stderr.count(".tsv") == 1
 
 
 def test_motionless_footage_is_refused():
