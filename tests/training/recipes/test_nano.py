@@ -96,5 +96,5 @@ def test_what_counts_as_learned(before, after, transfer, expected):
 
 @pytest.mark.slow
 def test_motion_is_learned_from_random_weights():
-    train("run", f"data.path={sample_clip()}", "frame_cache.fps=null", "steps=400", "method.min_lr=2e-3")
-    assert read_run("run").series[f"held_out/{TRANSFER}"][-1] < 0.7
+    train("run", f"data.path={sample_clip()}", "frame_cache.fps=null", "steps=800")
+    assert read_run("run").series[f"held_out/{TRANSFER}"][-1] < 0.5
