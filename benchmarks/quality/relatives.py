@@ -19,7 +19,8 @@ table is printed of those that are done with `--table`.
 All of it is hours of work. What is measured goes into a file of results (`--results`), which is kept with the code:
 runs that it has are not done again, so that the table can be filled in parts and by several machines.
 
-With `--videos`, it makes the paper's Table 1 on real video instead, on one core; see relatives_on_video.py.
+With `--videos`, it makes the paper's Table 1 on real video instead, on one core; see relatives_on_video.py. Other
+videos or another recipe need a new `--out` and a new file of results.
 
     python benchmarks/quality/relatives.py --videos VIDEOS --data DATA --seeds 0 1 --flow-steps 1000
 """
@@ -35,18 +36,16 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from threading import Lock
 from typing import Any
 
 import torch
 from relatives_on_video import ROWS, Comparison
 from rich.console import Console
 from rich.table import Table
-from seeded_runs import FIRST, ONE_THREAD, train_all, train_once
+from seeded_runs import FIRST, ONE_THREAD, Numbers, Results, train_all, train_once
 from torch.utils.flop_counter import FlopCounterMode
 
 from midway_hub import MidwayNetwork, load_encoder
-from midway_hub.media.files import write_text
 from midway_hub.tracking.propagation import propagate_maps
 from midway_hub.tracking.propagation_protocols import adjusted, find_protocol
 from midway_hub.training.data.synthetic import held_out_seeds, render_clip, render_pairs
@@ -88,33 +87,6 @@ def flops_of(method: str) -> float:
     with FlopCounterMode(display=False) as counter:
         torch.stack(list(parts.method.network(batch).losses.values())).sum().backward()
     return float(counter.get_total_flops())
-
-
-Numbers = dict[str, float]
-
-
-class Results:
-    """What was measured, by what it was measured of, in a file that grows.
-
-    Args:
-        file: Where; it need not be there yet.
-    """
-
-    def __init__(self, file: Path) -> None:
-        self._file, self._lock = file, Lock()
-
-    def get(self, key: str) -> Numbers | None:
-        """Return what was measured, if it was."""
-        return self._read().get(key)
-
-    def add(self, key: str, found: Numbers) -> None:
-        """Keep what was measured."""
-        with self._lock:
-            known = self._read() | {key: found}
-            write_text(self._file, json.dumps(dict(sorted(known.items())), indent=1) + "\n")
-
-    def _read(self) -> dict[str, Numbers]:
-        return json.loads(self._file.read_text(encoding="utf-8")) if self._file.is_file() else {}
 
 
 @dataclass(frozen=True)
@@ -285,7 +257,7 @@ def main() -> None:
     parser.add_argument("--flow-steps", type=int, default=300)
     parser.add_argument("--equal", choices=("pairs", "compute"), default="pairs")
     parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--results", type=Path, default=RESULTS, help="file of what was measured")
+    parser.add_argument("--results", type=Path, help="file of what was measured; with --videos, OUT/results.json")
     parser.add_argument("--table", action="store_true", help="print what is there, and train nothing")
     parser.add_argument("--videos", type=Path, help="pretrain on these, at the size of nano")
     parser.add_argument("--data", type=Path, default=Path("data"), help="with --videos: the benchmark subsets")
@@ -296,7 +268,11 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     if arguments.videos:
-        comparison = Comparison(arguments.videos, arguments.data, arguments.out.absolute(), arguments.flow_steps)
+        out = arguments.out.absolute()
+        results = Results(arguments.results or out / "results.json")
+        comparison = Comparison(arguments.videos, arguments.data, out, arguments.flow_steps, results)
+        if not arguments.table:
+            comparison.measure(arguments.rows, arguments.seeds)
         return comparison.print_table(arguments.rows, arguments.seeds)
     if arguments.measure:
         return measure(arguments.measure, arguments.flow_steps)
@@ -304,7 +280,7 @@ def main() -> None:
         return save_untrained(arguments.untrained, arguments.seeds[0])
     if arguments.steps_of:
         return take_steps(arguments.steps_of)
-    results = Results(arguments.results)
+    results = Results(arguments.results or RESULTS)
     cost = costs(results, arguments.methods)
     dearest = max(of["flops"] for of in cost.values())
 

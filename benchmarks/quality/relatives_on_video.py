@@ -7,19 +7,19 @@ reads Midway's dynamics, CroCo's decoder, or else new dynamics that start as tho
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
+from itertools import product
 from pathlib import Path
 
 import numpy as np
 import torch
 import yaml
 from flow_finetuning import GAPS, errors_of
-from seeded_runs import train_once
+from seeded_runs import Numbers, Results, train_once
 from segmentation import LinearProbe, occurring_miou
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils import console
-from midway_hub._utils.reuse import cached, files_identity, network_identity
 from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.evaluation.flow import NetworkFlow, Resized, ZeroMotion
 from midway_hub.training.evaluation.segmentation import SegmentationMeter
@@ -30,7 +30,10 @@ from midway_hub.training.runs.pretraining_config import load_config
 
 RECIPE = "nano"
 ROWS = ("untrained", "midway", "midway_encoder", "dino", "croco")
+FACTORS = (0.1, 0.3, 1, 3)  # multiples of the recipe's learning rate, of which a baseline tries three
+FLOW_COLUMNS = (*(f"DAVIS, gap {gap}" for gap in GAPS), "pairs")
 SIDE = 104  # short side in pixels of the frames that are scored, so that objects are as large as in training
+PROBE = {"penalty": 1e-4, "lr": 0.1}  # the defaults suit wide, pretrained features, and underfit these
 WHITENING_STEPS = 10  # batches on which the projection of new dynamics is fitted
 FINETUNING = (  # overrides of `flow_dino_s16`; all weights are trained, as in the paper
     *("start.freeze_encoder=false", "data.batch_size=4", "data.collages.size=[64,64]"),
@@ -40,23 +43,31 @@ FINETUNING = (  # overrides of `flow_dino_s16`; all weights are trained, as in t
 
 @dataclass(frozen=True)
 class Comparison:
-    """The data and the output folder. `data` is laid out as benchmarks/subsets.md says."""
+    """The data, the output folder and the results so far. `data` is laid out as benchmarks/subsets.md says."""
 
     videos: Path
     data: Path
     out: Path
     flow_steps: int
+    results: Results
 
-    def print_table(self, rows: Sequence[str], seeds: Sequence[int]) -> None:
-        """Train and score what is missing, and print a line for each method and seed."""
-        lines = []
+    def measure(self, rows: Sequence[str], seeds: Sequence[int]) -> None:
+        """Train and score the runs that the results lack."""
         for row in rows:
             factor = self.best_factor(row, seeds[0])
             for seed in seeds:
-                export = self.pretrained(row, seed, factor)
-                errors = (f"{error:.2f}" for error in self.flow_errors(row, seed, export))
-                lines.append([row, str(seed), f"{factor:g}", f"{self.probe(export):.1f}", *errors])
-        header = ["method", "seed", "rate factor", "probe mIoU", *(f"DAVIS, gap {gap}" for gap in GAPS), "pairs"]
+                self.probe(row, seed, factor)
+                self.flow(row, seed, factor)
+
+    def print_table(self, rows: Sequence[str], seeds: Sequence[int]) -> None:
+        """Print a line for each run in the results, including those of the learning rates that were not chosen."""
+        lines = []
+        for row, seed, factor in product(rows, seeds, FACTORS):
+            probe, flow = (self.results.get(key(row, seed, factor)) for key in (self.probe_key, self.flow_key))
+            if probe or flow:
+                errors = (f"{flow[column]:.2f}" if flow else "" for column in FLOW_COLUMNS)
+                lines.append([row, str(seed), f"{factor:g}", f"{probe['miou']:.1f}" if probe else "", *errors])
+        header = ["method", "seed", "rate factor", "probe mIoU", *FLOW_COLUMNS]
         console.table("A linear probe on CamVid, and flow errors over those of no motion", header, lines)
 
     def best_factor(self, row: str, seed: int) -> float:
@@ -64,12 +75,36 @@ class Comparison:
         if row not in ("dino", "croco"):
             return 1
 
-        @cache
         def score(factor: float) -> float:
-            export = self.pretrained(row, seed, factor)
-            return self.probe(export) if row == "dino" else -self.flow_errors(row, seed, export)[-1]
+            miou = self.probe(row, seed, factor)  # also for CroCo, whose export may be gone when the rate is chosen
+            return miou if row == "dino" else -self.flow(row, seed, factor)["pairs"]
 
-        return max((1, 0.3, 3 if score(1) > score(0.3) else 0.1), key=score)
+        lowest, low, high, highest = FACTORS
+        return max((high, low, highest if score(high) > score(low) else lowest), key=score)
+
+    def probe_key(self, row: str, seed: int, factor: float) -> str:
+        return f"{row.removesuffix('_encoder')}, seed {seed}, rate factor {factor:g}, probe"
+
+    def flow_key(self, row: str, seed: int, factor: float) -> str:
+        return f"{row}, seed {seed}, rate factor {factor:g}, {self.flow_steps} steps of flow"
+
+    def probe(self, row: str, seed: int, factor: float) -> float:
+        """Return a run's mIoU from the results, or train and measure it."""
+        key = self.probe_key(row, seed, factor)
+        if (scores := self.results.get(key)) is None:
+            net = MidwayNetwork.from_pretrained(self.pretrained(row, seed, factor))
+            scores = {"miou": round(probe_miou(net, self.data / "camvid"), 2)}
+            self.results.add(key, scores)
+        return scores["miou"]
+
+    def flow(self, row: str, seed: int, factor: float) -> Numbers:
+        """Return a run's `FLOW_COLUMNS` from the results, or train and measure them."""
+        key = self.flow_key(row, seed, factor)
+        if (scores := self.results.get(key)) is None:
+            errors = self.flow_errors(row, seed, self.pretrained(row, seed, factor))
+            scores = dict(zip(FLOW_COLUMNS, errors.round(4).tolist(), strict=True))
+            self.results.add(key, scores)
+        return scores
 
     def pretrained(self, row: str, seed: int, factor: float) -> Path:
         """Train or resume a run, and return its export."""
@@ -116,12 +151,6 @@ class Comparison:
         score = partial(errors_of, pairs=self.data / "flow", davis=self.data / "davis32")
         return np.divide(score(estimator, out=folder / "scores"), score(ZeroMotion(), out=self.out / "no_motion"))
 
-    def probe(self, export: Path) -> float:
-        net = MidwayNetwork.from_pretrained(export)
-        camvid = self.data / "camvid"
-        identity = {"network": network_identity(net), "files": files_identity(sorted(camvid.glob("*/*")))}
-        return cached(export.with_name("probe.json"), identity, lambda: {"miou": probe_miou(net, camvid)})["miou"]
-
 
 def recipe_of(method: str, factor: float) -> dict:
     """Return `nano` with another method, which keeps the settings that it knows, and with a scaled learning rate."""
@@ -143,11 +172,12 @@ def probe_miou(net: MidwayNetwork, camvid: Path) -> float:
     """Fit the linear probe of segmentation.py to CamVid's training frames, and return its mIoU on the others."""
     train, validation = (
         build_segmentation_dataset("folder", camvid / split, classes="camvid", ignore=(11,))
-        for split in ("train", "val")
+        for split in ("train_small", "val")
     )
     processor = net.image_processor.with_short_side(SIDE)
     count = processor(train[0].image)["pixel_values"][0, 0].numel() // net.patch_size**2
-    probe = LinearProbe([LinearProbe.patches(net, train[i], len(train.classes), count) for i in range(len(train))])
+    patches = [LinearProbe.patches(net, train[index], len(train.classes), count) for index in range(len(train))]
+    probe = LinearProbe(patches, **PROBE)
 
     meter = SegmentationMeter(train.classes)
     with torch.no_grad():

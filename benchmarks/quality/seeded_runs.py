@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import statistics
 import subprocess
@@ -9,12 +10,41 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Lock
 from typing import Any
 
 from rich.table import Table
 
+from midway_hub.media.files import write_text
+
 FIRST = 10_000  # held-out worlds that are not measured on during training
 ONE_THREAD = {**os.environ, "OMP_NUM_THREADS": "1"}
+
+Numbers = dict[str, float]
+
+
+class Results:
+    """What was measured, by what it was measured of, in a file that grows.
+
+    Args:
+        file: Where; it need not be there yet.
+    """
+
+    def __init__(self, file: Path) -> None:
+        self._file, self._lock = file, Lock()
+
+    def get(self, key: str) -> Numbers | None:
+        """Return what was measured, if it was."""
+        return self._read().get(key)
+
+    def add(self, key: str, found: Numbers) -> None:
+        """Keep what was measured."""
+        with self._lock:
+            known = self._read() | {key: found}
+            write_text(self._file, json.dumps(dict(sorted(known.items())), indent=1) + "\n")
+
+    def _read(self) -> dict[str, Numbers]:
+        return json.loads(self._file.read_text(encoding="utf-8")) if self._file.is_file() else {}
 
 
 def train_once(run_dir: Path, arguments: Sequence[str]) -> None:

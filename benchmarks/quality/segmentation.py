@@ -63,7 +63,7 @@ def progress(items: Sequence, description: str) -> Sequence:
 class LinearProbe:
     """Logistic regression on standardised patch features, with the share of each class in a patch as the target."""
 
-    def __init__(self, patches: Sequence[tuple[Tensor, Tensor]]) -> None:
+    def __init__(self, patches: Sequence[tuple[Tensor, Tensor]], *, penalty: float = 1e-2, lr: float = 3e-3) -> None:
         features, shares = (torch.cat(each) for each in zip(*patches, strict=True))
         self.mean = features.mean(0)
         self.std = features.std(0)
@@ -73,10 +73,10 @@ class LinearProbe:
         torch.manual_seed(0)
         self.layer = nn.Linear(features.shape[1], shares.shape[1])
         optimizer = torch.optim.Adam(self.layer.parameters())
-        schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 3e-3, total_steps=PROBE_STEPS)
+        schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, lr, total_steps=PROBE_STEPS)
         for batch in torch.randint(len(features), (PROBE_STEPS, 1024)):
             logits = self.layer((features[batch] - self.mean) / self.std)
-            loss = F.cross_entropy(logits, shares[batch], weight=weights) + 1e-2 * self.layer.weight.square().sum()
+            loss = F.cross_entropy(logits, shares[batch], weight=weights) + penalty * self.layer.weight.square().sum()
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
