@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -141,7 +142,9 @@ class AdamWSettings(MethodSettings):
         return betas
 
     def make_optimizer(self, groups: list[dict[str, Any]], lr: float) -> Optimizer:
-        return (Muon if self.optimizer == "muon" else AdamW)(groups, lr=lr, betas=self.betas, eps=self.eps)
+        if self.optimizer == "muon":  # without `foreach`, a CPU loops over the many small vectors in Python
+            return Muon(groups, lr=lr, betas=self.betas, eps=self.eps, foreach=True)
+        return AdamW(groups, lr=lr, betas=self.betas, eps=self.eps)
 
 
 class DecaySchedule(AdamWSettings):
@@ -290,40 +293,56 @@ class Muon(AdamW):
     def step(self, closure: Any = None) -> Any:
         muon_gradients = {}
         for group in self.param_groups:
+            # Vectors, and matrices with fewer than 8 rows or columns, are left to AdamW.
+            weights_by_shape = defaultdict(list)
             for weight in group["params"]:
-                # Vectors, and matrices with fewer than 8 rows or columns, are left to AdamW.
-                if weight.grad is None or weight.ndim < 2 or min(len(weight), weight[0].numel()) < 8:
-                    continue
-                state = self.state[weight]
-                if not state:
-                    # `step` is unused, but AdamW cannot load a state without it.
-                    state.update(step=torch.tensor(0.0), momentum=torch.zeros_like(weight))
+                if weight.grad is not None and weight.ndim >= 2 and min(len(weight), weight.shape[1:].numel()) >= 8:
+                    weights_by_shape[weight.shape].append(weight)
+                    muon_gradients[weight] = weight.grad
+            for weights in weights_by_shape.values():
+                self._update(weights, group)
 
-                # Nesterov momentum; a convolution is flattened to a matrix.
-                beta = group["betas"][0]
-                momentum = state["momentum"].lerp_(weight.grad, 1 - beta)
-                update = weight.grad.lerp(momentum, beta).flatten(1)
-
-                # Orthogonalise the update: Newton-Schulz iterations move all its singular values towards 1.
-                # A tall matrix is transposed, which makes its Gram matrix smaller.
-                is_tall = len(update) > update.shape[1]
-                update = (update.T if is_tall else update) / (update.norm() + 1e-12)
-                for _ in range(5 if group["lr"] else 0):  # pretrained weights rest during a head's warm-up
-                    gram = update @ update.T
-                    update = update.addmm(gram.addmm(gram, gram, beta=-4.775, alpha=2.0315), update, beta=3.4445)
-                update = update.T if is_tall else update
-
-                # Decoupled weight decay, then the update, scaled to the size of AdamW's
-                weight.mul_(1 - group["lr"] * group["weight_decay"])
-                weight.sub_(update.reshape(weight.shape), alpha=0.2 * max(update.shape) ** 0.5 * group["lr"])
-
-                # Hide the gradient, so that AdamW skips this weight.
-                muon_gradients[weight] = weight.grad
-                weight.grad = None
-
+        # Hide the gradients, so that AdamW skips these weights.
+        for weight in muon_gradients:
+            weight.grad = None
         super().step(closure)
         for weight, gradient in muon_gradients.items():
             weight.grad = gradient
+
+    def _update(self, weights: list[Tensor], group: Mapping[str, Any]) -> None:
+        """Update weights of one shape, as a batch."""
+        for weight in weights:
+            if not self.state[weight]:
+                # `step` is unused, but AdamW cannot load a state without it.
+                self.state[weight].update(step=torch.tensor(0.0), momentum=torch.zeros_like(weight))
+
+        beta = group["betas"][0]
+        gradients = [weight.grad for weight in weights]
+        momenta = [self.state[weight]["momentum"] for weight in weights]
+        torch._foreach_lerp_(momenta, gradients, 1 - beta)
+        if not group["lr"]:  # pretrained weights rest during a head's warm-up
+            return
+
+        # Nesterov momentum; a convolution is flattened to a matrix.
+        updates = torch.stack(torch._foreach_lerp(gradients, momenta, beta))
+        matrices = _orthogonalise(updates.flatten(2))
+
+        # Decoupled weight decay, then the update, scaled to the size of AdamW's
+        step_size = 0.2 * max(matrices.shape[1:]) ** 0.5 * group["lr"]
+        torch._foreach_mul_(weights, 1 - group["lr"] * group["weight_decay"])
+        torch._foreach_sub_(weights, matrices.reshape(updates.shape).unbind(), alpha=step_size)
+
+
+def _orthogonalise(matrices: Tensor) -> Tensor:
+    """Move all singular values of matrices (N, rows, columns) towards 1, by Newton-Schulz iterations."""
+    if matrices.shape[1] > matrices.shape[2]:  # the transpose has a smaller Gram matrix
+        return _orthogonalise(matrices.mT).mT
+
+    matrices = matrices / (torch.linalg.matrix_norm(matrices, keepdim=True) + 1e-12)
+    for _ in range(5):
+        gram = matrices @ matrices.mT
+        matrices = matrices.baddbmm(gram.baddbmm(gram, gram, beta=-4.775, alpha=2.0315), matrices, beta=3.4445)
+    return matrices
 
 
 # Parameter groups

@@ -27,9 +27,11 @@ def rotation(places: Tensor, width: int, base: float = BASE) -> Tensor:
 
 def rotated(heads: Tensor, angles: Tensor) -> Tensor:
     """Rotate queries or keys (B, heads, L, width) by angles (L, width) or (B, 1, L, width)."""
-    first, second = heads.unflatten(-1, (2, 2, -1)).unbind(-2)
-    turned = torch.stack([-second, first], dim=-2).flatten(-3)
-    return (heads * angles.cos() + turned * angles.sin()).to(heads.dtype)
+    # A pair (x, y) becomes (x, y)·cos + (y, x)·(−sin, sin). The sign goes on the sines, which are far fewer.
+    swapped = heads.unflatten(-1, (2, 2, -1)).flip(-2).flatten(-3)
+    first, second = angles.sin().unflatten(-1, (2, 2, -1)).unbind(-2)
+    sines = torch.stack([-first, second], dim=-2).flatten(-3)
+    return (heads * angles.cos() + swapped * sines).to(heads.dtype)
 
 
 def grid_places(grid: tuple[int, int], device: torch.device) -> Tensor:
@@ -43,7 +45,8 @@ class RopeAttention(Attention):
 
     def forward(self, x: Tensor, angles: Tensor) -> Tensor:  # type: ignore[override]
         """Map tokens (B, L, dim) to (B, L, dim), given angles as for `rotated`."""
-        q, k, v = self.qkv(x).unflatten(-1, (3, self.num_heads, -1)).permute(2, 0, 3, 1, 4)
+        # Splitting before transposing saves the backward pass a copy
+        q, k, v = (heads.transpose(1, 2) for heads in self.qkv(x).unflatten(-1, (3, self.num_heads, -1)).unbind(2))
         attended = F.scaled_dot_product_attention(rotated(q, angles), rotated(k, angles), v)
         return self.proj(attended.transpose(1, 2).flatten(2))
 

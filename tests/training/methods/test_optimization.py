@@ -12,6 +12,7 @@ from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods import make_method
 from midway_hub.training.methods.optimization import (
     DecaySchedule,
+    Muon,
     PlannedLonger,
     TeacherSettings,
     cosine,
@@ -249,3 +250,23 @@ def test_ema_survives_dtype_change():
 def test_ema_rejects_mismatched_modules():
     with pytest.raises(ValueError, match="these differ"):
         MovingAverage({nn.Linear(2, 3): nn.Linear(2, 4)})
+
+
+# -- Muon ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("shape", [(8, 24), (24, 8), (16, 3, 2, 2)], ids=["wide", "tall", "convolution"])
+def test_muon_updates_weights_of_one_shape_independently(shape):
+    initial = torch.randn(3, *shape)
+    gradients = torch.randn(2, 3, *shape) * torch.tensor([1e-3, 1, 1e3]).view(3, *[1] * len(shape))
+
+    def trained(indices):
+        weights = [nn.Parameter(initial[index].clone()) for index in indices]
+        optimizer = Muon(weights, lr=0.1, weight_decay=0.5)
+        for step in gradients:
+            for weight, index in zip(weights, indices, strict=True):
+                weight.grad = step[index].clone()
+            optimizer.step()
+        return weights
+
+    torch.testing.assert_close(trained([0, 1, 2]), [*trained([0]), *trained([1]), *trained([2])])

@@ -16,8 +16,6 @@ import torch
 import torch.nn.functional as F
 from PIL import Image, ImageDraw
 from torch import Tensor
-from torchvision.transforms import InterpolationMode
-from torchvision.transforms.v2 import functional
 
 from midway_hub._utils.transfer import to_device
 from midway_hub.media.drawing import stacked, strip
@@ -178,12 +176,13 @@ def _split_into_chunks(boxes: np.ndarray, size: tuple[int, int], memory: int) ->
 def _resize_one_by_one(
     images: Tensor, image_indices: np.ndarray, boxes: np.ndarray, flips: np.ndarray, size: tuple[int, int]
 ) -> Tensor:
-    """Do the same as `crop_and_resize`, with one call to torchvision per box."""
-    views = torch.empty(len(boxes), 3, *size)
-    for view, (image, box, flip) in enumerate(zip(image_indices.tolist(), boxes.tolist(), flips.tolist(), strict=True)):
-        crop = functional.resized_crop(images[image], *box, [*size], InterpolationMode.BICUBIC, antialias=True)
-        views[view] = crop.flip(2) if flip else crop
-    return views
+    """Do the same as `crop_and_resize`, with one call to `interpolate` per box."""
+    views = []
+    for image, (top, left, height, width), flip in zip(image_indices.tolist(), boxes.tolist(), flips, strict=True):
+        crop = images[image : image + 1, :, top : top + height, left : left + width]
+        view = F.interpolate(crop, size, mode="bicubic", antialias=True)
+        views.append(view.flip(3) if flip else view)
+    return torch.cat(views).to(torch.float32, memory_format=torch.contiguous_format)
 
 
 def crop_and_resize(
