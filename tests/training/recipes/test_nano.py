@@ -7,7 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 from task_values import frames
+from training_runs import finish
 from typer.testing import CliRunner
 
 from midway_hub import MidwayNetwork, sample_clip
@@ -54,6 +56,34 @@ def test_resumes_exactly_without_its_cache(monkeypatch):
     assert train("resumed", *QUICK).resumes
     states = (MidwayNetwork.from_pretrained(f"./{name}/export").state_dict() for name in ("whole", "resumed"))
     torch.testing.assert_close(*states, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_statistics_survive_accumulation_and_two_processes(tmp_path):
+    # Each process draws its own shifts, so there are none
+    unshifted = ("views.dense_shift=0", "method.shift_only_steps=0", "validation.held_out=0")
+    line = ("pretrain", "nano", f"data.path={tmp_path / 'clip.mp4'}", "steps=1", "data.visits_per_step=8", *unshifted)
+    finish(tmp_path / "one", *line)
+    finish(tmp_path / "two", *line, "engine.accumulate=2", processes=2)
+
+    one, two = (load_file(f"{name}/checkpoints/step_1/network.safetensors") for name in ("one", "two"))
+    assert one["statistics.1.covariance"].trace() > 0
+    for key in (key for key in one if key.startswith("statistics.")):
+        torch.testing.assert_close(two[key], one[key], rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.slow
+def test_nano_from_dino_trains_the_last_four_blocks():
+    overrides = ["data.path=clip.mp4", *QUICK, "start.head_warmup_steps=1", "method.warmup_epochs=0"]
+    Pretraining(Pretraining.load("nano_from_dino", [*overrides, "validation.held_out=0"]), Path("run")).run()
+
+    before, after = (MidwayNetwork.from_pretrained(name).student for name in ("midway_dino_s16", "./run/export"))
+    changes = [
+        (new.attn.proj.weight - old.attn.proj.weight).abs().max().item()
+        for old, new in zip(before.blocks, after.blocks, strict=True)
+    ]
+    assert max(changes[:8]) == 0
+    assert min(changes[8:]) > 1e-5
 
 
 def test_only_other_weights_replace_the_architecture():
