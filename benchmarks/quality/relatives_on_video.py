@@ -112,7 +112,6 @@ class Comparison:
         folder = self.out / f"{method}_{seed}_{factor:g}"
         if row == "untrained":
             return self.with_new_dynamics(None, seed, folder / "export")
-        console.say(f"{folder}: pretraining; its progress is in log.txt")
         recipe = self.out / f"{method}_{factor:g}.yaml"
         self.out.mkdir(parents=True, exist_ok=True)
         recipe.write_text(yaml.safe_dump(recipe_of(method, factor)), encoding="utf-8")
@@ -144,7 +143,6 @@ class Comparison:
             *(f"data.collages.photographs={self.data}/photos", f"data.collages.things={self.data}/coco133/train"),
             *("data.collages.thing_classes=80", *["task.head.reads=decoder"] * (row == "croco")),
         ]
-        console.say(f"{folder}: finetuning")
         train_once(folder, ["flow", "flow_dino_s16", *overrides])
 
         estimator = Resized(NetworkFlow(MidwayNetwork.from_pretrained(folder / "export"), name=row), SIDE)

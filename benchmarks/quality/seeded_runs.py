@@ -15,6 +15,7 @@ from typing import Any
 
 from rich.table import Table
 
+from midway_hub._utils import console
 from midway_hub.media.files import write_text
 
 FIRST = 10_000  # held-out worlds that are not measured on during training
@@ -51,6 +52,7 @@ def train_once(run_dir: Path, arguments: Sequence[str]) -> None:
     """Train in a process of its own, or take the run as it is if it is there."""
     if (run_dir / "export").is_dir():
         return
+    console.say(f"{run_dir}: training; its progress is in log.txt")
     run_dir.mkdir(parents=True, exist_ok=True)
     with (run_dir / "log.txt").open("a", encoding="utf-8") as log:
         subprocess.run(
