@@ -68,7 +68,9 @@ def make_clip(path: Path, seconds: float) -> Path:
     with av.open(str(path), "w") as container:
         options = {"preset": "fast", "crf": "23", "x264-params": f"keyint={KEY_FRAMES}:min-keyint=25:scenecut=0"}
         stream = container.add_stream("libx264", rate=30, options=options)
-        stream.height, stream.width, stream.pix_fmt = 720, 1280, "yuv420p"  # the encoder resizes the frames
+        context = stream.codec_context
+        context.height, context.width = 720, 1280  # the encoder resizes the frames
+        context.pix_fmt = "yuv420p"
         for time_, place in enumerate(islice(cycle(order), round(30 * seconds))):
             frame = av.VideoFrame.from_ndarray(frames[place], format="rgb24")
             frame.pts, frame.time_base = time_, Fraction(1, 30)

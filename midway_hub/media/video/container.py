@@ -371,6 +371,13 @@ def _best_stream(container: InputContainer) -> VideoStream:
     return next((s for s in streams if best is not None and s.index == best.index), streams[0])
 
 
+def _describe_stream(stream: VideoStream) -> str:
+    context = stream.codec_context
+    return (
+        f"{stream.index} (unknown codec)" if context is None else f"{stream.index} ({context.width}x{context.height})"
+    )
+
+
 def _pick_stream(container: InputContainer, stream: int | None, path: Path) -> VideoStream:
     if container.format.name == "tty":
         raise VideoError(f"{path}: cannot be opened as a video: it is a text file")
@@ -383,7 +390,7 @@ def _pick_stream(container: InputContainer, stream: int | None, path: Path) -> V
     else:
         video = next((s for s in streams if s.index == stream), None)
         if video is None:
-            known = ", ".join(f"{s.index} ({s.width}x{s.height})" for s in streams)
+            known = ", ".join(map(_describe_stream, streams))
             raise VideoError(f"{path}: stream {stream} is not a video stream; the video streams are {known}")
     if video.codec_context is None:
         raise VideoError(

@@ -170,8 +170,9 @@ def _stream(container: Any, rate: Fraction, crf: int, shape: tuple[int, ...], *,
     if codec == CODEC and not even:
         options["bf"] = "0"  # frames stored out of order make FFmpeg write a duration that is too short
     stream = _added(container, codec, rate, options)
-    stream.height, stream.width, stream.pix_fmt = shape[0] + shape[0] % 2, shape[1] + shape[1] % 2, "yuv420p"
     context = stream.codec_context
+    context.height, context.width = (side + side % 2 for side in shape[:2])
+    context.pix_fmt = "yuv420p"
     context.time_base = 1 / rate if even else _uneven_clock(rate)
     context.colorspace = context.color_primaries = context.color_trc = BT709
     context.color_range = ColorRange.MPEG
@@ -180,8 +181,10 @@ def _stream(container: Any, rate: Fraction, crf: int, shape: tuple[int, ...], *,
 
 def _gif_stream(container: Any, rate: Fraction, shape: tuple[int, ...]) -> Any:
     stream = _added(container, CODECS[".gif"], rate, {})
-    stream.height, stream.width, stream.pix_fmt = shape[0], shape[1], "pal8"
-    stream.codec_context.time_base = Fraction(1, GIF_CLOCK)
+    context = stream.codec_context
+    context.height, context.width = shape[:2]
+    context.pix_fmt = "pal8"
+    context.time_base = Fraction(1, GIF_CLOCK)
     return stream
 
 

@@ -314,10 +314,11 @@ def _add_stream(container: Any, size: tuple[int, int], settings: layout.PackSett
         "x264-params": f"keyint={settings.gop}:min-keyint={settings.gop}:scenecut=0:open-gop=0:bframes=0",
     }
     stream = container.add_stream("libx264", rate=30, options=options)
-    stream.width, stream.height = size
-    stream.pix_fmt = "yuv420p"
-    stream.time_base = stream.codec_context.time_base = _TIME_BASE
-    stream.codec_context.thread_count = 1
+    context = stream.codec_context
+    context.width, context.height = size
+    context.pix_fmt = "yuv420p"
+    stream.time_base = context.time_base = _TIME_BASE
+    context.thread_count = 1
     return stream
 
 
