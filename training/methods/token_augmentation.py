@@ -57,8 +57,12 @@ def shift_frames(frames: Tensor, margin: int, patch_size: int) -> Tensor:
     Unlike shifted windows of tokens, these give an encoder that trains no way to tell the shift by positions.
     """
     height, width = (side - margin for side in frames.shape[-2:])
-    corners = (patch_size * torch.randint(margin // patch_size + 1, (len(frames), 2), device="cpu")).tolist()
-    return torch.stack([frame[:, y : y + height, x : x + width] for frame, (y, x) in zip(frames, corners, strict=True)])
+    windows = frames.unfold(2, height, patch_size).unfold(3, width, patch_size)  # (B, 3, rows, columns, h, w)
+
+    # The offsets stay tensors, because torch.compile would compile again for other Python numbers.
+    offsets = torch.randint(margin // patch_size + 1, (len(frames), 2), device="cpu")
+    rows, columns = to_device(offsets, frames.device).unbind(1)
+    return windows[torch.arange(len(frames), device=frames.device), :, rows, columns]
 
 
 def _rearrange(indices: Tensor, grid: Grid, settings: TokenAugmentation) -> tuple[Tensor, Grid]:

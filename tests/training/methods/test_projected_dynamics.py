@@ -10,7 +10,7 @@ from midway_hub.models.dynamics.projected import FeatureProjection
 from midway_hub.training.methods import make_method
 from midway_hub.training.methods.latent_dynamics import WholeFrameViews
 from midway_hub.training.methods.projected_dynamics import fit_projection
-from midway_hub.training.methods.token_augmentation import TokenAugmentation, augment_tokens
+from midway_hub.training.methods.token_augmentation import TokenAugmentation, augment_tokens, shift_frames
 
 
 def test_projection_ignores_positions():
@@ -20,6 +20,16 @@ def test_projection_ignores_positions():
     expected = torch.tensor([[0, 0, 1 / 3, 0, 0, 0], [0, 0, 0, 0, 1 / 2, 0]])
     torch.testing.assert_close(projection.weight.abs(), expected, atol=0.03, rtol=0)
     assert projection(tokens, (4, 4)).mean(0).abs().max() < 0.3
+
+
+def test_shifted_frames_compile_as_one_graph():
+    torch.manual_seed(0)
+    frame = torch.arange(3 * 10 * 12).view(3, 10, 12)
+    windows = torch.compile(shift_frames, backend="eager", fullgraph=True)(frame.expand(100, -1, -1, -1), 4, 2)
+
+    corners = [divmod(int(window[0, 0, 0]), 12) for window in windows]
+    assert set(corners) == {(top, left) for top in (0, 2, 4) for left in (0, 2, 4)}
+    assert torch.equal(windows, torch.stack([frame[:, top : top + 6, left : left + 8] for top, left in corners]))
 
 
 def test_constant_features_stay_finite():
