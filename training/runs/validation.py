@@ -32,6 +32,7 @@ from midway_hub.training.evaluation.learning import (
 from midway_hub.training.evaluation.pretraining import held_out_pairs
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, WholeFrameViews
+from midway_hub.training.methods.midway import MidwaySettings
 from midway_hub.training.report.learning import draw_learning
 from midway_hub.training.runs.pretraining_config import RunConfig
 
@@ -119,6 +120,8 @@ class Validation:
 
         # Loaded weights start their warm-up when the new ones have had theirs
         warmup_steps = self._method.continued.alone + self._method.warmup_steps
+        if isinstance(self._config.method, MidwaySettings):  # until then, the dynamics have seen no real motion
+            warmup_steps = max(warmup_steps, self._config.method.shift_only_steps)
         warmed_up = step >= max(WARMUP_MULTIPLE * warmup_steps, self._config.validation.every_steps, 1)
 
         description, _ = self._pairs
