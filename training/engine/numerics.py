@@ -1,4 +1,4 @@
-"""Set and restore torch's process-wide flags for TF32, attention kernels and deterministic algorithms."""
+"""Set and restore torch's process-wide flags for TF32 and deterministic algorithms."""
 
 import os
 from collections.abc import Iterator
@@ -11,15 +11,11 @@ from midway_hub.training.engine.settings import EngineSettings
 
 
 def configure_numerics(settings: EngineSettings, accelerator: str) -> None:
-    """Apply `engine.tf32`, `engine.fused_attention` and `engine.deterministic` to this process."""
+    """Apply `engine.tf32` and `engine.deterministic` to this process."""
     # Lightning Fabric reads torch's legacy flag, which raises if only the newer `fp32_precision` was set.
     tf32_already_set = getattr(torch.backends.cuda.matmul, "fp32_precision", None) == "tf32"
     if accelerator == "cuda" and (settings.tf32 or tf32_already_set):
         torch.backends.cuda.matmul.allow_tf32 = True
-
-    if not settings.fused_attention:  # despite their module, these flags also apply to the CPU
-        _enable_fused_attention(flash=False, efficient=False, cudnn=False)
-        torch.backends.cuda.allow_fp16_bf16_reduction_math_sdp(True)
 
     if settings.deterministic:
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
@@ -39,14 +35,12 @@ def preserved_numerics() -> Iterator[None]:
     flash = cuda.flash_sdp_enabled()
     efficient = cuda.mem_efficient_sdp_enabled()
     cudnn = cuda.cudnn_sdp_enabled()
-    half_precision_attention = cuda.fp16_bf16_reduction_math_sdp_allowed()
     try:
         with preserved_matmul_precision():
             yield
     finally:
         torch.use_deterministic_algorithms(deterministic, warn_only=warn_only)
         _enable_fused_attention(flash=flash, efficient=efficient, cudnn=cudnn)
-        cuda.allow_fp16_bf16_reduction_math_sdp(half_precision_attention)
 
 
 @contextmanager

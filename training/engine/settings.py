@@ -40,10 +40,6 @@ class EngineSettings(Settings):
     """Compute float32 matrix products in TF32 on the tensor cores of NVIDIA GPUs (Ampere and later). false leaves
     torch's setting unchanged: by default only convolutions use TF32."""
 
-    fused_attention: bool = True
-    """Use torch's fused attention kernels. false computes attention by matrix products in the run's precision. That
-    needs more memory, but is faster in bf16 on a CPU, for up to a few hundred tokens."""
-
     accumulate: PositiveInt = 1
     """Gradient accumulation: micro-batches per optimizer step and process. Equivalent to one large batch, except that
     drop path, dropout and BatchNorm statistics (in UperNet) are per micro-batch.

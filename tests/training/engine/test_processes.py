@@ -139,19 +139,6 @@ def test_numerics_flags_are_restored(monkeypatch):
     assert switches() == (False, False, True)
 
 
-def test_unfused_attention_on_the_cpu():
-    heads = torch.randn(2, 2, 16, 8, generator=torch.Generator().manual_seed(0)).bfloat16().requires_grad_()
-    with preserved_numerics():
-        configure_numerics(EngineSettings(fused_attention=False), "cpu")
-        unfused = nn.functional.scaled_dot_product_attention(heads, heads, heads)
-        assert torch.backends.cuda.fp16_bf16_reduction_math_sdp_allowed()
-    fused = nn.functional.scaled_dot_product_attention(heads, heads, heads)
-
-    assert not torch.backends.cuda.fp16_bf16_reduction_math_sdp_allowed()
-    assert ["Flash" in each.grad_fn.name() for each in (unfused, fused)] == [False, True]
-    torch.testing.assert_close(unfused, fused, rtol=0, atol=0.05)
-
-
 @new_switch
 @pytest.mark.parametrize("backend", [torch.backends, torch.backends.cuda.matmul], ids=["all", "cuda"])
 def test_fp32_precision_is_preserved(backend):
