@@ -159,13 +159,14 @@ def read_headers(paths: Sequence[str], settings: PackSettings) -> tuple[list[Hea
 def _read_header(path: str, settings: PackSettings) -> Header:
     with open_container(Path(path)) as container:
         video = container.streams.best("video")
-        if video is None or not video.width or not video.height:
+        context = None if video is None else video.codec_context
+        if video is None or context is None or not context.width or not context.height:
             raise VideoError(f"{path}: has no video stream")
         fps = float(video.average_rate or 25)
         num_frames = video.frames or round((container.duration or 0) / 1e6 * fps)
-        width, height = packed_size(video.width, video.height, settings)
+        width, height = packed_size(context.width, context.height, settings)
         kept = frames_to_keep(np.arange(num_frames) / fps, settings).size
-        return Header(path=path, pixels=video.width * video.height, kept=kept, stored_pixels=width * height)
+        return Header(path=path, pixels=context.width * context.height, kept=kept, stored_pixels=width * height)
 
 
 class _Sample(NamedTuple):
