@@ -147,7 +147,9 @@ def test_readers_agree_on_colours(sample_videos, name):
     for clip in ("udacity_highway_720p.mp4", "pattern_h264_10bit.mp4", "pancake.mkv", "rotation_90.mov"):
         with open_clip(sample_videos, clip) as ours, open_clip(sample_videos, clip, reader=name) as theirs:
             difference = ours.get_frames([1]).astype(int) - theirs.get_frames([1])
-            assert np.abs(difference).mean() < 2, clip
+            # Versions of FFmpeg upsample the chroma differently, which shows only at sharp edges between colours.
+            assert np.median(np.abs(difference).max(-1)) <= 2, clip
+            assert np.abs(difference).mean() < (4 if "pattern" in clip else 2), clip
 
 
 def test_the_automatic_choice_reports_damage(sample_videos):
