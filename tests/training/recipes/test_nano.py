@@ -18,7 +18,8 @@ from midway_hub.training.__main__ import app
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.evaluation.learning import ERROR, SPREAD, TRANSFER, find_failures, shows_learning
 from midway_hub.training.report.record import read_run
-from midway_hub.training.runs.pretraining import Pretraining
+from midway_hub.training.runs.pretraining import Pretraining, build_parts
+from midway_hub.training.runs.validation import Validation
 
 QUICK = ("data.visits_per_step=2", "method.shift_only_steps=1", "steps=3", "engine.checkpoint_every_steps=2")
 
@@ -84,6 +85,24 @@ def test_nano_from_dino_trains_the_last_four_blocks():
     ]
     assert max(changes[:8]) == 0
     assert min(changes[8:]) > 1e-5
+
+
+@pytest.mark.slow
+def test_nano_long_exports_two_levels():
+    Pretraining(Pretraining.load("nano_long", ["data.path=clip.mp4", *QUICK]), Path("run")).run()
+
+    motion = MidwayNetwork.from_pretrained("./run/export").infer_motion(*torch.randn(2, 1, 3, 96, 96))
+    assert motion.levels == (2, 1)
+    assert all(latents.isfinite().all() for latents in motion.latents)
+    assert "after training" in Path("run/report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.whole
+def test_shift_only_steps_count_as_warmup(tmp_path):
+    config = Pretraining.load("nano", ["data.path=clip.mp4"])
+    validation = Validation(config, build_parts(config).method, tmp_path, None)
+    metrics = {ERROR: 0.986, SPREAD: 0.978, TRANSFER: 0.344}  # of a healthy run on fixed cameras, at step 500
+    assert [[*validation.review(step, metrics).warnings] for step in (500, 1000)] == [[], ["copying"]]
 
 
 def test_only_other_weights_replace_the_architecture():
