@@ -39,7 +39,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from relatives_on_video import ROWS, Comparison
+from relatives_on_video import LONG_RECIPE, ROWS, Comparison
 from rich.console import Console
 from rich.table import Table
 from seeded_runs import FIRST, ONE_THREAD, Numbers, Results, train_all, train_once
@@ -261,7 +261,7 @@ def main() -> None:
     parser.add_argument("--table", action="store_true", help="print what is there, and train nothing")
     parser.add_argument("--videos", type=Path, help="pretrain on these, at the size of nano")
     parser.add_argument("--data", type=Path, default=Path("data"), help="with --videos: the benchmark subsets")
-    parser.add_argument("--rows", nargs="+", default=ROWS, choices=ROWS, help="with --videos")
+    parser.add_argument("--rows", nargs="+", default=ROWS, choices=(*ROWS, LONG_RECIPE), help="with --videos")
     for name in ("--measure", "--untrained"):
         parser.add_argument(name, type=Path, help=argparse.SUPPRESS)
     parser.add_argument("--steps-of", help=argparse.SUPPRESS)

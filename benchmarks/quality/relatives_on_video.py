@@ -3,6 +3,9 @@
 Every method gets the encoder, videos, pairs and optimizer of that recipe. A baseline gets the best of three learning
 rates, chosen with the first seed by the score that it is made for. Flow is finetuned with a narrow DPT head, which
 reads Midway's dynamics, CroCo's decoder, or else new dynamics that start as those of `nano` do.
+
+The row `nano_long` is that recipe, which is larger. It is finetuned and scored on frames that are as much larger as its
+own, and runs only if `--rows` names it.
 """
 
 from collections.abc import Sequence
@@ -18,7 +21,7 @@ from flow_finetuning import GAPS, errors_of
 from seeded_runs import Numbers, Results, train_once
 from segmentation import LinearProbe, occurring_miou
 
-from midway_hub import MidwayNetwork
+from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub._utils import console
 from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.evaluation.flow import NetworkFlow, Resized, ZeroMotion
@@ -29,16 +32,19 @@ from midway_hub.training.runs.pretraining import build_parts
 from midway_hub.training.runs.pretraining_config import load_config
 
 RECIPE = "nano"
+LONG_RECIPE = "nano_long"
 ROWS = ("untrained", "midway", "midway_encoder", "dino", "croco")
 FACTORS = (0.1, 0.3, 1, 3)  # multiples of the recipe's learning rate, of which a baseline tries three
 FLOW_COLUMNS = (*(f"DAVIS, gap {gap}" for gap in GAPS), "pairs")
-SIDE = 104  # short side in pixels of the frames that are scored, so that objects are as large as in training
+CROP = 0.6  # side of a training crop, as a fraction of the short side of a frame
 PROBE = {"penalty": 1e-4, "lr": 0.1}  # the defaults suit wide, pretrained features, and underfit these
 WHITENING_STEPS = 10  # batches on which the projection of new dynamics is fitted
 FINETUNING = (  # overrides of `flow_dino_s16`; all weights are trained, as in the paper
-    *("start.freeze_encoder=false", "data.batch_size=4", "data.collages.size=[64,64]"),
-    *("data.collages.displacement=[4,32]", "data.collages.radius=[8,28]", "task.optimization.body_scale=0.25"),
+    "start.freeze_encoder=false",
+    "data.batch_size=4",
+    "task.optimization.body_scale=0.25",
 )
+COLLAGES = {"size": (1, 1), "displacement": (1 / 16, 1 / 2), "radius": (1 / 8, 7 / 16)}  # fractions of the image size
 
 
 @dataclass(frozen=True)
@@ -114,7 +120,8 @@ class Comparison:
             return self.with_new_dynamics(None, seed, folder / "export")
         recipe = self.out / f"{method}_{factor:g}.yaml"
         self.out.mkdir(parents=True, exist_ok=True)
-        recipe.write_text(yaml.safe_dump(recipe_of(method, factor)), encoding="utf-8")
+        settings = read_recipe(row) if row == LONG_RECIPE else recipe_of(method, factor)
+        recipe.write_text(yaml.safe_dump(settings), encoding="utf-8")
         train_once(folder, ["pretrain", str(recipe), f"data.path={self.videos}", f"seed={seed}"])
         return folder / "export"
 
@@ -138,14 +145,18 @@ class Comparison:
         folder = export.parent / f"flow_{row}_{self.flow_steps}"
         if row in ("dino", "midway_encoder"):
             export = self.with_new_dynamics(export, seed, export.with_name("new_dynamics"))
+        config = MidwayNetwork.from_pretrained(export).config
+        lengths = {key: [round(config.image_size * each) for each in fractions] for key, fractions in COLLAGES.items()}
         overrides = [
+            *(f"data.collages.{key}={pixels}" for key, pixels in lengths.items()),
             *(*FINETUNING, f"start.weights={export}", f"seed={seed}", f"steps={self.flow_steps}"),
             *(f"data.collages.photographs={self.data}/photos", f"data.collages.things={self.data}/coco133/train"),
             *("data.collages.thing_classes=80", *["task.head.reads=decoder"] * (row == "croco")),
         ]
         train_once(folder, ["flow", "flow_dino_s16", *overrides])
 
-        estimator = Resized(NetworkFlow(MidwayNetwork.from_pretrained(folder / "export"), name=row), SIDE)
+        net = MidwayNetwork.from_pretrained(folder / "export")
+        estimator = Resized(NetworkFlow(net, name=row), short_side(config))
         score = partial(errors_of, pairs=self.data / "flow", davis=self.data / "davis32")
         return np.divide(score(estimator, out=folder / "scores"), score(ZeroMotion(), out=self.out / "no_motion"))
 
@@ -166,13 +177,18 @@ def recipe_of(method: str, factor: float) -> dict:
     return recipe
 
 
+def short_side(config: MidwayConfig) -> int:
+    """Return the short side in pixels at which a frame is scored, so that objects are as large as in training."""
+    return config.patch_size * round(config.grid_size / CROP)
+
+
 def probe_miou(net: MidwayNetwork, camvid: Path) -> float:
     """Fit the linear probe of segmentation.py to CamVid's training frames, and return its mIoU on the others."""
     train, validation = (
         build_segmentation_dataset("folder", camvid / split, classes="camvid", ignore=(11,))
         for split in ("train_small", "val")
     )
-    processor = net.image_processor.with_short_side(SIDE)
+    processor = net.image_processor.with_short_side(short_side(net.config))
     count = processor(train[0].image)["pixel_values"][0, 0].numel() // net.patch_size**2
     patches = [LinearProbe.patches(net, train[index], len(train.classes), count) for index in range(len(train))]
     probe = LinearProbe(patches, **PROBE)
