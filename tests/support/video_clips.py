@@ -80,6 +80,22 @@ def write_clip(
     return path
 
 
+def write_song(path: Path, *, cover: bool) -> Path:
+    """Write a moment of silence without a video, and optionally a cover picture."""
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream("aac", rate=16000)
+        if cover:
+            picture = container.add_stream("mjpeg", rate=1)
+            picture.width, picture.height, picture.pix_fmt = 64, 64, "yuvj420p"
+            picture.disposition = av.stream.Disposition.attached_pic.value
+            container.mux(picture.encode(av.VideoFrame(64, 64, "yuvj420p")))
+        sound = av.AudioFrame.from_ndarray(np.zeros((1, 4096), np.float32), format="fltp", layout="mono")
+        sound.rate = 16000
+        container.mux(stream.encode(sound))
+        container.mux(stream.encode(None))
+    return path
+
+
 def trimmed_copy(source: Path, target: Path, first: int, rate: int = 30) -> Path:
     """Copy packets without re-encoding so that an edit list hides what comes before a frame."""
     with av.open(str(source)) as given, av.open(str(target), "w") as made:

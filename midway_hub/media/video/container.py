@@ -267,7 +267,7 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
     """
     _check_file(path)
     with open_container(path) as container:
-        video = _pick_stream(container, stream, path)
+        video = pick_stream(container, stream, path)
         if container.format.name.endswith(_PICTURES):
             still = index_still(path, packets=_count_packets(path, video.index))
             if still is not None:
@@ -378,7 +378,12 @@ def _describe_stream(stream: VideoStream) -> str:
     )
 
 
-def _pick_stream(container: InputContainer, stream: int | None, path: Path) -> VideoStream:
+def pick_stream(container: InputContainer, stream: int | None, path: Path) -> VideoStream:
+    """Return the video stream with this index, or the default one. A cover picture does not count as a video.
+
+    Raises:
+        VideoError: The file at `path` has no such stream, or its codec cannot be decoded.
+    """
     if container.format.name == "tty":
         raise VideoError(f"{path}: cannot be opened as a video: it is a text file")
     streams = _video_streams(container)

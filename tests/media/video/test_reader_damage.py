@@ -8,7 +8,7 @@ from pathlib import Path
 import av
 import numpy as np
 import pytest
-from video_clips import number_of, packet_places, trimmed_copy, write_clip
+from video_clips import number_of, packet_places, trimmed_copy, write_clip, write_song
 
 from midway_hub.media.video import FrameReader, VideoError, open_video
 
@@ -244,18 +244,7 @@ def test_an_empty_folder_is_no_video(tmp_path):
 
 @pytest.mark.parametrize("cover", [False, True], ids=["no cover", "a cover picture"])
 def test_sound_is_no_video(tmp_path, cover):
-    path = tmp_path / "song.mp4"
-    with av.open(str(path), "w") as container:
-        stream = container.add_stream("aac", rate=16000)
-        if cover:
-            picture = container.add_stream("mjpeg", rate=1)
-            picture.width, picture.height, picture.pix_fmt = 64, 64, "yuvj420p"
-            picture.disposition = av.stream.Disposition.attached_pic.value
-            container.mux(picture.encode(av.VideoFrame(64, 64, "yuvj420p")))
-        sound = av.AudioFrame.from_ndarray(np.zeros((1, 4096), np.float32), format="fltp", layout="mono")
-        sound.rate = 16000
-        container.mux(stream.encode(sound))
-        container.mux(stream.encode(None))
+    path = write_song(tmp_path / "song.mp4", cover=cover)
     with pytest.raises(VideoError, match=r"no video stream found \(streams: audio"):
         open_video(path)
 

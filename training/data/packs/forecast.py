@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from midway_hub.media.video import VideoError, open_video
-from midway_hub.media.video.container import open_container
+from midway_hub.media.video.container import open_container, pick_stream
 from midway_hub.training.data.packs.forms import WRITERS, decode_resized, key_interval, read_frame
 from midway_hub.training.data.packs.layout import PackError, PackFolder, PackSettings, frames_to_keep, packed_size
 
@@ -158,10 +158,10 @@ def read_headers(paths: Sequence[str], settings: PackSettings) -> tuple[list[Hea
 
 def _read_header(path: str, settings: PackSettings) -> Header:
     with open_container(Path(path)) as container:
-        video = container.streams.best("video")
-        context = None if video is None else video.codec_context
-        if video is None or context is None or not context.width or not context.height:
-            raise VideoError(f"{path}: has no video stream")
+        video = pick_stream(container, None, Path(path))
+        context = video.codec_context
+        if not context.width or not context.height:
+            raise VideoError(f"{path}: its header gives no frame size; check that it plays")
         fps = float(video.average_rate or 25)
         num_frames = video.frames or round((container.duration or 0) / 1e6 * fps)
         width, height = packed_size(context.width, context.height, settings)

@@ -10,12 +10,13 @@ import pytest
 from pack_clips import write_clips
 from PIL import Image
 from pydantic import ValidationError
-from video_clips import number_of
+from video_clips import number_of, write_song
 
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.packs import PackError, PackSettings, PackSource, forecast, pack
+from midway_hub.training.data.packs.forecast import read_headers
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
 
@@ -192,6 +193,14 @@ def test_forecast_matches_pack_size(clips, packs, tmp_path, form):
     assert not (tmp_path / "new").exists()
     assert "4 videos" in expected.text
     assert "pairs per second" in expected.text
+
+
+def test_a_song_with_a_cover_is_not_counted_as_a_video(tmp_path):
+    song = str(write_song(tmp_path / "song.mp4", cover=True))
+    headers, errors = read_headers([song, str(sample_clip())], PackSettings())
+    assert [header.path for header in headers] == [str(sample_clip())]
+    assert len(errors) == 1
+    assert song in errors[0]
 
 
 @pytest.mark.slow
