@@ -145,7 +145,7 @@ class Comparison:
         folder = export.parent / f"flow_{row}_{self.flow_steps}"
         if row in ("dino", "midway_encoder"):
             export = self.with_new_dynamics(export, seed, export.with_name("new_dynamics"))
-        config = MidwayNetwork.from_pretrained(export).config
+        config = MidwayConfig.from_pretrained(export)
         lengths = {key: [round(config.image_size * each) for each in fractions] for key, fractions in COLLAGES.items()}
         overrides = [
             *(f"data.collages.{key}={pixels}" for key, pixels in lengths.items()),
