@@ -31,6 +31,15 @@ def check_places(inputs: Iterable[str | Path], outputs: Iterable[str | Path | No
         written.add(path.resolve())
 
 
+def refuse_existing(paths: Iterable[Path]) -> None:
+    """Raise a FileExistsError if a folder that a command has not used before has files that it would replace."""
+    if existing := [str(path) for path in paths if path.exists()]:
+        raise FileExistsError(
+            f"this command would replace {some_of(existing)}, which it has no record of writing; move them elsewhere, "
+            "or choose another folder"
+        )
+
+
 def output_suffix(path: str | os.PathLike[str]) -> str:
     """Return the extension of an output in lower case; it is empty for a folder, such as `run_0.5` or `run.old/`."""
     out = Path(path).expanduser()

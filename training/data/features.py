@@ -28,6 +28,7 @@ import torch.nn.functional as F
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from midway_hub._utils.deletion import delete_files
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity
 from midway_hub.inference.feature_files import Spool, StorageError, remove_leftovers
 from midway_hub.media.files import fitting, no_empty_folder, read_json
@@ -158,15 +159,29 @@ def shard_path(folder: Path, video: str, number: int, count: int) -> Path:
     return base.with_name(fitting(base.name, f"-{number + 1:05}-of-{count:05}.safetensors", folder))
 
 
-def find_complete_shards(folder: Path, videos: Sequence[str]) -> dict[str, list[Path]]:
-    """Return the shards of each video, omitting the videos for which any shard is missing."""
-    # List the shards on disk, without temporary files
+def _list_shards(folder: Path) -> tuple[set[str], set[int]]:
+    """Return the relative paths of the shards on disk, and the numbers of shards per video that their names give."""
     paths = (path.relative_to(folder) for path in folder.rglob("*.safetensors"))
     existing = {str(path) for path in paths if not any(part.startswith(".midway-hub") for part in path.parts)}
-
-    # A video's number of shards is not recorded, so try each count that occurs in a file name
     matches = (re.search(r"-of-(\d{5})\.", name) for name in existing)
-    counts = {int(match[1]) for match in matches if match}
+    return existing, {int(match[1]) for match in matches if match}
+
+
+def delete_features(folder: Path) -> None:
+    """Delete the metadata of a cache, and the shards of the videos that it lists. Any other file stays."""
+    if not (folder / METADATA_FILE).is_file():
+        return
+    _, videos = read_metadata(folder)
+    _, counts = _list_shards(folder)
+    shards = [shard_path(folder, name, number, count) for name in videos for count in counts for number in range(count)]
+    remove_leftovers(folder)
+    delete_files(folder, [*shards, folder / METADATA_FILE])
+
+
+def find_complete_shards(folder: Path, videos: Sequence[str]) -> dict[str, list[Path]]:
+    """Return the shards of each video, omitting the videos for which any shard is missing."""
+    # A video's number of shards is not recorded, so try each count that occurs in a file name
+    existing, counts = _list_shards(folder)
     complete = {}
     for video in videos:
         for count in counts:

@@ -1,8 +1,7 @@
 """The features or the frames of a run's videos, cached in its directory."""
 
 import logging
-import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -12,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._utils.deletion import delete_files
 from midway_hub._utils.progress import told
 from midway_hub.media.files import read_json, write_json
 from midway_hub.media.video import VideoError
@@ -216,18 +216,21 @@ def _record_footage(config: RunConfig, videos: Sequence[tuple[str, str]], run_di
         record = {**asdict(footage), "videos_hash": hash_files(videos)}
         if config.frame_cache is not None:
             record["short_side"] = config.frame_cache.short_side
-        if stored not in (None, record):
-            _delete_caches(run_dir)
+        if stored is not None and stored != record:
+            _delete_caches(run_dir, read_footage(run_dir).frames, has_features="short_side" not in stored)
     run_dir.mkdir(parents=True, exist_ok=True)
     write_json(file, record)
 
 
-def _delete_caches(run_dir: Path) -> None:
+def _delete_caches(run_dir: Path, videos: Iterable[str], *, has_features: bool) -> None:
+    """Delete what an earlier start cached for its videos. The folders may also contain files of the user's."""
     lock = Lock(run_dir / LOCK)  # a job that has not saved a checkpoint yet may be reading them
     lock.acquire()
     try:
-        for name in (FEATURES, DECODED):
-            shutil.rmtree(run_dir / name, ignore_errors=True)
+        if has_features:
+            features.delete_features(run_dir / FEATURES)
+        else:
+            delete_files(run_dir / DECODED, (file_of(run_dir / DECODED, name) for name in videos))
     finally:
         lock.release()
 

@@ -227,6 +227,11 @@ class Correspondences(NamedTuple):
     trusted: list[np.ndarray]  # per gap, (2, T - gap, H, W) bool: the reliable pixels
 
 
+def flow_files(folder: Path, gap: int) -> tuple[Path, Path]:
+    """Return the files in which `pairwise_flows` caches the flow of one gap, and its mask."""
+    return folder / f"{gap:04d}_flow.npy", folder / f"{gap:04d}_trusted.npy"
+
+
 def pairwise_flows(
     frames: Tensor,
     flow_of: FlowFunction,
@@ -252,8 +257,7 @@ def pairwise_flows(
     correspondences = Correspondences([], [])
     for gap in range(1, reach + 1):
         progress("computing pairwise flow", gap - 1, reach)
-        flow_path = folder / f"{gap:04d}_flow.npy"
-        mask_path = folder / f"{gap:04d}_trusted.npy"
+        flow_path, mask_path = flow_files(folder, gap)
         if not mask_path.is_file():  # the mask is written last
             previous = correspondences.flows[-1] if correspondences.flows else None
             bidirectional = _estimate_flows(frames, flow_of, gap, previous)

@@ -3,7 +3,6 @@
 import contextlib
 import hashlib
 import math
-import shutil
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import islice
@@ -16,6 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.console import stop_signals
+from midway_hub._utils.deletion import delete_files
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, claim, network_identity, settings_changes
 from midway_hub.experimental.fitting import field as fields
@@ -31,7 +31,7 @@ from midway_hub.experimental.fitting.field import (
 )
 from midway_hub.media.clip import Reading, VideoClip, as_pixels
 from midway_hub.media.files import damaged, need_folder, read_json, whole_file
-from midway_hub.media.outputs import check_places
+from midway_hub.media.outputs import check_places, refuse_existing
 from midway_hub.media.video import as_uint8
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import FlowPeer
@@ -473,6 +473,10 @@ def fit_frames(
     }
     identity = {"network": network_identity(flow)} if isinstance(flow, MidwayNetwork) else {}
     request = {"settings": asdict(settings), **record, IDENTITY: identity}
+    max_gap = min(settings.reach or len(frames), len(frames) - 1)
+    cached_flow = [file for gap in range(1, max_gap + 1) for file in fields.flow_files(folder / FLOW, gap)]
+    if not (folder / RECORD).exists():
+        refuse_existing([folder / STATE, folder / WEIGHTS, folder / PREVIEW, *cached_flow])
     claim(folder / RECORD, request, advice=f"use the original options, or {REFIT_ADVICE}", compare=_fit_changes)
     summary = {
         "out": str(folder),
@@ -489,7 +493,7 @@ def fit_frames(
         pixels,
         _flow_function(flow),
         folder / FLOW,
-        reach=min(settings.reach or len(frames), len(frames) - 1),
+        reach=max_gap,
         within=settings.within,
         alike=_similarity_check(flow, settings.alike)
         if settings.alike is not None and isinstance(flow, MidwayNetwork)
@@ -519,8 +523,8 @@ def fit_frames(
     with whole_file(folder / WEIGHTS) as partial:
         save_file({name: value.detach().cpu().contiguous() for name, value in fit.field.state_dict().items()}, partial)
     (folder / STATE).unlink()  # far larger than the field
-    del fit  # it maps these files
-    shutil.rmtree(folder / FLOW, ignore_errors=True)
+    del fit, correspondences  # they map these files
+    delete_files(folder / FLOW, cached_flow)
     return summary
 
 
