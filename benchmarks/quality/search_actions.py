@@ -7,13 +7,13 @@ query; clips of its class from the same scene are left out. The score is the mea
 """
 
 import argparse
-import shutil
 import tempfile
 from pathlib import Path
 
 import numpy as np
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.deletion import delete_tree
 from midway_hub.media.files import read_json, write_json
 from midway_hub.retrieval.building import build_index
 from midway_hub.retrieval.index import PARTS, RECORD, MomentIndex
@@ -40,7 +40,7 @@ def compare(net: MidwayNetwork, videos: Path, folder: Path) -> str:
     record = read_json(folder / RECORD)
     record["request"].pop("descriptor", None)
     write_json(folder / RECORD, record)
-    shutil.rmtree(folder / PARTS)
+    delete_tree(folder / PARTS, own_root=folder)
     build_index(net, videos, folder)
     return f"new index {current:.0f}, mean latents {mean_average_precision(MomentIndex.open(folder)):.0f}"
 

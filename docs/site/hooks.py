@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.deletion import delete_tree
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = (
     *("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "docs/*.md", "docs/pictures/*"),
@@ -83,7 +85,7 @@ def on_config(config: Any) -> Any:
 
 def on_post_build(config: Any) -> None:
     """Delete the temporary folder."""
-    shutil.rmtree(config.docs_dir)
+    delete_tree(Path(config.docs_dir), own_root=Path(config.docs_dir))
 
 
 def _site_path(path: Path) -> str:

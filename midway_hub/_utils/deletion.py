@@ -10,8 +10,15 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-OWN_HIDDEN_NAME = re.compile(r"\..*\.partial|\..*\.[0-9a-f]{8}\.old|\.midway-hub-.+|\.parts", re.DOTALL)
-"""The folders of `whole_folder`, of a `Spool` and of an unfinished pack."""
+OWN_HIDDEN_NAME = re.compile(
+    r"""
+    \..*\.[0-9a-f]{8}\.(old|partial(\.[^.]*)?)  # of `whole_file` and `whole_folder`
+    | \.\w+\.partial                            # a checkpoint that is being saved or pruned
+    | \.midway-hub-.+                           # a `Spool`
+    | \.parts                                   # the unfinished files of a pack
+    """,
+    re.DOTALL | re.VERBOSE,
+)
 
 
 def delete_files(folder: Path, files: Iterable[Path]) -> None:

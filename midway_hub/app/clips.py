@@ -11,6 +11,7 @@ import av
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.progress import Progress
 from midway_hub.media.finding import kind_of
 from midway_hub.media.picture_files import read_picture
@@ -167,7 +168,7 @@ class Uploads:
             paths = [Path(shutil.move(file, kept / f"upload_{number}.bin")) for number, file in enumerate(files)]
             return self._clip(paths, [Path(file).name for file in files], progress)
         except BaseException:
-            shutil.rmtree(kept, ignore_errors=True)
+            delete_tree(kept, own_root=self.folder)
             raise
 
     @contextmanager
@@ -179,18 +180,18 @@ class Uploads:
         try:
             yield folder
         except BaseException:
-            shutil.rmtree(folder, ignore_errors=True)
+            delete_tree(folder, own_root=self.folder)
             raise
         for old in earlier:
-            shutil.rmtree(old, ignore_errors=True)
+            delete_tree(old, own_root=self.folder)
 
     def clear(self, *, keep: Path | None = None) -> None:
         """Delete all files, except the folder of the clip at `keep`."""
         for folder in self.folder.glob("*"):
             if keep is None or folder not in keep.parents:
-                shutil.rmtree(folder, ignore_errors=True)
+                delete_tree(folder, own_root=self.folder)
         if keep is None:
-            shutil.rmtree(self.folder, ignore_errors=True)
+            delete_tree(self.folder, own_root=self.folder)
 
     def _clip(self, paths: list[Path], names: list[str], progress: Progress) -> tuple[Clip, Path | None]:
         size = sum(path.stat().st_size for path in paths) / 1e6

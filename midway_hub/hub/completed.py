@@ -44,7 +44,6 @@ def install_completed(name: str, checkpoint: Path) -> Path:
     folder.parent.mkdir(parents=True, exist_ok=True)
     with whole_folder(folder) as partial:
         shutil.copytree(checkpoint, partial, dirs_exist_ok=True, copy_function=_share_weights)
-        shutil.rmtree(folder, ignore_errors=True)
     return folder
 
 

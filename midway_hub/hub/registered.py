@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -14,6 +13,7 @@ from huggingface_hub import HfFileMetadata, get_hf_file_metadata, hf_hub_url
 from huggingface_hub.utils import WeakFileLock
 
 from midway_hub._utils.caches import is_writable, temporary_cache
+from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.plugins import REINSTALL
 from midway_hub.hub.completed import own_repository
 from midway_hub.hub.connection import (
@@ -256,7 +256,7 @@ class Published:
                 raise CorruptWeightsError(f"{weights} has changed since it was converted.")
         except (CorruptWeightsError, WeightsNotFoundError) as error:
             forget_digest(weights, self.root)
-            shutil.rmtree(folder, ignore_errors=True)
+            delete_tree(folder, own_root=self.root if folder.is_relative_to(self.root) else temporary_cache())
             raise CorruptWeightsError(
                 f"{error} The damaged copy was removed from the cache; try again to repeat the conversion."
             ) from error

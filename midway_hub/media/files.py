@@ -14,6 +14,8 @@ from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import IO, Any
 
+from midway_hub._utils.deletion import OWN_HIDDEN_NAME, delete_tree
+
 IS_WINDOWS = os.name == "nt"  # where a file that is open or mapped cannot be replaced, renamed or deleted
 
 _seek_lock = threading.Lock()
@@ -151,6 +153,15 @@ def fitting(name: str, ending: str, folder: Path) -> str:
     return os.fsencode(stem)[:room].decode("utf-8", "ignore") + kept
 
 
+def relative_name(path: Path, folder: Path) -> str:
+    """Name a path relative to a folder, so that both can be moved together."""
+    with suppress(ValueError):
+        return path.relative_to(folder).as_posix()
+    with suppress(ValueError):  # they are on different drives
+        return Path(os.path.relpath(path.resolve(), folder.resolve())).as_posix()
+    return str(path.absolute())
+
+
 def _limit(folder: Path) -> int:
     """Bytes of the longest name in a folder."""
     try:
@@ -281,7 +292,7 @@ def whole_folder(path: Path) -> Iterator[Path]:
         if old.exists() and not path.exists():
             old.rename(path)
         for folder in (partial, old):
-            shutil.rmtree(folder, ignore_errors=True)
+            delete_tree(folder)
 
 
 def remove_partials(folder: Path, name: str = ".*", *, older_than: float | None = None) -> None:
@@ -290,9 +301,11 @@ def remove_partials(folder: Path, name: str = ".*", *, older_than: float | None 
     The caller owns the folder, or spares files of other writers by their age in seconds.
     """
     for path in folder.glob(f"{name}.partial*"):
+        if not OWN_HIDDEN_NAME.fullmatch(path.name):
+            continue
         with suppress(OSError):  # another process may have deleted it
             if older_than is None or time.time() - path.stat().st_mtime > older_than:
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
+                delete_tree(path) if path.is_dir() else path.unlink()
 
 
 def write_text(path: Path, text: str) -> None:

@@ -13,11 +13,11 @@ Checkpoints are written atomically, and old ones are deleted only after the new 
 
 import hashlib
 import io
+import itertools
 import json
 import logging
 import math
 import re
-import shutil
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -27,13 +27,16 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
+from midway_hub._utils.deletion import delete_tree
 from midway_hub.media.files import differences, read_json, remove_partials, whole_folder
+from midway_hub.media.finding import entries
 from midway_hub.models.states import without_published_weights
 from midway_hub.training.engine.protocol import Keep, Run
 from midway_hub.training.engine.settings import refuse_changes
 
 _log = logging.getLogger("midway_hub")
 _FOLDER_PATTERN = re.compile(r"step_(\d+)")
+_FILE_PATTERN = re.compile(r"(network|best|rank_\d+)\.safetensors|optimizer\.pt|(engine|manifest)\.json")
 MANIFEST = "manifest.json"
 BEST = "best.safetensors"
 
@@ -108,8 +111,12 @@ class Checkpoints:
         keep_last = self._run.engine.keep_last
         keep_every = self._run.engine.keep_every_steps
         for step in self.steps()[:-keep_last]:
-            if not (keep_every and step % keep_every == 0):
-                shutil.rmtree(self.path(step).rename(self.folder / f".step_{step}.partial"), ignore_errors=True)
+            if keep_every and step % keep_every == 0:
+                continue
+            if all(_FILE_PATTERN.fullmatch(entry.name) for entry in entries(self.path(step))):
+                delete_tree(self.path(step).rename(self.folder / f".step_{step}.partial"))
+            else:
+                _log.info("keeping %s, because files have been added to it", self.path(step))
 
     def find_last(self) -> tuple[int | None, list[str]]:
         """Find the newest intact checkpoint.
@@ -137,9 +144,8 @@ class Checkpoints:
 
             # The run will resume from this step, so move the newer checkpoints out of the way.
             for newer in [newer for newer in self.steps() if newer > step]:
-                damaged_path = self.path(newer).with_name(f"step_{newer}.damaged")
-                shutil.rmtree(damaged_path, ignore_errors=True)
-                self.path(newer).rename(damaged_path)
+                paths = (self.folder / f"step_{newer}.damaged{number or ''}" for number in itertools.count())
+                self.path(newer).rename(next(path for path in paths if not path.exists()))
             break
         else:
             step = None

@@ -6,12 +6,12 @@ folder, does its own share, and then the share of every rank that has left no ma
 
 import logging
 import os
-import shutil
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.launch import current_launch
 from midway_hub.inference.jobs.receipt_store import RECEIPTS, hashed_name
 
@@ -58,7 +58,7 @@ def ranks_to_do(folder: Path, work: str, rank: int, shares: int) -> Iterator[int
         (markers / f"ended-{rank}").touch()
         owners = {marker.read_text(encoding="ascii") for marker in markers.glob(".*")}
         if all((markers / f"ended-{owner}").exists() for owner in owners):
-            shutil.rmtree(markers, ignore_errors=True)
+            delete_tree(markers, own_root=folder / MARKERS)
             remove_markers(folder, spared_step=step)
 
 
@@ -67,7 +67,7 @@ def remove_markers(folder: Path, spared_step: str | None = None) -> None:
     with suppress(OSError):  # there are none, or the folders are still in use
         for markers in (folder / MARKERS).iterdir():
             if markers.name.partition("-")[0] != spared_step:
-                shutil.rmtree(markers, ignore_errors=True)
+                delete_tree(markers, own_root=folder / MARKERS)
         (folder / MARKERS).rmdir()
         (folder / RECEIPTS).rmdir()
 

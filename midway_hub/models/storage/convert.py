@@ -18,7 +18,7 @@ from torch import Tensor
 from midway_hub._utils.version import __version__
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.pickles import ConversionError, Inert, UnsafePickleError, load_checkpoint
-from midway_hub.hub.weight_files import CONFIG, CONVERSION, HEADS, PREPROCESSOR, WEIGHTS
+from midway_hub.hub.weight_files import CONFIG, CONVERSION, HEADS, PREPROCESSOR, WEIGHTS, is_weight_file
 from midway_hub.media.files import refuse_irregular, safetensors_header, shown, whole_file, whole_folder, write_json
 from midway_hub.models.storage import authors
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
@@ -366,8 +366,8 @@ def _check_destination(folder: Path, *, overwrite: bool) -> None:
 def _staged_folder(folder: Path, *, overwrite: bool) -> Iterator[Path]:
     """Yield a hidden folder next to `folder`, which replaces it if the block ends without an error.
 
-    Existing files, such as a README.md, are kept unless they are weights or the block writes them again. A killed run
-    leaves a folder `.NAME.*.partial`, which is never read and can be deleted.
+    Existing files, such as a README.md, are kept unless they are the checkpoint's weights or the block writes them
+    again. A killed run leaves a folder `.NAME.*.partial`, which is never read and can be deleted.
     """
     folder = Path(os.path.realpath(folder))
     _check_destination(folder, overwrite=overwrite)
@@ -375,7 +375,7 @@ def _staged_folder(folder: Path, *, overwrite: bool) -> Iterator[Path]:
         with whole_folder(folder) as staging:
             yield staging
             for path in folder.iterdir() if folder.is_dir() else ():
-                is_weights = path.name.endswith((".safetensors", ".safetensors.index.json"))
+                is_weights = is_weight_file(path.name) or path.name == HEADS
                 if not is_weights and not (staging / path.name).exists():
                     shutil.copy2(path, staging / path.name)
     except OSError as error:

@@ -163,7 +163,7 @@ class MidwayFlow(_FlowEstimator):
     def _estimate(self, first: Tensor, second: Tensor) -> Tensor:
         normalisation = self.network.image_processor.normalisation
         source, target = (normalise(frames.to(self.device), normalisation) for frames in (first, second))
-        return self.network.flow(source, target, updates=self.updates).flow
+        return self.network.flow(source, target, updates=self.updates, prefer_nearest=True).flow
 
     def fingerprint(self) -> dict[str, Any]:
         tile = self.network.flow_head.window()
@@ -240,6 +240,7 @@ class FilesFlow:
 RECORD_FILE = "provider.json"  # identifies the provider that a cache folder belongs to
 FORMAT_VERSION = 1  # increment whenever the files change
 SUFFIX = ".npz"
+ENTRY_GLOB = f"{'[0-9a-f]' * 2}/{'[0-9a-f]' * 62}{SUFFIX}"  # the folder may also contain files of the user's
 SCANS_PER_FILL = 64
 """A process scans the folder each time it has written 1/64 of the size limit. Only then does it see what other
 processes wrote, and it frees as much space as it may write before the next scan."""
@@ -362,5 +363,5 @@ class CachedFlow:
     def _evict(self) -> None:
         """Delete stale partial files, and evict old entries to make room for the writes until the next scan."""
         remove_partials(self.folder, "*/.*", older_than=STALE_PARTIAL_SECONDS)
-        delete_oldest(self.folder.glob(f"*/[!.]*{SUFFIX}"), self.limit_bytes - self.limit_bytes // SCANS_PER_FILL)
+        delete_oldest(self.folder.glob(ENTRY_GLOB), self.limit_bytes - self.limit_bytes // SCANS_PER_FILL)
         self._bytes_since_scan = 0

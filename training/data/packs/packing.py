@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import shutil
 import signal
 import time
 import traceback
@@ -21,6 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from filelock import FileLock, Timeout
 
+from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, settings_changes
 from midway_hub._utils.version import __version__
 from midway_hub.media.files import no_empty_folder
@@ -198,11 +198,11 @@ def _lock_folder(folder: PackFolder) -> Iterator[None]:
             folder.path.mkdir(parents=True, exist_ok=True)
             with FileLock(lock, timeout=0):
                 try:
-                    shutil.rmtree(folder.parts, ignore_errors=True)
+                    delete_tree(folder.parts)
                     folder.parts.mkdir()
                     yield
                 finally:
-                    shutil.rmtree(folder.parts, ignore_errors=True)
+                    delete_tree(folder.parts)
                     if [*folder.path.iterdir()] == [lock]:
                         with suppress(OSError):  # some systems cannot delete an open file
                             lock.unlink()

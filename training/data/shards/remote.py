@@ -252,6 +252,7 @@ def _describe_error(error: BaseException) -> str:
 
 # The cache. The files of an entry are named by its key and one of these extensions.
 
+KEY_GLOB = "[0-9a-f]" * 32  # matches a `cache_key`; the folder may also contain files of the user's
 COMPLETE = ".whole"  # the finished file
 PARTIAL = ".partial"  # the file while it is written, already extended to its reserved size
 FAILED = ".failed"  # the reason why it could not be written
@@ -332,7 +333,7 @@ class ShardCache:
 
     def forget_failures(self) -> None:
         """Delete the records of failures, so that those files are tried again."""
-        for path in self.folder.glob(f"*{FAILED}"):
+        for path in self.folder.glob(KEY_GLOB + FAILED):
             path.unlink(missing_ok=True)
 
     def _path(self, key: str, suffix: str) -> Path:
@@ -381,7 +382,7 @@ class ShardCache:
     def _evict(self, size: int, partial: Path) -> bool:
         """Delete the least recently used files until `partial` fits with `size` bytes; return whether it does."""
         suffixes = (COMPLETE, PARTIAL, ".list")  # earlier releases wrote .list files
-        files = (path for path in self.folder.iterdir() if path != partial and path.suffix in suffixes)
+        files = (path for path in self.folder.glob(f"{KEY_GLOB}.*") if path != partial and path.suffix in suffixes)
         return delete_oldest(files, self.limit_bytes - size, spare=self._is_being_written) <= self.limit_bytes - size
 
     def _is_being_written(self, file: Path) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from filelock import FileLock
 
-from midway_hub.training.data.shards.remote import ShardCache, ShardError
+from midway_hub.training.data.shards.remote import ShardCache, ShardError, cache_key
 
 SIZE, LIMIT = 100_000, 450_000
 
@@ -29,7 +29,7 @@ def get(cache: ShardCache, number: int, *, sized: bool = True, pause: float = 0.
             file.write(data[start : start + len(data) // 10])
             time.sleep(pause)
 
-    with cache.open(f"key{number}", str(number), len(content(number)) if sized else None, write) as file:
+    with cache.open(cache_key(number), str(number), len(content(number)) if sized else None, write) as file:
         return file.read()
 
 
@@ -54,7 +54,7 @@ def die_writing(folder: Path) -> None:
         file.flush()
         os.kill(os.getpid(), signal.SIGKILL)
 
-    ShardCache(folder, LIMIT).open("key1", "1", len(content(1)), write)
+    ShardCache(folder, LIMIT).open(cache_key(1), "1", len(content(1)), write)
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def test_least_recently_used_is_evicted(tmp_path):
     for number in (0, 1, 2, 3, 0, 4):
         assert get(cache, number) == content(number)
         time.sleep(0.01)
-    assert sorted(path.stem for path in tmp_path.glob("*.whole")) == ["key0", "key2", "key3", "key4"]
+    assert sorted(path.stem for path in tmp_path.glob("*.whole")) == sorted(map(cache_key, (0, 2, 3, 4)))
 
 
 @pytest.mark.whole
@@ -99,21 +99,32 @@ def test_partial_file_is_never_read(tmp_path, start):
     process = start(die_writing, tmp_path)
     process.join()
     assert process.exitcode == -signal.SIGKILL
-    assert (tmp_path / "key1.partial").exists()
+    assert (tmp_path / f"{cache_key(1)}.partial").exists()
     cache = ShardCache(tmp_path, LIMIT)
-    assert cache.lookup("key1") is None
+    assert cache.lookup(cache_key(1)) is None
     for number in (2, 3, 4, 5):  # its room is made free
         get(cache, number)
-    assert not (tmp_path / "key1.partial").exists()
+    assert not (tmp_path / f"{cache_key(1)}.partial").exists()
     assert get(cache, 1) == content(1)
+
+
+def test_eviction_spares_other_files(tmp_path):
+    others = [tmp_path / name for name in ("train.list", "video.partial", "jobs.failed")]
+    for file in others:
+        file.write_text("mine")
+    cache = ShardCache(tmp_path, SIZE + 10)
+    get(cache, 0)
+    get(cache, 1)
+    cache.forget_failures()
+    assert all(file.exists() for file in others)
 
 
 def test_evicted_open_file_stays_readable(tmp_path):
     cache = ShardCache(tmp_path, SIZE + 10)
     get(cache, 0)
-    with cache.lookup("key0") as file:
+    with cache.lookup(cache_key(0)) as file:
         get(cache, 1)
-        assert cache.lookup("key0") is None
+        assert cache.lookup(cache_key(0)) is None
         assert file.read() == content(0)
 
 
@@ -134,11 +145,11 @@ def test_recent_failure_is_not_retried(tmp_path):
 
     for _ in range(3):
         with pytest.raises(ShardError, match=r"far.tar: was not found"):
-            cache.open("key", "far.tar", 10, write)
+            cache.open(cache_key(), "far.tar", 10, write)
     assert len(calls) == 1
     cache.forget_failures()
     with pytest.raises(ShardError):
-        cache.open("key", "far.tar", 10, write)
+        cache.open(cache_key(), "far.tar", 10, write)
     assert len(calls) == 2
 
 
