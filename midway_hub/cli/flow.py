@@ -130,7 +130,7 @@ def flow(
     from midway_hub.inference.comparison import Comparison
     from midway_hub.inference.flow import FlowOptions, predict, predict_ahead
     from midway_hub.inference.inputs import first_frames, open_source
-    from midway_hub.inference.jobs.records import recorded_request
+    from midway_hub.inference.jobs.records import read_record
     from midway_hub.inference.loading import get_estimator
     from midway_hub.inference.stored_models import model_of_record
     from midway_hub.inference.writers import write_flow_pair, write_flow_video
@@ -170,7 +170,7 @@ def flow(
     look = FlowStyle(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
 
     # Decide how flow is estimated. Options that are not given keep the values that the output folder was started with.
-    recorded = recorded_request(out, RECORD) if to_folder and not overwrite else {}
+    recorded = read_record(out, RECORD) if to_folder and not overwrite else {}
     name = model or FLOW_MODEL
     others = [] if compare is None else _compared_names(compare, name)
     _check_checkpoint_options([name, *others], runtime, fast=fast)

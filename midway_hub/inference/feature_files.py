@@ -19,6 +19,8 @@ from typing import IO, Any, Literal, Self, get_args
 import numpy as np
 import psutil
 
+from midway_hub._utils.deletion import delete_tree
+from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum
 from midway_hub.media.files import publish, safetensors_header, some_of, whole_file
 from midway_hub.media.finding import files_below
 from midway_hub.media.sources import StrPath
@@ -69,7 +71,7 @@ class Spool:
         for file in self._files.values():
             with contextlib.suppress(OSError):  # a full disk shows again when what is buffered is written out
                 file.close()
-        shutil.rmtree(self._working, ignore_errors=True)
+        delete_tree(self._working)
 
     def append(self, name: str, rows: np.ndarray) -> None:
         """Add rows to the array `name`; a ValueError refuses rows of another shape or dtype than its first."""
@@ -87,14 +89,17 @@ class Spool:
         """Write all arrays to one file, which appears under its name whole or not at all, and replaces one there.
 
         Metadata are in the header of a safetensors file, in the schema of a parquet file, and in an npz file JSON in
-        the array `metadata`. An npy file contains only the first array.
+        the array `metadata`. An npy file contains only the first array. If the metadata have an `INPUT_CHECKSUM`, the
+        file also gets a checksum of its own.
         """
         if not self._files:
             raise ValueError("there is nothing to save: no frames were read")
         with _storage(self._folder):
-            assembled = self._working / "assembled"
-            with assembled.open("xb") as file:
+            assembled = self._working / f"assembled.{format}"
+            with assembled.open("x+b") as file:
                 getattr(self, f"_write_{format}")(file, metadata)
+            if INPUT_CHECKSUM in metadata:
+                fill_checksum(assembled)
             path.parent.mkdir(parents=True, exist_ok=True)
             publish(assembled, path)
 
@@ -115,6 +120,8 @@ class Spool:
         for name in names:
             shape, dtype = self._shape(name), self._row[name][1]
             arrays[name] = (_CODES[dtype.name], shape, math.prod(shape) * dtype.itemsize)
+        if INPUT_CHECKSUM in metadata:
+            metadata = {CHECKSUM: BLANK, **metadata}
         file.write(safetensors_header(arrays, metadata))
         for name in names:
             self._copy(name, file)
@@ -123,6 +130,9 @@ class Spool:
         told = np.array(json.dumps(dict(metadata), ensure_ascii=False))
         arrays: dict[str, Any] = {name: self._mapped(name) for name in sorted(self._files)}
         np.savez(file, metadata=told, **arrays)
+        if INPUT_CHECKSUM in metadata:
+            with zipfile.ZipFile(file, "a") as archive:
+                archive.comment = BLANK.encode()
 
     def _write_npy(self, file: IO[bytes], metadata: Mapping[str, str]) -> None:
         np.save(file, self._mapped(next(iter(self._files))))
@@ -144,6 +154,8 @@ class Spool:
             for start in range(0, total, step):
                 parts = [_arrow(rows[start : start + step]) for rows in columns.values()]
                 writer.write_table(pa.Table.from_arrays(parts, schema=schema))
+            if INPUT_CHECKSUM in metadata:
+                writer.add_key_value_metadata({CHECKSUM: BLANK})
 
     def _mapped(self, name: str) -> np.ndarray:
         file = self._files[name]
@@ -169,7 +181,7 @@ def remove_leftovers(folder: Path, *, warn: bool = True) -> None:
         if name is None:
             continue
         if name["host"] == _HOST and not _lives(int(name["pid"]), name["process"]):
-            shutil.rmtree(path, ignore_errors=True)
+            delete_tree(path)
         elif name["host"] != _HOST and warn:
             logger.warning("%s belongs to a process on %s; delete it if that process has ended", path, name["host"])
 
@@ -219,7 +231,7 @@ def read_metadata(path: StrPath) -> dict[str, str]:
     if path.suffix != ".npz":
         from midway_hub.hub.weight_files import check_safetensors
 
-        return check_safetensors(path)
+        return {name: text for name, text in check_safetensors(path).items() if name != CHECKSUM}
     try:
         with zipfile.ZipFile(path) as archive, archive.open("metadata.npy") as entry:
             return json.loads(str(np.lib.format.read_array(entry, allow_pickle=False)))

@@ -32,6 +32,7 @@ from midway_hub.inference.loading import Device, Dtype, Estimator, Model, is_net
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.inference.writers import OVERLAY, Facts, joined_notes, numbered_files, write_label_video
+from midway_hub.media.backups import Backup
 from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.outputs import check_places, save_picture
@@ -113,6 +114,8 @@ def get_motion_model(
         raise ValueError(f"a segmenter is trained in float32, got dtype={dtype!r}; leave it out")
     if isinstance(model, MidwayNetwork):
         raise ValueError("steps and lr train a segmenter on a checkpoint; pass its name or path, not a loaded network")
+    if model is None:
+        warn(f"{MOTION_SEGMENTER} is a toy trained on synthetic scenes; --model (model=) names another segmenter")
     name = os.fspath(model or MOTION_SEGMENTER)
     segmenter = import_module("midway_hub.experimental.motion_masks").load_segmenter(name)
     return segmenter.to(choose_device(device)), name
@@ -302,6 +305,7 @@ def write_moving_objects(
             folder / OVERLAY,
             LabelStyle(),
             labels_out=folder / MOVING_MASKS,
+            backup=Backup(folder),
             names=names,
             progress=progress,
         )

@@ -16,6 +16,8 @@ from PIL import Image
 
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.object_files import ObjectFile
+from midway_hub.media.backups import Backup
+from midway_hub.media.checksums import can_replace_label_map, save_label_map
 from midway_hub.media.clip import Clip
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.flow import FLOW_SUFFIXES, write_flow
@@ -264,6 +266,7 @@ def write_label_video(
     fps: float | None = None,
     progress: Progress = no_progress,
     keep: Container[Path] = (),
+    backup: Backup | None = None,
 ) -> Facts:
     """Write the classes of a clip as colours over its frames, and as label maps.
 
@@ -277,6 +280,7 @@ def write_label_video(
         fps: Frame rate of the video; default: the clip's timing.
         progress: Called after every frame.
         keep: Files to leave as they are.
+        backup: Takes the label maps that may have been corrected; default: one beside `labels_out`.
     """
     check_video_ending(Path(out))
     check_places(clip.files, (out, labels_out))
@@ -290,10 +294,11 @@ def write_label_video(
     def report(done: int) -> None:
         progress("frames", done, len(clip.numbers))
 
-    with no_empty_folder(Path(labels_out or Path(out).parent)):
+    folder = Path(labels_out or Path(out).parent)
+    with no_empty_folder(folder):
         if labels_out is not None:
             names = names or [f"{number:0{Classes.digits}d}" for number in clip.numbers]
-            results = with_label_maps(results, numbered_files(Path(labels_out), names, ".png", clip.files), keep)
+            results = with_label_maps(results, numbered_files(folder, names, ".png", clip.files), keep, backup)
         if Path(out) in keep:
             done = 0
             for done, _ in enumerate(results, start=1):
@@ -307,13 +312,25 @@ def write_label_video(
 
 
 def with_label_maps(
-    results: Iterable[SegmentationResult], files: Sequence[Path], keep: Container[Path] = ()
+    results: Iterable[SegmentationResult],
+    files: Sequence[Path],
+    keep: Container[Path] = (),
+    backup: Backup | None = None,
 ) -> Iterator[SegmentationResult]:
-    """Write the label map of every result to its file unless that is in `keep`, and pass the results on."""
-    for result, file in zip(results, files, strict=True):
-        if file not in keep:
-            save_picture(result._head.label_map(np.asarray(result.labels)), file)
-        yield result
+    """Write the label map of every result to its file unless that is in `keep`, and pass the results on.
+
+    A map that may have been corrected first goes to the backup, by default beside its folder.
+    """
+    if not files:
+        return
+    with backup or Backup(files[0].parent) as backup:
+        for result, file in zip(results, files, strict=True):
+            if file not in keep:
+                image = result._head.label_map(np.asarray(result.labels))
+                if not can_replace_label_map(file, image):
+                    backup.move(file)
+                save_label_map(image, file)
+            yield result
 
 
 def with_object_files(
@@ -372,7 +389,15 @@ def write_objects(
         check_places(clip.files, tracks_out)
         results = with_object_files(results, [*map(ObjectFile, tracks_out)])
         facts = write_label_video(
-            map(remember, results), clip, video, look, labels_out=maps, names=names, fps=fps, progress=progress
+            map(remember, results),
+            clip,
+            video,
+            look,
+            labels_out=maps,
+            names=names,
+            fps=fps,
+            progress=progress,
+            backup=Backup(video.parent),
         )
     (last,) = latest
     shares = {f"object {label}": _share(np.asarray(last.labels), label) for label in cast(Objects, last._head).ids}

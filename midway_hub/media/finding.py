@@ -38,6 +38,7 @@ VIDEO_SUFFIXES = (
 )
 """The video extensions that FFmpeg opens, the common ones first. Those mostly used for audio are left out."""
 LIST_SUFFIX = ".txt"
+BACKUP_SUFFIX = ".replaced"  # of a folder with earlier versions of outputs, which are not inputs
 ANIMATION_FORMATS = ("PNG", "WEBP")  # whose extension does not say whether a file is a still image
 
 _SYSTEM_FILES = {
@@ -84,8 +85,8 @@ def count_endings(endings: Mapping[str, int]) -> str:
 
 
 def is_hidden(name: str) -> bool:
-    """Return whether a file or folder of that name is hidden, or belongs to the system."""
-    return name.startswith(".") or name.casefold() in _SYSTEM_FILES
+    """Return whether a file or folder of that name is hidden, belongs to the system, or contains our backups."""
+    return name.startswith(".") or name.endswith(BACKUP_SUFFIX) or name.casefold() in _SYSTEM_FILES
 
 
 def entries(folder: Path) -> list[os.DirEntry[str]]:

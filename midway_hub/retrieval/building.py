@@ -14,10 +14,11 @@ import torch
 from torch import Tensor
 
 from midway_hub.inference.jobs.arrays import ArrayJob, Settings
-from midway_hub.inference.jobs.merging import STATE, merge_outputs
-from midway_hub.inference.jobs.records import claim_folder, recorded_request
+from midway_hub.inference.jobs.merging import merge_outputs
+from midway_hub.inference.jobs.records import claim_folder, read_record
 from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.inference.stored_models import name_to_store
+from midway_hub.media.checksums import BLANK, CHECKSUM
 from midway_hub.media.clip import Reading
 from midway_hub.media.files import no_empty_folder, read_json
 from midway_hub.media.outputs import resumable_folder
@@ -70,7 +71,7 @@ def build_index(
     folder = Path(output)
     processor = processor or usual_processor(net)
     settings = Settings(net, Reading(reader=reader, stretch=stretch), batch, processor, "safetensors", windows.apart)
-    recorded = {} if overwrite else recorded_request(folder, RECORD)  # an existing index keeps its descriptor
+    recorded = {} if overwrite else read_record(folder, RECORD)  # an existing index keeps its descriptor
     job = WindowJob(settings, windows, uses_clip=net.config.dynamics and (not recorded or "descriptor" in recorded))
     sources = _by_full_path(inputs)
     with no_empty_folder(folder):
@@ -84,7 +85,7 @@ def build_index(
             overwrite=overwrite,
             model=model or name_to_store(net),
         )
-        parts = ArrayJob(job, settings, sources, folder / PARTS, overwrite=overwrite)
+        parts = ArrayJob(job, settings, sources, folder / PARTS, overwrite=overwrite, root=folder)
         result = parts.run(rank=rank, world_size=world_size, progress=progress)
 
     # The table also has the videos of earlier calls, if they still exist.
@@ -114,7 +115,12 @@ def _by_full_path(inputs: StrPath | Sequence[StrPath]) -> Sources:
 
 
 def _write_table(
-    path: Path, outputs: Mapping[str, Path], state: str, *, videos: Mapping[str, str], about: Mapping[str, Any]
+    path: Path,
+    outputs: Mapping[str, Path],
+    state: dict[str, str],
+    *,
+    videos: Mapping[str, str],
+    about: Mapping[str, Any],
 ) -> None:
     """Write the table of an index; a `WriteTable`, given the paths of the videos by name and `MomentIndex.about`.
 
@@ -149,7 +155,11 @@ def _write_table(
         "looks_centre": centre,
     }
     metadata = {"videos": [videos[name] for name in outputs], **about}
-    save_file(table, path, {STATE: state} | {name: json.dumps(value) for name, value in metadata.items()})
+    save_file(
+        table,
+        path,
+        {CHECKSUM: json.dumps(BLANK), **state} | {name: json.dumps(value) for name, value in metadata.items()},
+    )
 
 
 def _columns(parts: Iterable[Path], name: str) -> Iterator[Tensor]:

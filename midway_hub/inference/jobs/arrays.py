@@ -3,7 +3,7 @@
 import json
 import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from midway_hub._utils.batching import Batcher, check_batch
-from midway_hub._utils.reuse import IDENTITY, describe_mismatch, files_identity, network_identity
+from midway_hub._utils.reuse import IDENTITY, describe_mismatch, files_identity, is_sample_proof, network_identity
 from midway_hub._utils.version import __version__
 from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
 from midway_hub.inference.features import Rows
@@ -35,7 +35,10 @@ from midway_hub.inference.jobs.runner import (
     run_job,
 )
 from midway_hub.inference.jobs.sharing import may_be_alone
+from midway_hub.inference.jobs.truncation import inspect_arrays
 from midway_hub.inference.sizes import of_one_clip
+from midway_hub.media.backups import Backup
+from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
 from midway_hub.media.files import as_json, changes, fitting
 from midway_hub.media.finding import files_in, is_hidden
@@ -155,15 +158,10 @@ class ArrayTask(Task):
     request: Mapping[str, Any]  # includes the size and time of the source's files; empty if it is finished
     conflict: str = ""  # why an existing file may be replaced only with `overwrite`
 
-    @contextmanager
-    def writing(self) -> Iterator[None]:
-        """Keep the receipt of a block that writes the output."""
-        if self.receipt is None:
-            yield
-            return
-        with self.receipt.writing({self.output: ""}):
-            yield
-        self.receipt.finish([self.output])
+    def metadata(self, **more: Any) -> dict[str, str]:
+        """Return the metadata of the output, with further entries."""
+        checksum = {} if self.receipt is None else {INPUT_CHECKSUM: self.receipt.contents or ""}
+        return as_metadata(self.request, **checksum, **more)
 
 
 Make = Callable[[Any, Settings, ArrayTask, Path, Report], Written]
@@ -199,6 +197,7 @@ class ArrayJob:
     """A `Job` whose outputs each record their own request, so that only those that differ are replaced.
 
     The arguments are those of `run`. `inputs` returns all files that a source's output is made from.
+    `root` is the output that the user named, if the files are only its parts.
     """
 
     def __init__(
@@ -211,6 +210,7 @@ class ArrayJob:
         overwrite: bool,
         make: Make | None = None,
         inputs: Callable[[Source], Sequence[Path]] = lambda source: source.paths,
+        root: Path | None = None,
     ) -> None:
         self._extractor = extractor
         self._settings = settings
@@ -219,6 +219,7 @@ class ArrayJob:
         self._inputs = inputs
         self._make = make
         self.overwrite = overwrite
+        self.backup = partial(Backup, root or output, overwrite=overwrite)
         self.request = as_json({**settings.request, **extractor.request})
         self.names = [source.name for source in sources.items]
         self._file = output if names_a_file(output) else None
@@ -254,17 +255,20 @@ class ArrayJob:
         if self._file:  # a file that the user names is replaced, as by every other command
             return ArrayTask(source, output, None, self._request_of(source))
         receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", self._inputs(source))
-        if receipt.is_finished():
+        if receipt.is_finished() and (not self.overwrite or read_checksum(output)):
             return ArrayTask(source, output, receipt, {})
 
+        # Something has changed, or the receipt is lost. The output itself says what it is.
+        receipt.start_over()
         request = self._request_of(source)
         if not (output.exists() and request["source"]):
             return ArrayTask(source, output, receipt, request)
-        conflict = _difference(output, request, receipt)
-        receipt.trusts_unlisted = not conflict
-        if conflict:
-            receipt.start_over()
-        return ArrayTask(source, output, receipt, request, conflict)
+        condition, metadata = inspect_arrays(output)
+        conflict, has_same_input = _compare(metadata, request, receipt)
+        can_stay = has_same_input and not conflict and (condition == "intact" or not self.overwrite)
+        if can_stay and condition in ("intact", "unverified"):
+            receipt.accept(output)
+        return ArrayTask(source, output, receipt, request, conflict, is_edited=can_stay and condition == "edited")
 
     def _request_of(self, source: Source) -> dict[str, Any]:
         identity = {**self.request[IDENTITY], "files": {"": files_identity(source.paths)}}
@@ -315,8 +319,16 @@ class ArrayJob:
             tasks, open_task=self._open, read=extractor.read, compute=extractor.compute, write=self._store
         )
 
+    @contextmanager
+    def _writing(self, task: ArrayTask) -> Iterator[None]:
+        """Keep the receipt of a block that writes the output."""
+        with task.receipt.writing({task.output: ""}, self.backup()) if task.receipt else nullcontext():
+            yield
+        if task.receipt:
+            task.receipt.finish([task.output])
+
     def _store_with(self, make: Make, task: ArrayTask, report: Report) -> Written:
-        with task.writing():
+        with self._writing(task):
             return make(self._extractor, self._settings, task, self.folder, report)
 
     @contextmanager
@@ -338,15 +350,14 @@ class ArrayJob:
                     spool.append(name, values)
                 done += 1
                 report(done=done, total=total)
-            with task.writing():
+            with self._writing(task):
                 spool.save(task.output, self._metadata(task, frames), cast(FileFormat, task.output.suffix[1:].lower()))
         return Written(task.source, task.output, done, frames.clip.note)
 
     def _metadata(self, task: ArrayTask, frames: Frames) -> dict[str, str]:
         loaded = self._settings.net.load_report
         size = frames.frame_size
-        return as_metadata(
-            task.request,
+        return task.metadata(
             model="built in memory" if loaded is None else loaded.source,
             weights_sha256={} if loaded is None else dict(loaded.sha256),
             source_name=[path.resolve().name if path.is_dir() else path.name for path in task.source.paths],
@@ -404,12 +415,17 @@ def _describe_files(source: Source) -> list[dict[str, int | str]]:
     return described
 
 
-def _difference(output: Path, request: Mapping[str, Any], receipt: Receipt) -> str:
-    """Say how the request of an existing output differs; empty if it is the same, or if that output was damaged."""
+def _compare(metadata: Mapping[str, str], request: Mapping[str, Any], receipt: Receipt) -> tuple[str, bool]:
+    """Say how the request of an existing output differs, and whether that output counts as one of this input."""
     try:
-        stored = json.loads(read_metadata(output)["request"])
-    except (OSError, ValueError, KeyError) as error:
-        return "" if receipt.lists(output) else f"it is damaged, or was not written by this command ({error})"
-    if (receipt.has_same_input or "files" in stored.get(IDENTITY, {})) and receipt.may_be_copy:
+        stored = json.loads(metadata["request"])
+    except (KeyError, ValueError):  # damage or an edit has removed it
+        return "", True
+    if INPUT_CHECKSUM in metadata:
+        has_same_input = may_be_copy = metadata[INPUT_CHECKSUM] == receipt.contents
+    else:  # earlier releases recorded only the times of the input, or samples of it
+        may_be_copy = "files" in stored.get(IDENTITY, {})
+        has_same_input = stored.get("source") == request["source"] or all(map(is_sample_proof, receipt.inputs))
+    if may_be_copy:
         stored["source"] = request["source"]
-    return describe_mismatch(stored, request, changes)
+    return describe_mismatch(stored, request, changes), has_same_input

@@ -15,12 +15,13 @@ from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays, rea
 from midway_hub.inference.features import FeatureOptions, feature_processor
 from midway_hub.inference.jobs.arrays import ArrayJob, Extractor, Settings, output_of, outputs_of
 from midway_hub.inference.jobs.features import FeatureExtractor
-from midway_hub.inference.jobs.merging import STATE, merge_outputs, table_receipt
+from midway_hub.inference.jobs.merging import STATE, merge_outputs
 from midway_hub.inference.jobs.provenance import as_metadata
 from midway_hub.inference.jobs.records import OutputExistsError
 from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.inference.sizes import Size
 from midway_hub.inference.stored_models import StoredModel, model_of_files
+from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM
 from midway_hub.media.clip import ALL_FRAMES, Reading
 from midway_hub.media.files import need_folder, some_of
 from midway_hub.media.sources import Source, Sources, StrPath, find_table_sources
@@ -145,7 +146,7 @@ def run_embedding_job(
     `frames` numbers the listed sources, if they are the images of one clip. The `options` are for `run_job`.
     """
     check_table(table)
-    job = ArrayJob(extractor, settings, sources, table.with_suffix(PARTS_SUFFIX), overwrite=overwrite)
+    job = ArrayJob(extractor, settings, sources, table.with_suffix(PARTS_SUFFIX), overwrite=overwrite, root=table)
     if (
         table.exists()
         and table.stat().st_size
@@ -168,7 +169,6 @@ def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
     """Say why an existing table could not be rebuilt after the job has replaced it; empty if it could."""
     from pyarrow import ArrowException, parquet
 
-    has_receipt = table_receipt(job).lists(table)
     try:
         metadata = read_metadata(table)
         if STATE not in metadata:
@@ -180,10 +180,10 @@ def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
             keys = [name for name in ("file", "path") if name in columns]
             inputs = stored.read(keys, use_threads=False).group_by(keys, use_threads=False).aggregate([]).to_pylist()
     except (ArrowException, OSError, ValueError, KeyError):
-        return "" if has_receipt else "it is damaged, or not a table of embeddings"
+        return "" if job.folder.is_dir() else "it is damaged, or not a table of embeddings"
 
-    # With a receipt, merging notices any edit
-    if not has_receipt and (added := [name for name in columns if name not in COLUMNS]):
+    # With checksums, merging notices any edit
+    if INPUT_CHECKSUM not in metadata and (added := [name for name in columns if name not in COLUMNS]):
         return f"it has the further columns {some_of(added)}"
 
     # A row can be rebuilt from its part, or from the same input with the same request
@@ -209,7 +209,7 @@ def _names_of(source: Source) -> tuple[str, str]:
 def _write_table(
     path: Path,
     outputs: Mapping[str, Path],
-    state: str,
+    state: Mapping[str, str],
     *,
     sources: Sequence[Source],
     frames: Sequence[int] | None,
@@ -227,11 +227,12 @@ def _write_table(
 
     groups = _row_groups(read(position, source) for position, source in enumerate(sources) if source.name in outputs)
     first = next(groups)
-    schema = first.schema.with_metadata({**metadata, STATE: state})
+    schema = first.schema.with_metadata({**metadata, **state})
     with path.open("wb") as file, parquet.ParquetWriter(file, schema, use_dictionary=["file", "path"]) as writer:
         writer.write_table(first)
         for group in groups:
             writer.write_table(group)
+        writer.add_key_value_metadata({CHECKSUM: BLANK})
 
 
 def _row_groups(outputs: Iterable[tuple[Source, Mapping[str, np.ndarray]]]) -> Iterator[Any]:

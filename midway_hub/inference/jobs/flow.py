@@ -17,12 +17,13 @@ from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt, describe_edits
-from midway_hub.inference.jobs.records import LOOK, claim_sources, recorded_sources
+from midway_hub.inference.jobs.records import LOOK, claim_sources, read_record
 from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.jobs.truncation import is_readable
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
+from midway_hub.media.backups import Backup
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.files import as_json, read_json, write_json
 from midway_hub.media.flow import FLOW_SUFFIXES
@@ -256,7 +257,7 @@ class FlowJob:
 
         # Earlier releases recorded a list of pairs as a whole.
         lists = {task.origin.name: task.origin for task in tasks.values() if task.pair_name}
-        recorded = recorded_sources(self.folder, RECORD) if lists and not self.overwrite else {}
+        recorded = read_record(self.folder, RECORD, "sources") if lists and not self.overwrite else {}
         whole_lists = [name for name in lists if recorded.get(name, BY_PAIR) != BY_PAIR]
         receipts = {name: Receipt(self.receipts, name, lists[name].files) for name in whole_lists}
 
@@ -339,7 +340,8 @@ class FlowJob:
         report(done=done, total=total)
 
         colours = task.output / COLOURS
-        with task.receipt.writing({colours: ""} if self._draws and (count or colours.exists()) else {}):
+        extended = {colours: ""} if self._draws and (count or colours.exists()) else {}
+        with task.receipt.writing(extended, Backup(self.folder, overwrite=True)):  # it is updated in place
             for run in pairs.missing:
                 for name, result, largest in self._with_scales(islice(results, len(run)), pairs.names, run, colours):
                     self._write(task, name, result, largest)
@@ -383,7 +385,7 @@ class FlowJob:
         missing = {path: variant for path, variant in files.items() if not task.receipt.has(path, variant)}
         if edited := [*filter(task.receipt.is_edited, missing)]:  # it is asked for in another style
             raise ValueError(describe_edits(edited))
-        with task.receipt.writing(missing):
+        with task.receipt.writing(missing, Backup(self.folder, overwrite=self.overwrite)):
             write_flow_files(result, forward, list(backward), look=look, largest=largest, keep=files.keys() - missing)
         self.result.count(FlowEstimate(result.flow, result.max_displacement, out_of_reach=not result.reliable))
 

@@ -23,11 +23,12 @@ import torch
 
 from midway_hub._utils.batching import upload
 from midway_hub.inference.jobs.arrays import ArrayJob, ArrayTask, Settings
-from midway_hub.inference.jobs.provenance import as_metadata
 from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
 from midway_hub.inference.streaming import FramePairs
+from midway_hub.media.backups import Backup
+from midway_hub.media.checksums import BLANK, CHECKSUM, fill_checksum
 from midway_hub.media.clip import Reading
-from midway_hub.media.files import read_json, whole_file, write_json
+from midway_hub.media.files import read_json, whole_file
 from midway_hub.media.finding import files_below
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import FrameReader, open_video
@@ -172,7 +173,8 @@ def extract_lerobot(
     result = array_job.run(rank=rank, world_size=world_size, progress=progress)
     is_read_only = (out / INFO).is_file() and not os.access(out, os.W_OK)
     if not result.failed and not is_read_only and all(map(array_job.has_finished, files.items)):
-        _finish(job.episodes, out, [*map(array_job.output_of, files.items)])
+        with array_job.backup() as backup:
+            _finish(job.episodes, out, [*map(array_job.output_of, files.items)], backup)
     return result
 
 
@@ -204,7 +206,7 @@ def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, folder: Pat
     for name, rows in added.items():
         need_finite(rows, name)
         table = table.append_column(name, pa.FixedSizeListArray.from_arrays(pa.array(rows.reshape(-1)), rows.shape[1]))
-    metadata = {**(table.schema.metadata or {}), **as_metadata(task.request)}
+    metadata = {**(table.schema.metadata or {}), **task.metadata()}
     if HUGGING_FACE in metadata:
         metadata[HUGGING_FACE] = _declared(metadata[HUGGING_FACE], added)
     task.output.parent.mkdir(parents=True, exist_ok=True)
@@ -222,6 +224,8 @@ def _write_like(held: Any, table: Any, path: Path) -> None:
         for rows in (held.metadata.row_group(group).num_rows for group in range(held.num_row_groups)):
             writer.write_table(table.slice(first, rows), row_group_size=max(1, rows))
             first += rows
+        writer.add_key_value_metadata({CHECKSUM: BLANK})
+    fill_checksum(path)
 
 
 def _frames_at(video: FrameReader, seconds: np.ndarray) -> np.ndarray:
@@ -263,21 +267,21 @@ def _declared(written: bytes, added: Mapping[str, np.ndarray]) -> bytes:
     return json.dumps(known).encode()
 
 
-def _finish(episodes: Episodes, out: Path, made: list[Path]) -> None:
+def _finish(episodes: Episodes, out: Path, made: list[Path], backup: Backup) -> None:
     """Bring all else over, then say what the dataset holds: from then on it loads."""
     own = {INFO, STATS, *(path.relative_to(out) for path in made)}
     for path in sorted(files_below(episodes.root)):
         if (below := path.relative_to(episodes.root)) not in own:
-            _bring(path, out / below, link=below.parts[0] == "videos")
+            _bring(path, out / below, backup, link=below.parts[0] == "videos")
     columns = _measured(made)
     (out / INFO).parent.mkdir(parents=True, exist_ok=True)
     if (episodes.root / STATS).exists():
         known = read_json(episodes.root / STATS, REMEDY)
-        write_json(out / STATS, {**known, **columns})
+        backup.write_json(out / STATS, {**known, **columns})
     declared = {
         name: {"dtype": "float32", "shape": [len(stats["mean"])], "names": None} for name, stats in columns.items()
     }
-    write_json(out / INFO, {**episodes.info, "features": {**episodes.info["features"], **declared}})
+    backup.write_json(out / INFO, {**episodes.info, "features": {**episodes.info["features"], **declared}})
 
 
 def _measured(made: list[Path]) -> dict[str, dict[str, list[float]]]:
@@ -300,11 +304,12 @@ def _measured(made: list[Path]) -> dict[str, dict[str, list[float]]]:
     return found
 
 
-def _bring(path: Path, place: Path, *, link: bool) -> None:
+def _bring(path: Path, place: Path, backup: Backup, *, link: bool) -> None:
     """Copy a file, or link to its content where the file system can; what is there already stays."""
     if place.exists() and place.stat().st_size == path.stat().st_size:
         return
     place.parent.mkdir(parents=True, exist_ok=True)
+    backup.move(place)
     with whole_file(place) as partial:
         try:
             if not link:

@@ -12,12 +12,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.jobs.arrays import ArrayJob
 from midway_hub.inference.jobs.receipts import Receipt, describe_edits
 from midway_hub.inference.jobs.records import OutputExistsError
 from midway_hub.inference.jobs.runner import Extraction
-from midway_hub.inference.jobs.truncation import is_readable
+from midway_hub.inference.jobs.truncation import inspect_arrays
+from midway_hub.media.checksums import INPUT_CHECKSUM, fill_checksum, read_checksum, verify_checksum
 from midway_hub.media.files import some_of, whole_file, write_text
 from midway_hub.media.sources import Source
 
@@ -26,8 +26,8 @@ STATE = "merged"  # key of a table's metadata: a hash of the files that it was w
 
 logger = logging.getLogger("midway_hub")
 
-WriteTable = Callable[[Path, Mapping[str, Path], str], None]
-"""Writes a table, given its path, the outputs by the names of their sources, and the value for `STATE`."""
+WriteTable = Callable[[Path, Mapping[str, Path], dict[str, str]], None]
+"""Writes a table with a blank checksum, given its path, the outputs by the names of their sources, and metadata."""
 
 
 def merge_outputs(
@@ -74,32 +74,35 @@ def merge_outputs(
                 )
             return table
 
-        receipt = table_receipt(job)
-        with whole_file(table) as partial:
-            write(partial, {name: outputs[name] for name in stamps}, state)
-        receipt.add({table: state})
-        receipt.finish([table], state=state)
-        job.receipts.fold()
+        with job.backup() as backup, whole_file(table) as partial:
+            write(partial, {name: outputs[name] for name in stamps}, {STATE: state, INPUT_CHECKSUM: state})
+            fill_checksum(partial)
+            if table.exists() and verify_checksum(table) != "intact":
+                backup.move(table)
+        _remember(table, job, state)
         written = state
     return None
 
 
-def table_receipt(job: ArrayJob) -> Receipt:
-    """Return the receipt of a job's table."""
-    return Receipt(job.receipts, "table", ())
+def _remember(table: Path, job: ArrayJob, state: str) -> None:
+    """Save the next run from reading a table that is up to date."""
+    Receipt(job.receipts, "table", (), state).accept(table)
+    job.receipts.fold()
 
 
 def _is_up_to_date(table: Path, job: ArrayJob, state: str) -> bool:
     """Return whether a table can stay. An edited one does while its rows are current; see `merge_outputs`."""
-    stored = _stored_state(table)
-    receipt = table_receipt(job)
-    if receipt.summary.get("state") != stored or not receipt.lists(table):  # it was written on another machine
-        return stored == state and not job.overwrite and is_readable(table)
-    if receipt.edited():
-        if stored != state and not job.overwrite:
-            raise OutputExistsError(describe_edits([table]))
-        return not job.overwrite
-    return stored == state and receipt.has(table, state)
+    if not job.overwrite and Receipt(job.receipts, "table", (), state).is_finished():
+        return True
+    condition, metadata = inspect_arrays(table)
+    is_current = metadata.get(STATE) == state
+    if condition == "damaged" or (job.overwrite and condition != "intact"):
+        return False
+    if condition == "edited" and not is_current:
+        raise OutputExistsError(describe_edits([table]))
+    if condition != "edited" and is_current:
+        _remember(table, job, state)
+    return is_current
 
 
 def _marker(name: str) -> str:
@@ -127,7 +130,7 @@ def _mark_failures(job: ArrayJob, result: Extraction) -> None:
 
 
 def _stamps(outputs: Mapping[str, Path], awaited: Collection[str], folder: Path) -> dict[str, tuple[int, int]]:
-    """Return the size and modification time of the outputs that exist; nothing if a source is unfinished."""
+    """Return the size and the checksum or time of the outputs that exist; nothing if a source is unfinished."""
     markers = _markers(folder)
     stamps = {}
     for name, path in outputs.items():
@@ -137,11 +140,6 @@ def _stamps(outputs: Mapping[str, Path], awaited: Collection[str], folder: Path)
             if name in awaited and _marker(name) not in markers:
                 return {}
         else:
-            stamps[name] = (status.st_size, status.st_mtime_ns)
+            checksum = read_checksum(path)
+            stamps[name] = (status.st_size, checksum.crc if checksum else status.st_mtime_ns)
     return stamps
-
-
-def _stored_state(table: Path) -> str | None:
-    with suppress(OSError, ValueError):  # there is none, or it is damaged
-        return read_metadata(table).get(STATE)
-    return None

@@ -4,7 +4,7 @@ While a process works, each source that it writes has a *journal* in the folder 
 survives a kill. When the process ends, it folds all journals into two archives, and removes that folder.
 
 - The folder's record, if it has one, gets what holds for any copy of the folder: requests, sizes and checksums.
-- The user's cache gets the same, and the times of the files. These only save reading the files again.
+- The user's cache gets the same, and the times of the files. It only saves reading the files again.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from midway_hub.media.files import delete_oldest, explain_full_disk, read_json, 
 RECEIPTS = ".receipts"  # the folder of journals, among the outputs
 NAME_DIGITS = 32
 CACHE_BYTES = 2**30  # for the archives of all folders
-DAMAGE = (OSError, ValueError, KeyError, TypeError, AttributeError, zlib.error)  # which counts as having no receipt
+DAMAGE = (OSError, ValueError, KeyError, zlib.error)  # which counts as having no receipt
 
 
 class Entry(NamedTuple):
@@ -51,6 +51,7 @@ class ReceiptData:
     stamp: str = ""  # of the input's sizes and times
     contents: str | None = None  # a hash of the whole input
     replaces: bool = False  # whether there may be files of another request or input
+    adopted: bool = False  # whether it lists files that were found, and so may have been edited before
     finished: str | None = None  # the selection with which the source was finished
     summary: dict[str, Any] = field(default_factory=dict)
     files: dict[str, Entry] = field(default_factory=dict)  # all that were written
@@ -58,7 +59,8 @@ class ReceiptData:
 
     def update(self, line: Mapping[str, Any]) -> None:
         """Apply a line of a journal, which adds to `files` and replaces any other field."""
-        self.files.update({key: Entry(*entry) for key, entry in line.get("files", {}).items()})
+        for key, (size, times, checksum, variant) in _mapping(_mapping(line).get("files", {}), list, Entry).items():
+            self.files[key] = Entry(size, times, checksum, variant)
         vars(self).update({key: line[key] for key in vars(self).keys() & line.keys() - {"files"}})
 
 
@@ -103,14 +105,11 @@ class ReceiptStore:
 
     def __init__(self, folder: Path, request: Mapping[str, Any], record: str | None = None) -> None:
         self.folder = folder
-        self._record = None if record is None else folder / record
+        self.record = None if record is None else folder / record
         self._requests: dict[str, Mapping[str, Any]] = {}
         self._changed: dict[str, _Packed] = {}
         self._folded: dict[str, _Packed] = {}  # earlier changes, which the archives lack without write access
         self.request = self._add_request(request)
-        with suppress(OSError):
-            if not folder.exists():  # the receipts of a deleted folder say nothing about a new one in its place
-                self._cache.unlink()
 
     def get(self, name: str) -> ReceiptData:
         """Return a copy of a source's receipt, which is empty if there is none."""
@@ -154,11 +153,11 @@ class ReceiptStore:
         journals = self.folder / RECEIPTS
         if self._changed or journals.is_dir():
             is_writable = os.access(self.folder, os.W_OK)
-            with record_lock(self._record if is_shared else None):
+            with record_lock(self.record if is_shared else None):
                 files = self._journals()
                 changed = self._read_journals(files) | self._changed
-                if is_writable and self._record is not None and self._record.is_file():
-                    self._update_record(self._record, changed)
+                if is_writable and self.record is not None and self.record.is_file():
+                    self._update_record(self.record, changed)
                 with suppress(OSError):
                     self._update_cache(changed)
                 for file in files if is_writable else ():
@@ -178,11 +177,10 @@ class ReceiptStore:
     def _loaded(self) -> dict[str, _Packed]:
         journals = self._read_journals(self._journals())  # first, since another process may fold them meanwhile
         cached = self._read_archive(self._cache)
-        if self._record is None:  # the outputs may have been replaced on another machine, and they say with what
-            own = set(filter(self._is_own, self._requests))
-            return {name: packed for name, packed in cached.items() if packed.request in own} | journals
+        if self.record is None:
+            return cached | journals
 
-        recorded = self._read_archive(self._record)
+        recorded = self._read_archive(self.record)
         timed = {name: packed for name, packed in cached.items() if recorded.get(name) == packed._replace(times="")}
         return recorded | timed | journals
 
@@ -200,23 +198,21 @@ class ReceiptStore:
         for file in files:
             with suppress(*DAMAGE):
                 first, *lines = file.read_bytes().splitlines()
-                header = json.loads(first)
+                header = _mapping(json.loads(first))
                 data = ReceiptData()
-                # The receipt of a table had no request in earlier releases.
-                data.update(
-                    header | {"request": self._add_request(header["request"]) if header["request"] else self.request}
-                )
+                data.update(header | {"request": self._add_request(_mapping(header["request"]))})
                 for line in lines:
                     with suppress(*DAMAGE):  # it was cut off
                         data.update(json.loads(line))
-                receipts[header["source"]] = _Packed.of(data)
+                receipts[str(header["source"])] = _Packed.of(data)
         return receipts
 
     def _read_archive(self, file: Path) -> dict[str, _Packed]:
         with suppress(*DAMAGE):
-            archive = read_json(file)[ARCHIVE]
-            self._requests |= {key: dict(request) for key, request in archive["requests"].items()}
-            receipts = {name: _Packed(*text.split()) for name, text in archive["sources"].items()}
+            archive = _mapping(read_json(file)[ARCHIVE])
+            self._requests |= _mapping(archive["requests"], dict)
+            fields = {name: text.split() for name, text in _mapping(archive["sources"], str).items()}
+            receipts = {name: _Packed(*values) for name, values in fields.items() if len(values) in (2, 3)}
             return {name: packed for name, packed in receipts.items() if packed.request in self._requests}
         return {}
 
@@ -252,6 +248,13 @@ class ReceiptStore:
 def hashed_name(text: str) -> str:
     """Return a file name that stands for any text."""
     return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:NAME_DIGITS]
+
+
+def _mapping(value: Any, *types: type) -> dict[str, Any]:
+    """Return stored data if it is a mapping, with values of some types if any are given; else raise a ValueError."""
+    if not isinstance(value, dict) or (types and not all(isinstance(each, types) for each in value.values())):
+        raise ValueError("the receipt is damaged")
+    return value
 
 
 def _compress(value: Any) -> str:

@@ -1,11 +1,10 @@
 """Receipts: what a job has written for each source, from which input and with which request.
 
 A file counts as unchanged while its size and times are. Otherwise its checksum decides. `receipt_store` keeps them.
+In a folder without a record, the outputs carry their own checksums, and a receipt only saves verifying them again.
 """
 
-import logging
 import os
-import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
@@ -15,14 +14,13 @@ from typing import Any
 from midway_hub._utils.reuse import files_identity, is_sample_proof
 from midway_hub.inference.jobs.receipt_store import Entry, ReceiptData, ReceiptStore, hashed_name
 from midway_hub.inference.jobs.truncation import is_readable
-from midway_hub.media.files import IS_WINDOWS, some_of
+from midway_hub.media.backups import Backup
+from midway_hub.media.checksums import file_crc, verify_checksum
+from midway_hub.media.files import IS_WINDOWS, relative_name, some_of
 from midway_hub.media.finding import files_in
 
-CHUNK_BYTES = 2**20
 KEPT_ENTRIES = 2  # that a receipt has in memory while it is not in use
 DISCARDED = Entry(size=-1, times="", checksum=0, variant="")  # of a file that is about to be replaced
-
-logger = logging.getLogger("midway_hub")
 
 
 class Receipt:
@@ -36,7 +34,7 @@ class Receipt:
 
     Attributes:
         trusts_unlisted: Whether a readable file that the receipt lacks is known to be of this request and input. The
-            job sets it, from the folder's record or from the file itself.
+            job sets it, from the folder's record.
         has_same_input: Whether the receipt is of an input with the same contents.
     """
 
@@ -47,6 +45,7 @@ class Receipt:
         self._name = name
         self._selection = selection
         self._stamp = _stamp(self.inputs)
+        self._outdated: dict[str, Entry] = {}  # files that it listed before it discarded them
         self._is_changed = False  # since the store last got it
         self._is_journaled = False  # whether its journal has every change
         self._is_verified = False  # whether `is_finished` has held since the last change
@@ -55,7 +54,7 @@ class Receipt:
         self._exists = bool(data.request)
         self._has_request = data.request == store.request
         self.has_same_input = bool(self._stamp) and data.stamp == self._stamp
-        if not self.has_same_input and data.contents is not None and data.contents == self._contents:
+        if not self.has_same_input and store.record and data.contents and data.contents == self.contents:
             self.has_same_input = True
             if self._has_request:
                 self._change({"stamp": self._stamp})  # so that it is read only once
@@ -100,9 +99,7 @@ class Receipt:
         elif not self.trusts_unlisted or self._replaces_outputs:
             return False
         elif can_stay := is_readable(path):
-            self._change(self._line_of({path: variant}))
-        if not can_stay and path.exists():
-            logger.info("%s is damaged or outdated, and will be written again", path)
+            self._change(self._line_of({path: variant}) | {"adopted": True})
         return can_stay
 
     def edited(self) -> list[Path]:
@@ -118,7 +115,7 @@ class Receipt:
         if not self.is_current or self._data.finished is None:
             return []
         own = {entry.checksum for entry in self._data.files.values()}
-        return [path for path in paths if not self.lists(path) and is_readable(path) and _checksum(path) not in own]
+        return [path for path in paths if not self.lists(path) and is_readable(path) and file_crc(path) not in own]
 
     # Writing
 
@@ -130,15 +127,26 @@ class Receipt:
     def discard(self, paths: Iterable[Path] = ()) -> None:
         """Note that files are about to be written, so that a killed run leaves none that look valid or edited."""
         listed = {self._key(path): DISCARDED for path in paths if self.lists(path)}
-        if listed or (self._exists and not (self.is_current and self._data.finished is None)):
+        if not self._data.adopted:
+            self._outdated |= {key: self._data.files[key] for key in (listed if self.is_current else self._data.files)}
+        if listed or (self._store.record and self._exists and not (self.is_current and self._data.finished is None)):
             self._write({"files": listed, "finished": None})
 
     @contextmanager
-    def writing(self, files: Mapping[Path, str]) -> Iterator[None]:
-        """Discard some files, and add them once the block has written them."""
-        self.discard(files)
-        yield
+    def writing(self, files: Mapping[Path, str], backup: Backup) -> Iterator[None]:
+        """Discard some files, and add them after the block. Those that may have been edited go to the backup."""
+        with backup:
+            for path in files:
+                if not backup.overwrite and path.is_file() and not self._is_as_written(path):
+                    backup.move(path)
+            self.discard(files)
+            yield
         self.add(files)
+
+    def accept(self, path: Path) -> None:
+        """Finish with one file that the caller has verified."""
+        self._change(self._line_of({path: ""}))
+        self.finish([path])
 
     def add(self, files: Mapping[Path, str]) -> None:
         """Record files that are safe on the disk, each with its *variant*: what only this file depends on."""
@@ -152,6 +160,7 @@ class Receipt:
 
     def put_away(self) -> None:
         """Hand any changes to the store, and free a long list of files until it is needed again."""
+        self._outdated.clear()
         if self._is_changed:
             self._store.put(self._name, self._data)
             self._is_changed = False
@@ -170,10 +179,10 @@ class Receipt:
         return self._data.replaces if self.is_current else self._exists
 
     @cached_property
-    def _contents(self) -> str | None:
+    def contents(self) -> str | None:
         """A hash of the whole input; None if that cannot be read, or has changed since this job first saw it."""
         with suppress(OSError):
-            checksums = [(file.name, file.stat().st_size, _checksum(file)) for file in self.inputs]
+            checksums = [(file.name, file.stat().st_size, file_crc(file)) for file in self.inputs]
             if _stamp(self.inputs) == self._stamp:
                 return hashed_name(repr(checksums))
         return None
@@ -182,13 +191,14 @@ class Receipt:
         entries = {}
         for path, variant in files.items():
             status = path.stat()
-            entries[self._key(path)] = Entry(status.st_size, _times(status), _checksum(path), variant)
+            checksum = file_crc(path) if self._store.record else 0
+            entries[self._key(path)] = Entry(status.st_size, _times(status), checksum, variant)
         return {"files": entries, "finished": None}
 
     def _change(self, line: Mapping[str, Any]) -> None:
         """Apply a line in memory. A receipt of another request or input is replaced."""
         if not self.is_current:
-            self._data = ReceiptData(self._store.request, self._stamp, self._contents, replaces=self._exists)
+            self._data = ReceiptData(self._store.request, self._stamp, self.contents, replaces=self._exists)
             self._exists = self._has_request = self.has_same_input = True
         self._data.update(line)
         self._is_changed = True
@@ -209,12 +219,20 @@ class Receipt:
                 return False
             if _times(status) == entry.times:
                 return True
-            if _checksum(path) != entry.checksum:
+            if not self._store.record or file_crc(path) != entry.checksum:
                 return False
         except OSError:
             return False
         self._change({"files": {key: entry._replace(times=_times(status))}})
         return True
+
+    def _is_as_written(self, path: Path) -> bool:
+        """Return whether a file is provably unchanged, whichever request it was written for."""
+        if not self._store.record:
+            return verify_checksum(path) == "intact"
+        key = self._key(path)
+        entry = self._outdated.get(key) or self._data.files.get(key, DISCARDED)
+        return not self._data.adopted and entry.size == path.stat().st_size and entry.checksum == file_crc(path)
 
     def _is_edited(self, key: str) -> bool:
         """Unlike a damaged file, an edited one is valid at another size, or passes the checksums of a PNG."""
@@ -237,15 +255,6 @@ def describe_edits(files: Sequence[Path]) -> str:
     )
 
 
-def relative_name(path: Path, folder: Path) -> str:
-    """Name a path relative to a folder, so that both can be moved together."""
-    with suppress(ValueError):
-        return path.relative_to(folder).as_posix()
-    with suppress(ValueError):  # they are on different drives
-        return Path(os.path.relpath(path.resolve(), folder.resolve())).as_posix()
-    return str(path.absolute())
-
-
 def _times(status: os.stat_result) -> str:
     return f"{status.st_mtime_ns} {status.st_ctime_ns}"  # programs can restore the first, but not the second
 
@@ -257,11 +266,3 @@ def _stamp(files: Sequence[Path]) -> str:
     except OSError:
         return ""
     return hashed_name(repr(stamps) + (files_identity(files) if IS_WINDOWS else ""))  # whose ctime is the creation
-
-
-def _checksum(path: Path) -> int:
-    checksum = 0
-    with path.open("rb", buffering=0) as file:
-        while chunk := file.read(CHUNK_BYTES):
-            checksum = zlib.crc32(chunk, checksum)
-    return checksum

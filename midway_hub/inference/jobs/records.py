@@ -169,17 +169,10 @@ def _job_changes(file: Path, exempt: Collection[str], stored: dict[str, Any], re
     return "; ".join(filter(None, problems))
 
 
-def recorded_request(folder: Path, record: str) -> dict[str, Any]:
-    """Return the request in a folder's record; empty if it is missing or damaged, which `claim_folder` reports."""
-    with suppress(OSError, ValueError, TypeError):
-        return dict(read_json(folder / record, keys=("request",))["request"])
-    return {}
-
-
-def recorded_sources(folder: Path, record: str) -> dict[str, str]:
-    """Return the fingerprints of the inputs in a folder's record, by name; empty as for `recorded_request`."""
-    with suppress(OSError, ValueError, TypeError):
-        return dict(read_json(folder / record, keys=("sources",))["sources"])
+def read_record(folder: Path, record: str, key: str = "request") -> dict[str, Any]:
+    """Return a part of a folder's record; empty if that is missing or damaged, which `claim_folder` reports."""
+    with suppress(OSError, ValueError):
+        return need_keys(read_json(folder / record).get(key), record, ADVICE)
     return {}
 
 

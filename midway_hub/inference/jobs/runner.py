@@ -87,6 +87,7 @@ class Task:
     source: Source
     output: Path
     receipt: Receipt | None  # None for a file that the user names, which is always written
+    is_edited: bool = field(default=False, kw_only=True)  # whether the job has found an edit, which stays
 
 
 class Report(Protocol):
@@ -218,11 +219,13 @@ def is_finished(job: Job[TaskT], task: TaskT) -> bool:
         return False
     if receipt.is_finished():
         return True
-    if edited := receipt.edited():
+    if edited := [task.output] if task.is_edited else receipt.edited():
         if job.overwrite:
             receipt.discard(edited)
         else:
-            logger.warning("keeping %s, edited since this command wrote it", some_of([*map(str, edited)]))
+            logger.warning("keeping %s: edited, or not written by this command", some_of([*map(str, edited)]))
+    if task.is_edited:
+        return True
 
     with suppress(VideoError, OSError, ValueError):  # processing the task reports it
         outputs = job.outputs(task) if task.output.exists() else None

@@ -13,8 +13,8 @@ from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.receipt_store import ReceiptStore
-from midway_hub.inference.jobs.receipts import Receipt, describe_edits, relative_name
-from midway_hub.inference.jobs.records import LOOK, claim_sources, recorded_request
+from midway_hub.inference.jobs.receipts import Receipt, describe_edits
+from midway_hub.inference.jobs.records import LOOK, claim_sources, read_record
 from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.keyframes import keyframe_interval
 from midway_hub.inference.labels import SegmentOptions, caps_size
@@ -22,8 +22,9 @@ from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.segmentation import predict_clips
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import write_label_image, write_label_video
+from midway_hub.media.backups import Backup
 from midway_hub.media.clip import Clip, Reading
-from midway_hub.media.files import as_json
+from midway_hub.media.files import as_json, relative_name
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork
@@ -111,7 +112,7 @@ def run_segmentation_job(
     net.require_segmentation_head()
     net.segmentation_head.config.class_set(options.classes)  # before the folder records them
     keyframes = options.keyframes
-    if keyframes is None and not overwrite and (begun := recorded_request(Path(out), RECORD)):
+    if keyframes is None and not overwrite and (begun := read_record(Path(out), RECORD)):
         keyframes = begun.get("keyframes", 1)
     job = LabelJob(
         net=net,
@@ -210,7 +211,7 @@ class LabelJob:
         if self.maps is not None:
             resumable_folder(self.maps)
 
-        # The first run for a source replaces the label maps that are there, even if it is interrupted and resumed.
+        # Label maps from before the first run for a source are not its results, even if that is interrupted.
         for task in pending:
             if task.source.name in new and task.labels and task.labels.exists() and not task.receipt.is_current:
                 task.receipt.start_over()
@@ -252,14 +253,14 @@ class LabelJob:
         def progress(step: str, done: int, total: int) -> None:
             report(done=done, total=total)
 
-        with task.receipt.writing({path: "" for path in outputs.files if path not in keep}):
+        missing = {path: "" for path in outputs.files if path not in keep}
+        with task.receipt.writing(missing, Backup(self.folder, overwrite=self.overwrite)):
             if task.source.kind == "image":
                 write_label_image(results, clip.files, task.output, self.look, labels_out=task.labels, keep=keep)
                 written = Written(task.source, task.output, count=1)
             else:
-                facts = write_label_video(
-                    results, clip, task.output, self.look, labels_out=task.labels, progress=progress, keep=keep
-                )
+                write = partial(write_label_video, keep=keep, backup=Backup(self.folder, overwrite=True))
+                facts = write(results, clip, task.output, self.look, labels_out=task.labels, progress=progress)
                 written = Written(task.source, task.output, facts["frames"], clip.note)
         outputs.finish(task.receipt)
         return written

@@ -1,24 +1,35 @@
-"""Whether an output is complete and can be read. It decides for files that have no receipt, and so no checksum."""
+"""Whether an output is complete and can be read."""
 
-import math
-import os
 import zipfile
 from collections import deque
+from contextlib import suppress
 from pathlib import Path
-from typing import IO
+from typing import Literal
 
 import numpy as np
 from PIL import Image
 
 from midway_hub.inference.feature_files import read_metadata
+from midway_hub.media.checksums import INPUT_CHECKSUM, verify_checksum
 from midway_hub.media.clip import ALL_FRAMES, VideoClip
 from midway_hub.media.files import read_json
-from midway_hub.media.flow.formats import FLO_HEADER, FLO_MAGIC, read_flow
+from midway_hub.media.flow.formats import read_flow
 
-ENDINGS = {".png": b"IEND\xaeB`\x82", ".jpg": b"\xff\xd9"}
-HEADER_BYTES = 64
-FLOAT_BYTES = 4
-HDF5_MAGIC = b"\x89HDF\r\n\x1a\n"
+PNG_ENDING = b"IEND\xaeB`\x82"
+
+
+def inspect_arrays(path: Path) -> tuple[Literal["intact", "unverified", "edited", "damaged"], dict[str, str]]:
+    """Return the condition and metadata of a file of arrays. An edit that keeps its size may count as damage."""
+    metadata = {}
+    with suppress(OSError, ValueError):
+        metadata = read_metadata(path)
+    condition = verify_checksum(path)
+    if condition == "intact":
+        return condition, metadata
+    if condition == "changed" or not is_readable(path):
+        return "damaged", metadata
+    is_of_earlier_release = "request" in metadata and INPUT_CHECKSUM not in metadata
+    return "unverified" if is_of_earlier_release else "edited", metadata
 
 
 def is_readable(path: Path) -> bool:
@@ -35,7 +46,6 @@ def _decodes(path: Path) -> bool:
     match path.suffix:
         case ".safetensors":
             read_metadata(path)  # which compares the header with the size
-            return True
         case ".json":
             return isinstance(read_json(path), dict)
         case ".parquet":
@@ -43,7 +53,6 @@ def _decodes(path: Path) -> bool:
 
             with path.open("rb") as file:
                 deque(parquet.ParquetFile(file).iter_batches(use_threads=False), maxlen=0)
-            return True
         case ".npz":
             with zipfile.ZipFile(path) as archive:
                 return archive.testzip() is None
@@ -51,48 +60,15 @@ def _decodes(path: Path) -> bool:
             with VideoClip.open(path, ALL_FRAMES) as clip:
                 deque(clip, maxlen=0)
                 return not clip.note
-        case ".png" | ".jpg" | ".webp":
+        case ".png":
             with Image.open(path) as image:
-                image.verify() if path.suffix == ".png" else image.load()
-        case ".flo5":
+                image.verify()  # which stops before the last bytes
+            return path.read_bytes().endswith(PNG_ENDING)
+        case ".jpg" | ".webp":
+            with Image.open(path) as image:
+                image.load()
+        case ".npy":
+            np.load(path)  # an edited array may have any shape
+        case _:
             read_flow(path)
-    return is_complete(path)
-
-
-def is_complete(path: Path) -> bool:
-    """Return whether a file that a job wrote still has its full length, as an interrupted copy does not."""
-    try:
-        with path.open("rb") as file:
-            size = os.fstat(file.fileno()).st_size
-            if ending := ENDINGS.get(path.suffix):
-                file.seek(-len(ending), os.SEEK_END)
-                return file.read() == ending
-            if path.suffix == ".npz":
-                return zipfile.is_zipfile(file)  # its directory is at the end
-            return size == _declared_size(file, path.suffix)
-    except (OSError, ValueError):
-        return False
-
-
-def _declared_size(file: IO[bytes], suffix: str) -> int:
-    """Return the size in bytes that a file's header implies; a ValueError refuses an invalid header."""
-    if suffix == ".npy":
-        np.lib.format.read_magic(file)
-        shape, _, dtype = np.lib.format.read_array_header_1_0(file)
-        return file.tell() + math.prod(shape) * dtype.itemsize
-    if suffix == ".pfm":
-        _, sides, _ = (file.readline(HEADER_BYTES) for _ in range(3))
-        width, height = map(int, sides.split())
-        return file.tell() + 3 * FLOAT_BYTES * width * height
-
-    header = file.read(HEADER_BYTES).ljust(HEADER_BYTES, b"\0")
-    if suffix == ".flo" and header.startswith(FLO_MAGIC):
-        _, width, height = FLO_HEADER.unpack_from(header)
-        return FLO_HEADER.size + 2 * FLOAT_BYTES * width * height
-    if suffix == ".webp" and header.startswith(b"RIFF"):
-        return 8 + int.from_bytes(header[4:8], "little")
-    if suffix == ".flo5" and header.startswith(HDF5_MAGIC):
-        # The end-of-file address of the superblock, whose position depends on its version
-        start = {0: 40, 1: 44}.get(header[len(HDF5_MAGIC)], 28)
-        return int.from_bytes(header[start : start + 8], "little")
-    raise ValueError(f"not a {suffix} file: it starts with {header[:8]!r}")
+    return True

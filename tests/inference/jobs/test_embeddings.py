@@ -282,7 +282,9 @@ def test_frames_have_the_rows_of_embed(net, run, selection):
 def test_a_table_is_written_where_nothing_is_lost(run):
     TABLE.touch()
     assert run("embed", "videos")[0] == 0
-    parquet.write_table(parquet.read_table(TABLE).drop_columns("path"), TABLE)  # as earlier releases wrote it
+    table = parquet.read_table(TABLE).drop_columns("path")  # as earlier releases wrote it
+    metadata = {key: value for key, value in table.schema.metadata.items() if b"checksum" not in key}
+    parquet.write_table(table.replace_schema_metadata(metadata | {b"merged": b'"of other times"'}), TABLE)
     shutil.rmtree("embeddings.parts")
     assert run("embed", "videos")[0] == 0
     assert len(column("path")) == 12

@@ -1,5 +1,6 @@
 """What receipts notice, beyond the histories of `test_runner_histories.py`."""
 
+import json
 import os
 import shutil
 import time
@@ -7,12 +8,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from commands import run_cli
 from extraction import forget_cached_receipts, forget_receipts, make_video
 from network_commands import command_on
 from PIL import Image
+from safetensors.numpy import load_file, save_file
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.reuse import files_identity
+from midway_hub.inference import read_metadata
 from midway_hub.inference.jobs import receipts
 
 
@@ -26,6 +30,10 @@ def run(net, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     make_video(Path("videos/a.mp4"), frames=3, size=(32, 32))
     return lambda command, *more: command_on(net, monkeypatch, command)("videos", "-o", "out", "--size", 32, *more)
+
+
+def backups(folder=Path("out.replaced")):
+    return {file.relative_to(folder).as_posix(): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
 def zero_the_middle(file):
@@ -134,9 +142,11 @@ def test_a_new_folder_replaces_label_maps(run):
     run("segment", "--labels", "maps")
     file = Path("maps/a/000000.png")
     written = file.read_bytes()
-    assert correct(file) != written
+    corrected = correct(file)
+    assert corrected != written
     shutil.rmtree("out")
     assert (run("segment", "--labels", "maps")[0], file.read_bytes()) == (0, written)
+    assert backups() == {"1/maps/a/000000.png": corrected}
 
 
 def test_a_copied_folder_keeps_its_checksums(run):
@@ -150,7 +160,7 @@ def test_a_copied_folder_keeps_its_checksums(run):
 @pytest.mark.parametrize("command", ["features", "flow", "segment"])
 def test_a_rerun_reads_no_unchanged_file(run, command, monkeypatch):
     run(command)
-    monkeypatch.setattr(receipts, "_checksum", lambda path: pytest.fail(f"read {path}"))
+    monkeypatch.setattr(receipts, "file_crc", lambda path: pytest.fail(f"read {path}"))
     assert run(command)[0] == 0
 
 
@@ -171,3 +181,76 @@ def test_a_broken_input_leaves_no_receipts(run):
     Path("videos/b.mp4").write_bytes(b"no video")
     assert run("features")[0] == 1
     assert [*Path("out").iterdir()] == [Path("out/a.mp4.safetensors")]
+
+
+@pytest.mark.parametrize("format", ["safetensors", "npz", "parquet"])
+def test_outputs_carry_their_checksums(run, format, caplog):
+    run("features", "--format", format)
+    forget_cached_receipts("out")
+    assert len(run("features", "--format", format)[1]["skipped"]) == 1
+    assert not caplog.records
+
+    forget_cached_receipts("out")
+    file = Path(f"out/a.mp4.{format}")
+    whole = file.read_bytes()
+    edited = whole[:-5000] + bytes([whole[-5000] ^ 1]) + whole[-4999:]
+    if format == "parquet":  # whose metadata are at the end
+        edited = whole[:200] + bytes([whole[200] ^ 1]) + whole[201:]
+    file.write_bytes(edited)
+    assert (run("features", "--format", format)[0], file.read_bytes()) == (0, whole)
+    assert backups() == {f"1/{file.name}": edited}
+    assert "out.replaced" in caplog.text
+
+
+def test_file_stays_if_it_cannot_be_moved(run):
+    run("flow")
+    file = Path("out/00000.flo")
+    zero_the_middle(file)
+    edited = file.read_bytes()
+    Path("out.replaced").touch()
+    code, facts, _ = run("flow")
+    assert (code, file.read_bytes()) == (1, edited)
+    assert file.name in str(facts["failed"])
+
+
+def test_only_unproven_files_are_moved_aside(run):
+    run("flow", "--format", "kitti")
+    run("flow", "--format", "png")
+    assert not backups()
+    forget_receipts("out")
+    run("flow", "--format", "png")
+    run("flow", "--format", "kitti")
+    assert backups().keys() == {"1/00000.png", "1/00001.png"}
+
+
+def test_features_of_earlier_releases_stay(run):
+    run("features")
+    file = Path("out/a.mp4.safetensors")
+    metadata = read_metadata(file)
+    del metadata["input_checksum"]
+    save_file(load_file(file), file, metadata)
+    earlier = file.read_bytes()
+    assert (run("features")[0], file.read_bytes()) == (0, earlier)
+
+
+@pytest.mark.parametrize("archive", [[], {"requests": 1, "sources": {}}, {"requests": {}, "sources": {"": None}}])
+def test_damaged_receipts_count_as_missing(run, archive):
+    run("flow")
+    record = Path("out/flow.json")
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"receipts": archive}))
+    assert run("flow")[1]["finished_before"] == 2
+
+
+def test_propagation_keeps_corrected_masks(run):
+    def propagate(right):
+        mask = Image.new("L", (32, 32))
+        mask.paste(1, (0, 0, right, 16))
+        mask.save("mask.png")
+        ran = run_cli("propagate", "videos/a.mp4", "--mask", "mask.png", "-o", "out", "-m", "midway_pico", "--size", 32)
+        assert ran.exit_code == 0, ran.output
+
+    propagate(16)
+    file = max(Path("out/labels").iterdir())
+    corrected = correct(file)
+    propagate(24)
+    assert backups() == {f"1/labels/{file.name}": corrected}

@@ -120,12 +120,12 @@ def test_overwriting_makes_anew_only_what_was_made_otherwise(minimal_net, videos
 def test_a_damaged_or_foreign_file_in_an_outputs_place_is_not_taken_for_it(minimal_net, videos, tmp_path, format):
     output = extract_features(minimal_net, videos / "a.mp4", tmp_path / "out", format=format).done[0].output
     whole = output.read_bytes()
-    forget_receipts(tmp_path / "out")  # so nothing says that the file was ours
-    for wrong in (whole[:-9], b"", b"notes of somebody"):
+    forget_receipts(tmp_path / "out")
+    for number, wrong in enumerate((whole[:-99], b"notes of somebody"), start=1):
         output.write_bytes(wrong)
-        with pytest.raises(OutputExistsError, match="it is damaged, or was not written"):
-            extract_features(minimal_net, videos / "a.mp4", tmp_path / "out", format=format)
-        assert output.read_bytes() == wrong
+        assert extract_features(minimal_net, videos / "a.mp4", tmp_path / "out", format=format).done
+        assert output.read_bytes() == whole
+        assert (tmp_path / f"out.replaced/{number}" / output.name).read_bytes() == wrong
 
 
 # -- failures ------------------------------------------------------------------------------------------------------

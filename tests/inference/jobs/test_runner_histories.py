@@ -1,4 +1,5 @@
 """After any history, a plain rerun gives the outputs of a clean run, or it refuses and loses nothing.
+No edit is lost without `--overwrite`, and the cache makes no difference.
 
 `MIDWAY_HUB_HISTORIES=200` runs that many seeds for each command.
 """
@@ -24,6 +25,7 @@ from midway_hub.cli import options
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.jobs.receipts import Receipt
 from midway_hub.inference.jobs.truncation import is_readable
+from midway_hub.media.finding import files_below
 
 parquet = pytest.importorskip("pyarrow.parquet")
 
@@ -54,10 +56,8 @@ def networks():
 
 
 def results(folder):
-    """The files of a folder, without its record."""
-    return sorted(
-        path for path in Path(folder).rglob("*") if path.is_file() and path.suffix not in ("", ".json", ".lock")
-    )
+    """The files of a folder, without its record and its backups."""
+    return sorted(path for path in files_below(Path(folder)) if path.suffix not in ("", ".json"))
 
 
 def contents(path):
@@ -164,6 +164,40 @@ class History:
             self.random.choice([forget_receipts, forget_cached_receipts])("out")
             self.lacks_receipts = True
 
+    def empty_cache(self):
+        forget_cached_receipts("out")
+
+    def rename_project(self):
+        project = Path.cwd()
+        os.chdir("..")
+        os.chdir(project.rename(f"project_{next(self.numbers)}"))
+
+    def copy_project(self):
+        os.chdir(shutil.copytree(".", f"../project_{next(self.numbers)}", copy_function=shutil.copyfile))
+
+    def lose_folder(self):
+        """Delete the previews of `segment`, or the parts of a table."""
+        shutil.rmtree("out/all" if self.command == "segment" else "out/table.parts", ignore_errors=True)
+
+    def edit_in_place(self):
+        """Change a value without changing the size of its file, and return that file."""
+        files = [path for path in results("out") if path.suffix in (".flo", ".safetensors", ".npz", ".parquet")]
+        if not files:
+            return None
+        file = self.random.choice(files)
+        data = bytearray(file.read_bytes())
+        position = {".npz": data.rfind(b"PK\3\4") - 4, ".parquet": 400}.get(file.suffix, -4)
+        data[position] = (data[position] + 1) % 256
+        file.write_bytes(data)
+        return file
+
+    def edit_table(self):
+        file = Path("out/table.parquet")
+        if not is_readable(file):
+            return self.edit_output()
+        parquet.write_table(parquet.read_table(file).slice(1), file)
+        return file
+
     def edit_output(self):
         """Change a file as a user would, and return it; None if no file has a format that is edited here."""
         files = [path for path in results("out") if path.suffix in (".png", ".safetensors") and is_readable(path)]
@@ -180,6 +214,8 @@ class History:
 RUNS = [History.run, History.run_some_shards, History.run_and_stop]
 CHANGES = [History.add_input, History.remove_input, History.change_input, History.copy_inputs]
 LOSSES = [History.lose_output, History.damage_output, History.lose_receipts]
+MOVES = [History.rename_project, History.copy_project, History.empty_cache]
+EDITS = [History.edit_in_place, History.edit_output, History.edit_table]
 
 
 @pytest.mark.whole
@@ -220,3 +256,45 @@ def test_rerun_equals_a_clean_run_or_refuses(command, seed, networks, tmp_path, 
         history.random.choice(RUNS)(history)
         history.call()
         assert edited.read_bytes() == work, story
+
+
+def play_edits(command, seed, *, has_cache):
+    """Edit and move a project between runs. Return the exit status and the places of the edits after each run."""
+    history = History(command, seed)
+    history.run()
+    edits = set()
+    outcomes = []
+
+    def places():
+        files = [path for path in Path("out").rglob("*") if path.is_file()]
+        return {path: data for path in files if (data := path.read_bytes()) in edits}
+
+    for _ in range(3):
+        if file := history.random.choice(EDITS)(history):
+            edits.add(file.read_bytes())
+        history.random.choice(MOVES)(history)
+        history.random.choice([*CHANGES, *MOVES, History.lose_output, History.lose_folder])(history)
+        edits = set(places().values())  # without those that the user has just replaced or deleted
+
+        for run in (history.random.choice(RUNS[1:]), History.call)[history.random.randrange(2) :]:
+            if not has_cache:
+                history.empty_cache()
+            ran = run(history)
+            assert set(places().values()) == edits
+        outcomes.append((ran.exit_code, sorted(places()), results("out")))
+    return outcomes
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("seed", range(SEEDS // 2))
+@pytest.mark.parametrize("command", COMMANDS)
+def test_edits_survive_with_and_without_the_cache(command, seed, networks, tmp_path, monkeypatch):
+    monkeypatch.setattr(options, "_load", lambda name, **_: (name, networks[name]))
+    outcomes = []
+    for has_cache in (True, False):
+        (tmp_path / "home/project").mkdir(parents=True)
+        monkeypatch.chdir(tmp_path / "home/project")
+        outcomes.append(play_edits(command, seed, has_cache=has_cache))
+        monkeypatch.chdir(tmp_path)
+        shutil.rmtree("home")
+    assert outcomes[0] == outcomes[1]

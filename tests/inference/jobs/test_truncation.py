@@ -1,11 +1,11 @@
-"""Truncated files of flow are recognised without being decoded."""
+"""Truncated files of flow are recognised."""
 
 import numpy as np
 import pytest
 from PIL import Image
 
 from midway_hub.inference.jobs.flow import FORMATS, KITTI
-from midway_hub.inference.jobs.truncation import is_complete
+from midway_hub.inference.jobs.truncation import is_readable
 from midway_hub.media.flow import write_flow
 from midway_hub.media.outputs import PICTURE_SUFFIXES
 
@@ -20,9 +20,9 @@ def test_only_the_whole_file_is_complete(tmp_path, format):
         Image.fromarray(values).save(path)
     else:
         write_flow(path, values[..., :2].astype(np.float32))
-    assert is_complete(path)
+    assert is_readable(path)
 
     whole = path.read_bytes()
     for damaged in (whole[:-1], whole[: len(whole) // 2], whole[:9], b"", bytes(len(whole))):
         path.write_bytes(damaged)
-        assert not is_complete(path)
+        assert not is_readable(path)

@@ -1,0 +1,101 @@
+"""Move files aside before they are written again, in case they contain a user's work."""
+
+import filecmp
+import itertools
+import logging
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Self
+
+from midway_hub._utils.deletion import delete_files
+from midway_hub.media.files import fitting, read_json, some_of, whole_file, write_json
+from midway_hub.media.finding import BACKUP_SUFFIX
+
+logger = logging.getLogger("midway_hub")
+
+
+class Backup:
+    """Keeps the files that a `with` block replaces: `out/a.npy` moves to `out.replaced/1/a.npy`.
+
+    A later version of the same file gets the next number. When the block ends, a file that was not written again moves
+    back, and one that equals its replacement is deleted. A warning says where the others are.
+
+    Args:
+        output: The output folder or table. The backups are beside it, so that its listing does not change.
+        overwrite: Move nothing, because the user has asked to replace the files.
+    """
+
+    def __init__(self, output: Path, *, overwrite: bool = False) -> None:
+        self._output = output
+        self.overwrite = overwrite
+        self._moved: dict[Path, Path] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        kept = []
+        for file, backup in self._moved.items():
+            with suppress(OSError):
+                if not os.path.lexists(file):
+                    _move(backup, file)
+                if not os.path.lexists(backup) or filecmp.cmp(file, backup, shallow=False):
+                    delete_files(self.folder, [backup])
+                    continue
+            kept.append(f"{file} to {backup}")
+        if kept:
+            logger.warning("moved %s before writing it again, as it may have been edited", some_of(kept, 3))
+
+    @property
+    def folder(self) -> Path:
+        """The folder of the backups, beside the output."""
+        output = self._output.resolve()
+        return output.parent / fitting(output.name, BACKUP_SUFFIX, output.parent)
+
+    def move(self, file: Path) -> None:
+        """Move a file aside, unless it is missing or empty.
+
+        Raises:
+            FileExistsError: It cannot be moved, and so must not be replaced.
+        """
+        try:
+            if self.overwrite or not file.is_file() or not file.stat().st_size:
+                return
+            candidates = (self.folder / str(number) / self._name_of(file) for number in itertools.count(1))
+            backup = next(path for path in candidates if not os.path.lexists(path))
+            backup.parent.mkdir(parents=True, exist_ok=True)
+            _move(file, backup)
+            self._moved[file] = backup
+        except OSError as error:
+            if file.exists():  # otherwise another process has just moved it
+                raise FileExistsError(
+                    f"{file} was not replaced: it may have been edited, and it cannot be moved to {self.folder} "
+                    f"({error.strerror or error}). Move or delete it, and run the command again"
+                ) from error
+
+    def write_json(self, file: Path, value: dict[str, Any]) -> None:
+        """Write a JSON file unless it has this value already. Any other version is moved aside."""
+        with suppress(OSError, ValueError):
+            if read_json(file) == value:
+                return
+        self.move(file)
+        write_json(file, value)
+
+    def _name_of(self, file: Path) -> Path:
+        """Return a file's path below the folder that it has in common with the output."""
+        file = file.parent.resolve() / file.name
+        output = self._output.resolve()
+        return file.relative_to(next(filter(output.is_relative_to, file.parents), file.anchor))
+
+
+def _move(source: Path, target: Path) -> None:
+    try:
+        source.rename(target)
+    except OSError:  # as between two file systems
+        if not os.access(source.parent, os.W_OK):
+            raise
+        with whole_file(target) as partial:
+            shutil.copyfile(source, partial)
+        source.unlink()
