@@ -48,6 +48,14 @@ class UnreachableError(FetchError):
     """There was no answer: no connection, or none in time."""
 
 
+class RateLimitError(FetchError):
+    """The server asks for fewer requests; `wait` is for how many seconds, if it says so."""
+
+    def __init__(self, message: str, wait: float | None = None) -> None:
+        super().__init__(message)
+        self.wait = wait
+
+
 def asked_to_wait(status: int, headers: Mapping[str, str]) -> float | None:
     """Return for how many seconds a busy server asks to wait; None if it does not.
 
@@ -275,7 +283,10 @@ def _check_headers(response: requests.Response, shown: str, max_bytes: int) -> N
     if response.status_code != 200:
         wait = asked_to_wait(response.status_code, response.headers)
         asks = f"; retry after {wait:.0f} seconds" if wait else ""
-        raise FetchError(f"{shown} returned HTTP {response.status_code} {response.reason or ''}".rstrip() + asks)
+        message = f"{shown} returned HTTP {response.status_code} {response.reason or ''}".rstrip() + asks
+        if wait or response.status_code == requests.codes.too_many_requests:
+            raise RateLimitError(message, wait)
+        raise FetchError(message)
     length = response.headers.get("Content-Length", "")
     if length.isdigit() and int(length) > max_bytes:
         raise FetchError(

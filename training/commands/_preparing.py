@@ -1,5 +1,6 @@
 """Getting public training data, for the commands `prepare-data` and `complete`."""
 
+import shlex
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial
@@ -32,4 +33,17 @@ def prepare_manifests(names: Iterable[str], out: Path, coco: Path | None) -> int
         for file, reason in failures.items():
             console.warning(f"{name}/{file} is missing: {reason}")
         missing += len(failures)
+    return missing
+
+
+def prepare_nano(out: Path) -> int:
+    """Prepare the data of the `nano` recipes, print its origins and the next commands, and count the missing files."""
+    from midway_hub.training.data.manifests.nano import CREDITS
+
+    for name, credit in CREDITS.items():
+        console.say(f"{name}: {credit}")
+    missing = prepare_manifests(CREDITS, out, coco=None)
+    streets = shlex.quote(f"data.path={(out / 'streets').as_posix()}")
+    console.say(f"To train: midway-hub train pretrain nano/midway {streets} -o runs/a")
+    console.say(f"To score: midway-hub train compare runs/a --labels {shlex.quote((out / 'camvid').as_posix())}")
     return missing

@@ -8,7 +8,7 @@ import typer
 
 from midway_hub._utils import console
 from midway_hub.training.commands._common import Json, Options, Overrides, Recipe, command, parsed_options
-from midway_hub.training.commands._preparing import Coco, prepare_manifests
+from midway_hub.training.commands._preparing import Coco, prepare_manifests, prepare_nano
 from midway_hub.training.engine.requeue import exit_on_signal
 
 app = typer.Typer()
@@ -134,13 +134,17 @@ def cache_features(
 
 @command(app, panel="Data")
 def prepare_data(
-    name: Annotated[str, typer.Argument(help="Checkpoint, e.g. midway_dinov2_v3, or a YAML file of kind chain.")],
+    name: Annotated[
+        str, typer.Argument(help="nano, a checkpoint such as midway_dinov2_v3, or a YAML file of kind chain.")
+    ],
     out: Annotated[Path, typer.Option("--out", "-o", help="Output folder. Finished files in it are kept.")] = Path(
         "data"
     ),
     coco: Coco = None,
 ) -> None:
-    """Get the public images and clips that a released checkpoint was trained on, for `reproduce`.
+    """Get public data for the nano recipes, or the data that a released checkpoint was trained on.
+
+    `prepare-data nano` downloads about 210 MB: street clips to train on, and labelled CamVid frames for `compare`.
 
     Prints the licences of the files, and the command that trains on them. Exits with 1 if a file could not be
     prepared; running the command again retries only those.
@@ -148,6 +152,9 @@ def prepare_data(
     Example: prepare-data midway_dinov2_v3 --coco /datasets/coco
     """
     from midway_hub.training.runs.chain import command_line, read_chain
+
+    if name.partition("/")[0] in ("nano", "nano_long", "nano_from_dino") and not Path(name).is_file():
+        raise typer.Exit(1 if prepare_nano(out) else 0)
 
     chain = read_chain(name)
     inputs = {key: each.prepared for key, each in chain.inputs.items() if each.prepared is not None}

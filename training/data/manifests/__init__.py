@@ -1,4 +1,4 @@
-"""Lists of the public images and clips that the bundled weights were trained on: identifiers, sources and licences."""
+"""Lists of the public images and clips for the bundled weights and for `nano`: identifiers, sources and licences."""
 
 import csv
 from pathlib import Path
@@ -39,7 +39,8 @@ def read_manifest(name: str) -> list[Row]:
     Returns:
         One row per file, with its `name`, `source`, `licence` and `fingerprint`. A clip also has its `path` at the
         source, the `start` and length of the excerpt in `seconds`, its `width` and `height` in pixels, and its
-        `timeline`.
+        `timeline`. A street clip has its `frames` instead: file names in the folder `path`, or START:STOP:STEP of the
+        video `path`. A frame of CamVid has the path of its `labels`.
 
     Raises:
         ValueError: There is no such manifest.

@@ -10,30 +10,27 @@ import zipfile
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 from PIL import Image
 
-from midway_hub.media.download import FetchError, UnreachableError, cached_download, download_file, fetch
-from midway_hub.media.files import whole_file
+from midway_hub.media.download import cached_download, download_file, fetch
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.manifests import Row, read_manifest, urls_of
+from midway_hub.training.data.manifests.fetching import download_row, write_file
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint, check_timeline
+from midway_hub.training.data.manifests.nano import write_camvid_frame, write_street_clip
 from midway_hub.training.data.segmentation.coco_panoptic import CLASSES
 
 logger = logging.getLogger("midway_hub")
 
-T = TypeVar("T")
-
 LABEL_MAPS_URL = "http://calvin.inf.ed.ac.uk/wp-content/uploads/data/cocostuffdataset/stuffthingmaps_trainval2017.zip"
 LABEL_MAPS_MAX_BYTES = 2**30
 LABEL_MAPS_TIMEOUT = 7200.0  # seconds
-ATTEMPTS = 3  # per request
 SPLITS = ("train2017", "val2017")
 FIRST_STUFF = 91  # smaller values of a COCO-Stuff label map are things
 UNLABELLED = 255
@@ -73,6 +70,10 @@ def prepare_manifest(
         try:
             if row["source"] == "coco":
                 _write_labelled_image(row, folder, dataset, values)
+            elif "labels" in row:
+                write_camvid_frame(row, folder)
+            elif "frames" in row:
+                write_street_clip(row, folder)
             elif "seconds" in row:
                 _write_clip(row, folder)
             else:
@@ -111,7 +112,7 @@ class CocoFiles:
         """Return the JPEG file of a row; raises a ValueError if no source has it."""
         for path in self._local(self.IMAGE_FOLDERS, f"{row['name']}.jpg"):
             return path.read_bytes()
-        return _download(row, fetch)
+        return download_row(row, fetch)
 
     def label_map(self, row: Row) -> bytes:
         """Return the PNG file of a row's labels; raises a ValueError if no source has it."""
@@ -172,8 +173,8 @@ def _write_labelled_image(row: Row, folder: Path, dataset: CocoFiles, values: np
         raise ValueError(f"its label map has the size {label_size}, expected {pixels.shape[:2]}")
     if not np.array_equal(values, np.arange(len(values))):
         label_map = _relabelled(label_map, values)
-    _write_file(labels_path, label_map)
-    _write_file(image_path, image)
+    write_file(labels_path, label_map)
+    write_file(image_path, image)
 
 
 def _label_values(manifest: str) -> np.ndarray:
@@ -198,9 +199,9 @@ def _relabelled(label_map: bytes, values: np.ndarray) -> bytes:
 def _write_photograph(row: Row, folder: Path) -> None:
     path = folder / (row["name"] + Path(urls_of(row)[0]).suffix)
     if not path.is_file():
-        image = _download(row, fetch)
+        image = download_row(row, fetch)
         check_fingerprint([read_picture(image, row["name"])], row.get("fingerprint"))
-        _write_file(path, image)
+        write_file(path, image)
 
 
 def _write_clip(row: Row, folder: Path) -> None:
@@ -214,7 +215,7 @@ def _write_clip(row: Row, folder: Path) -> None:
         return
 
     size = (int(row["width"]), int(row["height"]))
-    with open_video(_download(row, cached_download)) as video:
+    with open_video(download_row(row, cached_download)) as video:
         first = round(float(row["start"]) * video.fps)
         indices = range(first, min(first + round(float(row["seconds"]) * video.fps), len(video)))
         if not indices:
@@ -231,32 +232,3 @@ def _check_clip(frames: np.ndarray, fps: float, row: Row) -> None:
         raise ValueError(f"it lasts {len(frames) / fps:.2f} seconds, expected {row['seconds']}")
     check_fingerprint(frames, row.get("fingerprint"))
     check_timeline(frames, row.get("timeline"))
-
-
-def _download(row: Row, get: Callable[[str], T]) -> T:
-    """Return the file of a row from the first of its URLs that has it; raises a ValueError if none does."""
-    errors = []
-    for url in urls_of(row):
-        try:
-            return _retried(partial(get, url))
-        except UnreachableError:
-            raise  # every further file would wait for the same timeout
-        except FetchError as error:
-            errors.append(str(error))
-    raise ValueError("; ".join(errors))
-
-
-def _retried(request: Callable[[], T]) -> T:
-    """Repeat a request that gets no answer: one in a thousand may stall although the server is fine."""
-    for _ in range(ATTEMPTS - 1):
-        try:
-            return request()
-        except UnreachableError as error:
-            logger.info("trying again: %s", error)
-    return request()
-
-
-def _write_file(path: Path, content: bytes) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with whole_file(path) as temporary:
-        temporary.write_bytes(content)

@@ -7,6 +7,7 @@ import threading
 from collections import Counter
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -20,7 +21,7 @@ from midway_hub.media.download import FetchError, UnreachableError
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.storage.cards import card_of
 from midway_hub.training.data import manifests
-from midway_hub.training.data.manifests import list_manifests, prepare, read_manifest, urls_of
+from midway_hub.training.data.manifests import fetching, list_manifests, prepare, read_manifest, urls_of
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint, timeline
 from midway_hub.training.data.manifests.fingerprints import fingerprint as fingerprint_of
 from midway_hub.training.data.manifests.prepare import prepare_manifest
@@ -39,6 +40,11 @@ MANIFESTS = {
 
 class Handler(SimpleHTTPRequestHandler):
     def do_GET(self):
+        if self.server.waits:
+            self.send_response(429)
+            if wait := self.server.waits.pop(0):
+                self.send_header("Retry-After", str(wait))
+            return self.end_headers()
         if not (self.server.serves_ranges and self.headers["Range"]):
             return super().do_GET()
         content = Path(self.translate_path(self.path)).read_bytes()
@@ -73,6 +79,7 @@ def server(tmp_path, monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Handler, directory=folder)) as server:
         server.folder, server.requests = folder, []
         server.serves_ranges = True
+        server.waits = []  # seconds that the next responses ask for; 0: they do not say
         server.cuts = {}  # bytes after which the next response ends, by path
         url = f"http://127.0.0.1:{server.server_port}"
         images = (f"{url}/train2017/{{name}}.jpg", f"{url}/val2017/{{name}}.jpg")
@@ -184,6 +191,8 @@ def test_manifests_match_the_cards():
     rows = {name: read_manifest(name) for name in list_manifests()}
     counts = {name: len({row["name"] for row in each}) for name, each in rows.items()}
     assert counts == {
+        "streets": 39,
+        "camvid": 224,
         "clips": 33,
         "coco_stuff": 154,
         "coco_things": 300,
@@ -260,3 +269,50 @@ def test_clip_of_an_earlier_release_is_checked(server, real_data):
         shutil.copy(real_data("clips/umi_cup_1.mp4"), f"data/clips/{name}.mp4")
     assert list(prepare_manifest("clips", Path("data"))) == ["umi_cup_2"]
     assert len(list(Path("data/clips").iterdir())) == 2
+
+
+@pytest.fixture
+def nano_server(server):
+    """The server with a clip of images, a slice of a video and a labelled frame."""
+    (server.folder / "streets.tsv").write_text(
+        "name\tsource\tlicence\tpath\twidth\theight\tfps\tfingerprint\tframes\n"
+        "stills\tgithub\tMIT\ttrain2017/\t32\t16\t5\t\t1.jpg 2.pgm\n"
+        "slice\tgithub\tMIT\tclip.mp4\t128\t96\t5\t\t3:16:6\n"
+    )
+    (server.folder / "camvid.tsv").write_text(
+        "name\tsource\tlicence\tpath\tlabels\twidth\theight\tfingerprint\n"
+        "val/a\tgithub\tCC-BY-NC\tval2017/2.jpg\tlabels.png\t2\t2\t\n"
+    )
+    Image.new("L", (4, 4)).save(server.folder / "train2017/2.pgm")
+    Image.fromarray(np.uint8([[3, 3, 11, 11]] * 4)).save(server.folder / "labels.png")
+    return server
+
+
+def test_nano_data_resume(nano_server):
+    frame = nano_server.folder / "train2017/2.pgm"
+    absent = frame.rename("absent")
+    code, _, err = command("prepare-data", "nano")
+    assert (code, "stills" in err) == (1, True)
+
+    absent.rename(frame)
+    nano_server.requests.clear()
+    code, out, _ = command("prepare-data", "nano")
+    assert (code, nano_server.requests) == (0, ["/train2017/2.pgm"])
+    assert all(licence in out for licence in ("2 MIT", "1 CC-BY-NC"))
+    assert sorted(path.name for path in Path("data/streets").iterdir()) == ["slice.mp4", "stills.mp4"]
+    with open_video("data/streets/slice.mp4") as video:
+        assert (numbers_of(video.get_frames(range(len(video)))), video.fps) == ([3, 9, 15], 5)
+    assert np.asarray(Image.open("data/camvid/val/labels/a.png")).tolist() == [[3, 11]] * 2
+    assert Path("data/camvid/classes.txt").read_text().split()[3] == "road"
+
+
+def test_rate_limit_is_waited_out(nano_server, monkeypatch):
+    waited = []
+    monkeypatch.setattr(fetching, "time", SimpleNamespace(sleep=waited.append))
+    nano_server.waits = [0, 0, 600]
+    assert prepare_manifest("streets", Path("data")) == {}
+    assert waited == [15, 30, 600]
+
+    nano_server.waits = [86400]
+    with pytest.raises(FetchError, match="86400"):
+        prepare_manifest("camvid", Path("data"))

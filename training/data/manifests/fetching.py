@@ -1,0 +1,66 @@
+"""Download the files of a manifest from servers that may stall or limit the rate of requests."""
+
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+from midway_hub.media.download import FetchError, RateLimitError, UnreachableError
+from midway_hub.media.files import whole_file
+from midway_hub.training.data.manifests import Row, urls_of
+
+logger = logging.getLogger("midway_hub")
+
+T = TypeVar("T")
+
+ATTEMPTS = 3  # per request that gets no answer
+FIRST_WAIT = 15.0  # seconds, if a rate-limited server names none; it doubles with each refusal
+MAX_WAIT = 7200.0  # seconds per file; some limits are reset only once an hour
+
+
+def download_row(row: Row, get: Callable[[str], T]) -> T:
+    """Return the file of a row from the first of its URLs that has it.
+
+    Raises:
+        ValueError: None has it.
+        UnreachableError, RateLimitError: The server would not send any further file either.
+    """
+    errors = []
+    for url in urls_of(row):
+        try:
+            return _retried(partial(get, url))
+        except (UnreachableError, RateLimitError):
+            raise
+        except FetchError as error:
+            errors.append(str(error))
+    raise ValueError("; ".join(errors))
+
+
+def _retried(request: Callable[[], T]) -> T:
+    """Repeat a request that is rate-limited, or gets no answer: one in a thousand may stall on a healthy server."""
+    stalls = 0
+    waited = 0.0
+    while True:
+        try:
+            return request()
+        except UnreachableError as error:
+            stalls += 1
+            if stalls == ATTEMPTS:
+                raise
+            logger.info("trying again: %s", error)
+        except RateLimitError as error:
+            wait = error.wait or FIRST_WAIT + waited
+            waited += wait
+            if waited > MAX_WAIT:
+                raise RateLimitError(f"{error}. Run the same command later to resume") from None
+            logger.warning("the server limits the rate of downloads; waiting for %.0f seconds", wait)
+            time.sleep(wait)
+
+
+def write_file(path: Path, content: bytes) -> None:
+    """Write a file atomically, and create its folder."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with whole_file(path) as temporary:
+        temporary.write_bytes(content)
