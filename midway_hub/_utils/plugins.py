@@ -1,9 +1,11 @@
 """Optional parts: hints to install extras, and plugins that register methods, data sets or checkpoints."""
 
+import hashlib
 import os
 import sys
 from importlib import import_module
 from importlib.metadata import entry_points
+from pathlib import Path
 
 # Packages that only parts of this one need, and the extra of it that brings each.
 
@@ -59,14 +61,28 @@ VARIABLE = "MIDWAY_HUB_PLUGINS"  # names more of them, with commas between; file
 def load_plugins() -> None:
     """Import all plugins; every command line does so before anything else. An ImportError says what cannot be
     imported."""
-    named = {name.strip(): VARIABLE for name in os.environ.get(VARIABLE, "").split(",") if name.strip()}
-    if named and "" not in sys.path:
+    plugins = _requested_plugins()
+    if VARIABLE in plugins.values() and "" not in sys.path:
         sys.path.append("")
-    installed = {entry.value: f"entry point {entry.name!r}" for entry in entry_points(group=GROUP)}
-    for name, asked_by in {**installed, **named}.items():
+    for name, asked_by in plugins.items():
         try:
             import_module(name)
         except Exception as error:
             raise ImportError(
                 f"the plugin {name} (from {asked_by}) cannot be imported: {error}. Fix or remove the plugin"
             ) from error
+
+
+def loaded_plugins() -> dict[str, str | None]:
+    """Return the sha256 of each imported plugin's file, by the name of its module; None if it has no file."""
+    files = {name: getattr(sys.modules[name], "__file__", None) for name in _requested_plugins() if name in sys.modules}
+    return {
+        name: hashlib.sha256(Path(file).read_bytes()).hexdigest() if file and Path(file).is_file() else None
+        for name, file in files.items()
+    }
+
+
+def _requested_plugins() -> dict[str, str]:
+    """Return what asks for each plugin, by the name of its module."""
+    named = {name.strip(): VARIABLE for name in os.environ.get(VARIABLE, "").split(",") if name.strip()}
+    return {entry.value: f"entry point {entry.name!r}" for entry in entry_points(group=GROUP)} | named

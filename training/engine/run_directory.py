@@ -1,7 +1,7 @@
 """The run directory: its files, its lock, and the checks before a run resumes.
 
 config.yaml       the resolved configuration
-run.json          state, versions, devices, heartbeat, resumes and incidents
+run.json          state, versions, plugins, devices, heartbeat, resumes and incidents
 data.json         fingerprint of the data, and unreadable files with the reason
 metrics.jsonl     logged metrics, one line per logging interval
 checkpoints/      step_N/
@@ -27,6 +27,7 @@ import torch
 from filelock import FileLock, Timeout
 
 from midway_hub._utils.installation import versions_of
+from midway_hub._utils.plugins import loaded_plugins
 from midway_hub.media.files import (
     IS_WINDOWS,
     DamagedFileError,
@@ -39,6 +40,7 @@ from midway_hub.media.files import (
     write_json,
     write_text,
 )
+from midway_hub.media.outputs import refuse_existing
 from midway_hub.training.configuration.text import YamlError, dump_yaml, read_yaml
 from midway_hub.training.engine.checkpoint import MANIFEST, Checkpoints, checkpoint_steps
 from midway_hub.training.engine.processes import Collectives
@@ -47,6 +49,7 @@ from midway_hub.training.engine.settings import refuse_changes
 
 CONFIG = "config.yaml"
 LOCK = "lock"
+_RUN_FILES = ("run.json", "derived.json", "metrics.jsonl", "report.html")  # which a new run would replace
 _PACKAGES = ("midway-hub", "torch", "lightning-fabric", "numpy", "transformers", "timm", "safetensors")
 _MAX_INCIDENTS = 1000  # listed in `run.json`; further ones are only counted
 _LOCK_HELD_ERRNOS = {errno.EACCES, errno.EAGAIN}
@@ -111,6 +114,8 @@ class RunDirectory:
         try:
             # Run all checks before writing anything.
             old_config = self._check_config()
+            if old_config is None and not checkpoint_steps(self.path):
+                refuse_existing(self.path / name for name in _RUN_FILES)
             starts_over = self._failed_without_checkpoint()  # for example on a bad file, which may be gone now
             if not starts_over:
                 self._check_data(fingerprint)
@@ -345,6 +350,14 @@ class RunRecord:
         if old_steps is not None and new_steps is not None and old_steps != new_steps:
             change = {"time": _now(), "step": step, "from": old_steps, "to": new_steps}
             self.facts.setdefault("lengths", []).append(change)
+
+        # Record the plugins, since the configuration alone does not say what they compute.
+        for name, digest in loaded_plugins().items():
+            earlier = self.facts.setdefault("plugins", {}).get(name, digest)
+            if step and earlier != digest:
+                _log.warning("the plugin %s has changed, so the run may continue differently from step %d", name, step)
+                self.incident("changed plugin", step, {"reason": f"{name} had the sha256 {earlier}"})
+            self.facts["plugins"][name] = digest
 
         # Replace the status of the previous job.
         for key in ("error", "ended"):

@@ -9,6 +9,7 @@ from typing import Any
 from midway_hub._utils.moved import moved_names
 from midway_hub.training.methods.base import HubMethod, Method, all_methods, make_method, method_class, register
 from midway_hub.training.methods.dino import Dino, DinoSettings
+from midway_hub.training.methods.extra_losses import MidwayStep, register_loss
 from midway_hub.training.methods.latent_dynamics import LatentDynamics
 from midway_hub.training.methods.midway import Midway, MidwaySettings
 from midway_hub.training.methods.optimization import MethodSettings
@@ -39,6 +40,7 @@ __all__ = [
     "MethodSettings",
     "Midway",
     "MidwaySettings",
+    "MidwayStep",
     "Poodle",
     "ProjectedDynamicsMethod",
     "Tcore",
@@ -46,4 +48,5 @@ __all__ = [
     "make_method",
     "method_class",
     "register",
+    "register_loss",
 ]

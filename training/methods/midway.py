@@ -34,10 +34,13 @@ from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.dino import Dino, DinoNetwork, DinoSettings, require_views
+from midway_hub.training.methods.extra_losses import MidwayStep, compute_losses
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics
 from midway_hub.training.methods.losses import dino_loss, prediction_loss
 from midway_hub.training.methods.running_projection import MIN_VARIANCE, RunningStatistics
 from midway_hub.training.methods.token_augmentation import TokenAugmentation, augment_tokens, shift_frames
+
+Observer = Callable[[Motion, tuple[Tensor, ...]], None]
 
 
 class MidwaySettings(DinoSettings):
@@ -76,6 +79,9 @@ class MidwaySettings(DinoSettings):
 
     dynamics_every: int = Field(1, ge=1)
     """The dynamics train on every N-th pair of a micro-batch. DINO's loss needs more pairs, and costs less."""
+
+    extra_losses: dict[str, float] = Field(default_factory=dict)
+    """Weights of further losses, by the names under which a plugin has registered them with `register_loss`."""
 
 
 class MidwayPretrainingNetwork(DinoNetwork):
@@ -126,17 +132,26 @@ class MidwayPretrainingNetwork(DinoNetwork):
         teacher_tokens = self.teacher_tokens(frames)
         student_tokens = teacher_tokens if self.is_shift_only else self._tokens(self.model.student, frames)
 
+        # The losses of plugins, if any, read the same tensors
+        extra_losses: dict[str, Tensor] = {}
+
+        def add_extra_losses(motion: Motion, targets: tuple[Tensor, ...]) -> None:
+            step = MidwayStep(frames, student_tokens, teacher_tokens, motion, targets)
+            extra_losses.update(compute_losses(self.settings.extra_losses, step))
+
         # Prediction loss at every level, in both directions of time
         dynamics = self.model.dynamics
         if isinstance(dynamics, ProjectedDynamics):
-            prediction = predict_projected(dynamics, student_tokens, teacher_tokens, grid, self.settings.augmentation)
+            prediction = predict_projected(
+                dynamics, student_tokens, teacher_tokens, grid, self.settings.augmentation, observe=add_extra_losses
+            )
         else:
-            prediction = predict_other_frames(dynamics, student_tokens, teacher_tokens, grid)
+            prediction = predict_other_frames(dynamics, student_tokens, teacher_tokens, grid, observe=add_extra_losses)
         dynamics_losses = {name: self.settings.dynamics_weight * loss for name, loss in prediction.losses.items()}
 
         # The engine minimises the sum of all losses. The released recipe also sums the levels; the paper averages them.
         return StepOutput(
-            losses={**dino.losses, **dynamics_losses},
+            losses={**dino.losses, **dynamics_losses, **extra_losses},
             diagnostics={**dino.diagnostics, **prediction.diagnostics},
         )
 
@@ -184,6 +199,8 @@ def predict_other_frames(
     student_tokens: Mapping[int, Tensor],
     teacher_tokens: Mapping[int, Tensor],
     grid: tuple[int, int],
+    *,
+    observe: Observer | None = None,
 ) -> StepOutput:
     """Predict each frame's features from the other frame of its pair, and compute the loss at every level.
 
@@ -192,6 +209,7 @@ def predict_other_frames(
         student_tokens: Tokens (2B, 1+N, D) by encoder block. Rows 2i and 2i + 1 are the two frames of pair i.
         teacher_tokens: The teacher's tokens of the same frames in the same order, without gradient.
         grid: Patch grid (h, w).
+        observe: Called with the motion, and the target of each level.
 
     Returns:
         For every level, the unweighted loss `dynamics_<level>` and the diagnostic `copy_error_<level>`. The latter is
@@ -202,6 +220,8 @@ def predict_other_frames(
 
     # From the top level down: update the motion latents, refine the source's features, and predict the target's.
     motion = dynamics(student_tokens, target_tokens, grid)
+    if observe is not None:
+        observe(motion, tuple(target_tokens[level] for level in motion.levels))
 
     # 2 − 2·cos(prediction, target). The target is the teacher encoder's output, not that of the backward layers.
     losses = {}
@@ -220,6 +240,7 @@ def predict_projected(
     augmentation: TokenAugmentation,
     *,
     flip_signs: bool = True,
+    observe: Observer | None = None,
 ) -> StepOutput:
     """Project and augment the tokens of both encoders, and compute the losses of `predict_other_frames` on them.
 
@@ -231,6 +252,7 @@ def predict_projected(
         augmentation: The motion to add.
         flip_signs: Flip the signs of random channels where they enter the midway path, which keeps appearance out of
             the motion latents.
+        observe: As for `predict_other_frames`.
     """
     student = dynamics.project(student_tokens, grid)
     teacher = student if teacher_tokens is student_tokens else dynamics.project(teacher_tokens, grid)
@@ -246,7 +268,9 @@ def predict_projected(
     signs = None
     if flip_signs:
         signs = 2 * torch.randint(2, (len(stacked), 1, dynamics.feature_dim), device=stacked.device) - 1
-    return predict_other_frames(partial(dynamics.forward_projected, signs=signs), student, teacher, window)
+    return predict_other_frames(
+        partial(dynamics.forward_projected, signs=signs), student, teacher, window, observe=observe
+    )
 
 
 def swap_frames(tokens: Tensor) -> Tensor:
