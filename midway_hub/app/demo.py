@@ -1,6 +1,7 @@
 """`midway-hub demo`: a static page with a clip's segmentation, flow, tracks, latents, correspondence and features."""
 
 import logging
+import re
 import shlex
 import time
 from collections.abc import Callable
@@ -20,6 +21,7 @@ from midway_hub.app import figures, latents, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import Model
 from midway_hub.inference.writers import tracked_frame
+from midway_hub.media.backups import Backup
 from midway_hub.media.drawing import scale_bar, strip
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.samples import sample_clip as sample_clip  # earlier releases documented it here
@@ -27,6 +29,10 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 OVERVIEW = overview.VIDEO_NAME
+FILE_NAMES = re.compile(
+    r"index\.html|overview\.gif|(overview|flow|tracks)\.mp4"
+    r"|(segmentation|flow|tracks|latents|patches|scale|correspondence(_\d+)?|features_\d+)\.png"
+)
 MAX_FEATURE_FRAMES = 100
 
 logger = logging.getLogger("midway_hub")
@@ -83,7 +89,7 @@ def run_demo(
     if frames > MAX_FEATURE_FRAMES:
         raise ValueError(f"frames must be at most {MAX_FEATURE_FRAMES}, got {frames}")
 
-    with no_empty_folder(out):
+    with no_empty_folder(out), Backup(out) as backup:
         started = time.perf_counter()
         out.mkdir(parents=True, exist_ok=True)
         clip = open_sample() if video is None else VideoClip(video, video.name)
@@ -94,6 +100,10 @@ def run_demo(
 
         if video is not None:
             figures.choose_moment(net, clip)
+        for file in _files_in_the_way(out):
+            if video is not None and file.resolve() == video.resolve():
+                raise ValueError(f"the demo would overwrite its input {video}; choose another folder")
+            backup.move(file)
         results = _Results(net, name, clip, out, draws, progress)
         results.compute(frames)
 
@@ -114,6 +124,14 @@ def run_demo(
         )
         page.write_text(text, encoding="utf-8")
         return page
+
+
+def _files_in_the_way(out: Path) -> list[Path]:
+    """Return the files that have the names of the demo's, unless the folder has an earlier demo."""
+    page = out / "index.html"
+    if page.is_file() and b"midway-hub demo" in page.read_bytes():
+        return []
+    return [file for file in out.iterdir() if FILE_NAMES.fullmatch(file.name)]
 
 
 def _setup(model: str, video: Path | None) -> str:

@@ -18,6 +18,7 @@ from midway_hub import MidwayNetwork
 from midway_hub._utils.reuse import HASH_DIGITS, IDENTITY, claim, files_identity, network_identity, settings_changes
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.files import damaged, fitting, need_keys, read_json, write_json, write_text
+from midway_hub.media.outputs import refuse_existing
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.arrays import frame_tensor
 from midway_hub.training.data.settings import comparable
@@ -320,6 +321,8 @@ class EvaluationRecord:
         self._lines_file = None if folder is None else folder / items
         self._lines: dict[tuple[str, int], dict[str, Any]] = {}
         if folder is not None:
+            if not (folder / CONFIGURATION).exists():
+                refuse_existing([folder / items, folder / RESULTS])
             self._lines = {(line["measured"], line["index"]): line for line in self._read_lines(folder / items)}
             self._claim(folder / CONFIGURATION, files or {})
             (folder / "pictures").mkdir(exist_ok=True)

@@ -17,6 +17,7 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, network_identity
 from midway_hub.media.clip import check_integer
 from midway_hub.media.files import read_json, whole_file
+from midway_hub.media.outputs import refuse_existing
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
@@ -79,6 +80,8 @@ def train_tracker(
         "files": {name: files_identity(files) for name, files in materials.files.items()},
     }
     request = {"settings": asdict(settings), "data": materials.fingerprint(), IDENTITY: identity}
+    if not (out / RECORD).exists():
+        refuse_existing([out / STATE, out / WEIGHTS])
     claim(out / RECORD, request, error=ConfigurationChangedError, advice="restore them, or choose another --out")
     if (out / WEIGHTS).is_file():
         return out / WEIGHTS
