@@ -5,6 +5,7 @@ import inspect
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from numbers import Integral
 from typing import Any, ClassVar, Self
 
 from transformers import PreTrainedConfig
@@ -422,12 +423,12 @@ def normalise_layers(layers: Sequence[int] | None, depth: int) -> tuple[int, ...
     """Turn block indices, negatives allowed, into indices from 0; None asks for none, a ValueError refuses others."""
     if layers is None:
         return ()
-    if isinstance(layers, int) or not all(isinstance(layer, int) for layer in layers):
+    if isinstance(layers, Integral) or not all(isinstance(layer, Integral) for layer in layers):
         raise ValueError(f"layers must be a sequence of block indices such as [2, 5, 8, -1], got {layers!r}")
-    wrong = [layer for layer in layers if not -depth <= layer < depth]
+    wrong = [int(layer) for layer in layers if not -depth <= layer < depth]
     if wrong:
         raise ValueError(f"layers {wrong} do not exist: the encoder has blocks 0 to {depth - 1} (or -{depth} to -1)")
-    return tuple(layer % depth for layer in layers)
+    return tuple(int(layer) % depth for layer in layers)
 
 
 def _blocks(levels: Sequence[Any], depth: Any) -> list[Any]:

@@ -167,16 +167,18 @@ class SegmentationOutput(NetworkOutput):
     """Semantic segmentation, at the size of the input frames.
 
     Attributes:
-        logits: (B, K, H, W).
+        logits: (B, K, H, W). With a list of classes, that of `other` is the strongest of the unlisted ones.
         labels: (B, H, W), the most likely class.
         classes: Names of the K classes.
         palette: Red, green and blue of each class, 0 to 255.
+        probabilities: (B, K, H, W) where `midway_hub.segment` asks for the confidence of a list; otherwise None.
     """
 
     logits: Tensor
     labels: Tensor
     classes: tuple[str, ...]
     palette: tuple[tuple[int, int, int], ...]
+    probabilities: Tensor | None = None
 
 
 __all__ = ["ClipOutput", "Features", "FlowOutput", "Motion", "NetworkOutput", "SegmentationOutput", "TensorRecord"]

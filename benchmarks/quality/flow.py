@@ -65,7 +65,7 @@ class Model:
         """Return flow (H, W, 2) and uncertainty (H, W) at the pair's original size."""
         frames = torch.from_numpy(np.stack([pair.first, pair.second])).permute(0, 3, 1, 2) / 255
         source, target = self.net.image_processor.normalisation(frames).split(1)
-        output = self.net.flow(source, target, updates=self.updates)
+        output = self.net.flow(source, target, updates=self.updates, prefer_nearest=True)
         return output.flow[0].permute(1, 2, 0).numpy(), output.uncertainty[0].numpy()
 
 

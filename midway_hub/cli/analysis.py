@@ -7,7 +7,7 @@ from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
-from midway_hub.cli.features import SmallModel, load_or_small
+from midway_hub.cli.features import SmallModel
 from midway_hub.cli.results import show
 
 PCA_SIDE = 448  # pixels; limits the default model's input, since attention grows with the square of the area
@@ -182,7 +182,7 @@ def trajectories(
     from midway_hub.inference.pictures import write_trajectories
 
     side = opt.short_side(size)
-    model, net = load_or_small(runtime, model)
+    model, net = runtime.model_for("features", model)
     with console.step_bars() as bars:
         facts = write_trajectories(net, opt.fetched([video])[0], out, size=side, progress=bars, **vars(frames))
     if as_json:

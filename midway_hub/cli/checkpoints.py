@@ -14,7 +14,7 @@ from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.options import CacheDir, Json, Name, Offline, Revision
 from midway_hub.cli.results import show
-from midway_hub.registry import HEAD_TASKS, PREDECESSORS, RECOMMENDED, TOY_MODEL, TOYS
+from midway_hub.registry import HEAD_TASKS, PREDECESSORS, RECOMMENDED, TOY_MODEL, TOYS, RegisteredName
 from midway_hub.registry.names import COMPLETED, DEFAULTS, NON_COMMERCIAL
 
 if TYPE_CHECKING:
@@ -55,6 +55,10 @@ def list_(
 
     names = [entry.name for entry in entries]
     in_table = [name for name in dict.fromkeys([*RECOMMENDED, *COMPLETED.values()]) if name in names]
+    heading = "Recommended checkpoints, and the authors'"
+    if pattern != "*" or task is not None:
+        in_table += [name for name in names if name not in in_table]
+        heading = "Checkpoints"
     rows = [
         (
             "\n".join(dict.fromkeys([entry.torch_hub or entry.name, entry.name])),
@@ -64,7 +68,7 @@ def list_(
         for entry in map(get_entry, in_table)
     ]
     if rows:
-        console.table("Recommended checkpoints, and the authors'", ("name", "licence", "summary"), rows)
+        console.table(heading, ("name", "licence", "summary"), rows)
     if not names:
         console.say(f"No checkpoint matches {pattern!r}.")
 
@@ -320,8 +324,11 @@ def export(
     if selection is not None and part != "segmentation":
         raise ValueError(f"--classes applies only to --part segmentation, got --part {part}")
     from midway_hub.export.writing import export_part
+    from midway_hub.inference.loading import warn_if_toy
     from midway_hub.models.default_heads import attach_default_head
 
+    if isinstance(model, RegisteredName):  # the default
+        warn_if_toy(model, console.warning)
     net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
     if part in HEAD_TASKS:
         attach_default_head(net, part, warn=console.warning)

@@ -1,17 +1,13 @@
 """The `embed`, `features` and `motion` commands."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures, show
-from midway_hub.registry import DEFAULT_CHECKPOINT, TOY_MODEL
-
-if TYPE_CHECKING:
-    from midway_hub.inference.stored_models import StoredModel
 
 LONG_RUN = 75  # seconds; a longer extraction is announced
 MAX_MINUTES = 90  # a longer extraction is stated in hours
@@ -250,7 +246,7 @@ def features(
         stored = model_of_files(
             out.glob("data/*/*.parquet") if is_dataset else outputs_of(find_sources(inputs), out, format)
         )
-    name, net = load_or_small(runtime, model, stored)
+    name, net = runtime.model_for("features", model, stored)
     if format != "lerobot" and size is None and not runtime.compiled:
         _announce_long_run(net, inputs, out, batch=batch, **vars(frames))
 
@@ -313,7 +309,7 @@ def motion(
     stored = None
     if model is None and not overwrite and out.is_dir():
         stored = model_of_files(outputs_of(find_motion_sources(inputs), out, format))
-    name, net = load_or_small(runtime, model, stored)
+    name, net = runtime.model_for("features", model, stored)
     with console.extraction_bars() as progress:
         result = extract_motion(
             net,
@@ -328,16 +324,6 @@ def motion(
             **opt.share_of(shard),
         )
     _report(result, out, model=name, unit="pair", as_json=as_json)
-
-
-def load_or_small(runtime: opt.Runtime, model: str | None, stored: "StoredModel | None" = None) -> tuple[str, Any]:
-    """Return the name and network for `features`, with a warning if that is the toy and nobody asked for it."""
-    name, net = runtime.model_for("features", model, stored)
-    if model is None and name == TOY_MODEL:
-        console.warning(
-            f"{name} is a tiny model trained on synthetic scenes; for real footage use -m {DEFAULT_CHECKPOINT}"
-        )
-    return name, net
 
 
 def _announce_long_run(net: Any, inputs: list[str], out: Path, **options: Any) -> None:

@@ -121,6 +121,7 @@ def search(
       midway-hub search index --like clip.mp4@12.5
       midway-hub search index --like clip.mp4 --by appearance
     """
+    from midway_hub.inference.loading import warn_if_toy
     from midway_hub.media.outputs import check_places, checked_picture, save_picture
     from midway_hub.retrieval.index import MomentIndex
     from midway_hub.retrieval.search import clip_and_time
@@ -136,6 +137,8 @@ def search(
     check_places([clip], [place])
     opened = MomentIndex.open(index)
     name = model or opened.about["model"]
+    if model is None:
+        warn_if_toy(name, console.warning, task="index", is_stored=True)
 
     def load(_: str) -> Any:
         dtype = opened.about["request"]["dtype"]

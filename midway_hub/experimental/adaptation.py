@@ -186,7 +186,7 @@ class _Run:
         self._smooth = smooth
         self._draw = np.random.default_rng(seed)
         with torch.no_grad():
-            self._visible = [~net.flow(*pair, both=True).occluded for pair in held]  # type: ignore[operator]
+            self._visible = [~net.flow(*pair, both=True, prefer_nearest=True).occluded for pair in held]  # type: ignore[operator]
         net.requires_grad_(False)
         net.flow_head.requires_grad_(True)
         self._optimizer = torch.optim.Adam(net.flow_head.parameters(), lr=lr)
@@ -201,7 +201,7 @@ class _Run:
     def _evaluate(self) -> None:
         """Measure the mean photometric error of the held-out pairs, and keep the best weights."""
         errors = [
-            photometric(*_pixels(self.net, pair), self.net.flow(*pair).flow.float(), visible)
+            photometric(*_pixels(self.net, pair), self.net.flow(*pair, prefer_nearest=True).flow.float(), visible)
             for pair, visible in zip(self._held, self._visible, strict=True)
         ]
         error = float(torch.stack(errors).mean())
@@ -251,7 +251,8 @@ class _Run:
 
 @torch.no_grad()
 def _draw(before: MidwayNetwork, after: MidwayNetwork, pair: _Pair) -> Image.Image:
-    flows = [net.flow(*pair.frames).flow[0].movedim(0, -1).float().cpu().numpy() for net in (before, after)]
+    outputs = [net.flow(*pair.frames, prefer_nearest=True) for net in (before, after)]
+    flows = [output.flow[0].movedim(0, -1).float().cpu().numpy() for output in outputs]
     largest = common_scale(flows)
     frames = [Image.fromarray(as_pixels(frame[0].cpu())) for frame in _pixels(before, pair.frames)]
     pictures = [*frames, *(flow_picture(flow, largest=largest) for flow in flows)]

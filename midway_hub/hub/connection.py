@@ -1,5 +1,6 @@
 """Requests to the Hub: bounded waits, a connectivity check, and readable errors."""
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -7,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from huggingface_hub import constants, errors, get_hf_file_metadata, get_session, hf_hub_url
+from huggingface_hub import constants, errors, get_hf_file_metadata, get_session, get_token, hf_hub_url
 from huggingface_hub.utils import hf_raise_for_status, tqdm
 
 from midway_hub._utils.progress import download_watcher
@@ -292,6 +293,16 @@ class Connectivity:
                     self._status = error
         if isinstance(self._status, Exception):
             raise errors.LocalEntryNotFoundError("there is no connection to the Hub") from self._status
+
+
+def usable_token(token: str | bool | None) -> str | bool | None:
+    """Return `token`, or False in place of None if the stored one cannot be read, as in a closed home folder."""
+    if token is None and not os.access(constants.HF_TOKEN_PATH, os.R_OK):
+        try:
+            get_token()  # it prefers HF_TOKEN, and tolerates a missing file
+        except OSError:
+            return False
+    return token
 
 
 def hub_answers(repo_id: str, revision: str | None = None, token: str | bool | None = None) -> bool:

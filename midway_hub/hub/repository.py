@@ -23,6 +23,7 @@ from midway_hub.hub.connection import (
     limited_waits,
     plain_errors,
     progress_options,
+    usable_token,
 )
 from midway_hub.hub.weight_files import cached_digest, digest, forget_digest, own_cache
 from midway_hub.registry import get_entry, of_repository
@@ -55,6 +56,9 @@ class Repository:
     subfolder: str = ""
     variant: str | None = None
     force_download: bool = False
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "token", usable_token(self.token))
 
     @property
     def offline(self) -> str:

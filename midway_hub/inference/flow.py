@@ -52,6 +52,7 @@ class FlowOptions:
             short_side(self.size)
         if self.iterations is not None:
             check_integer("iterations", self.iterations, minimum=1)
+            object.__setattr__(self, "iterations", int(self.iterations))
 
     @property
     def given(self) -> list[str]:

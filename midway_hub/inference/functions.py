@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
+from numbers import Integral
 from typing import Any, Literal, TypeVar, Unpack, overload
 
 import numpy as np
@@ -732,8 +733,10 @@ def features(
         (384, 16, 38)
     """
     from midway_hub.inference.features import FeatureOptions, features_of_frames
-    from midway_hub.inference.patch_results import FeatureResult
+    from midway_hub.inference.patch_results import FeatureResult, with_first_colours
 
+    if not isinstance(layer, Integral):
+        raise ValueError(f"layer must be one block index, such as 8 or -1, got {layer!r}; net.encode takes several")
     side = short_side(size)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=stream, collection=True)
@@ -748,7 +751,7 @@ def features(
         for frame, rows in batcher.map_clip(compute, clip)
     )
     results = _reported(maps, clip, "features", progress)
-    return results if stream else _collected(results, clip, single=isinstance(clip, SingleImage))
+    return with_first_colours(results) if stream else _collected(results, clip, single=isinstance(clip, SingleImage))
 
 
 def perturb(

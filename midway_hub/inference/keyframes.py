@@ -111,7 +111,7 @@ class _Keyframe:
     """What the network says about a frame."""
 
     labelling: Labelling
-    scores: Tensor  # (1, K, h, w) probabilities
+    scores: Tensor  # (1, S, K, h, w), the softmax of the logits; then the probabilities, if these differ
     present: Tensor  # (K,) bool on the CPU, the classes that win anywhere
     geometry: Geometry
 
@@ -156,6 +156,10 @@ class Segmenter:
         size = _reduced(geometry.model_size, SCORE_SIDE)
         scores = F.interpolate(output.logits, size, mode="bilinear").softmax(1)  # smooth, so no antialiasing
         present = scores.new_zeros(scores.shape[:2], dtype=torch.bool).scatter_(1, output.labels.flatten(1), True)
+        if output.probabilities is None:
+            scores = scores[:, None]
+        else:
+            scores = torch.stack([scores, F.interpolate(output.probabilities, size, mode="bilinear")], 1)
         rows = zip(labellings, scores.split(1), present.cpu(), strict=True)
         return [_Keyframe(*row, geometry=geometry[:1]) for row in rows]
 
@@ -166,11 +170,13 @@ class Segmenter:
         @torch.inference_mode()
         def carry(positions: list[int]) -> list[Labelling]:
             classes = to_device((start.present | end.present).nonzero()[:, 0], self._net.device)
-            scores = _blend(start.scores[:, classes], end.scores[:, classes], span, positions)
+            first, last = (keyframe.scores[:, :, classes].flatten(1, 2) for keyframe in (start, end))
+            scores = _blend(first, last, span, positions)
             scores = F.interpolate(channels_last(scores), geometry.model_size, mode="bilinear")
-            probabilities = scores if self._options.confidence else None
+            winners = scores[:, : len(classes)].max(1, keepdim=True).indices
+            confidence = scores[:, -len(classes) :].gather(1, winners)[:, 0] if self._options.confidence else None
             of_batch = replace(geometry, placements=geometry.placements * len(positions))
-            return restore_labellings(classes[scores.max(1).indices], probabilities, self._net, of_batch)
+            return restore_labellings(classes[winners[:, 0]], confidence, self._net, of_batch)
 
         return self._batcher.map(carry, range(1, len(span) - 1), lambda _: [*geometry.sizes, geometry.model_size])
 

@@ -14,7 +14,14 @@ from midway_hub._utils.batching import check_batch, download
 from midway_hub._utils.parallel import interruptible
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import size_of
-from midway_hub.models.heads.class_sets import ClassSelection, as_keyword, checked_selection
+from midway_hub.models.heads.class_sets import (
+    ClassSelection,
+    ClassSet,
+    ListedClasses,
+    ListWithProbabilities,
+    as_keyword,
+    checked_selection,
+)
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
@@ -78,11 +85,18 @@ def segment_batch(
     side = _input_side(net, size_of(frames), options.size)
     inputs = net.image_processor.with_short_side(side, multiple=1)(frames)  # the network pads
     slide = slide_for(net, size_of(inputs["pixel_values"]), options)
+    classes: ClassSelection | ClassSet = options.classes
+    if options.confidence and isinstance(listed := net.segmentation_head.config.class_set(classes), ListedClasses):
+        classes = ListWithProbabilities(**vars(listed))
     with interruptible():
-        output = net.segment(inputs["pixel_values"], slide=slide, **as_keyword(options.classes))
+        output = net.segment(inputs["pixel_values"], slide=slide, **as_keyword(classes))
 
-    probabilities = output.logits.float().softmax(1) if options.confidence else None
-    return restore_labellings(output.labels, probabilities, net, inputs.geometry), output, inputs.geometry
+    confidence = None
+    if output.probabilities is not None:
+        confidence = output.probabilities.gather(1, output.labels[:, None])[:, 0]
+    elif options.confidence:
+        confidence = output.logits.float().softmax(1).amax(1)
+    return restore_labellings(output.labels, confidence, net, inputs.geometry), output, inputs.geometry
 
 
 def slide_for(net: MidwayNetwork, size: tuple[int, int], options: SegmentOptions) -> Slide:
@@ -104,14 +118,14 @@ def caps_size(net: MidwayNetwork) -> bool:
 
 
 def restore_labellings(
-    labels: Tensor, probabilities: Tensor | None, net: MidwayNetwork, geometry: Geometry
+    labels: Tensor, confidence: Tensor | None, net: MidwayNetwork, geometry: Geometry
 ) -> list[Labelling]:
-    """Bring the labels (B, h, w) and class probabilities (B, K, h, w) of a model input back to the original size."""
+    """Bring the labels and their confidence, each (B, h, w), of a model input back to the original size."""
     restored = restore_labels(labels, net.image_processor, geometry)
-    if probabilities is None:
+    if confidence is None:
         return [Labelling(each, None) for each in restored]
-    confidence = net.image_processor.undo(probabilities.amax(1), geometry, mode="nearest", fill=0)
-    return [*map(Labelling, restored, download(cast(Tensor, confidence).float()))]
+    resized = net.image_processor.undo(confidence, geometry, mode="nearest", fill=0)
+    return [*map(Labelling, restored, download(cast(Tensor, resized).float()))]
 
 
 def restore_labels(labels: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> list[np.ndarray]:

@@ -29,6 +29,7 @@ from midway_hub.registry import (
     DEFAULTS,
     FULL_DEFAULT,
     RELEASES,
+    TOYS,
     Default,
     RegisteredName,
     UnknownModelError,
@@ -57,7 +58,7 @@ def model_for(task: str, model: Model, stored: StoredModel | None = None, **opti
     """Return the network that a task runs, and its name.
 
     It is the first of: the model that was named, the stored name, a checkpoint with the stored digest, the task's
-    default, and its fallback.
+    default, and its fallback. A toy that was not named comes with a warning.
 
     Args:
         task: A key of `DEFAULTS`.
@@ -66,10 +67,27 @@ def model_for(task: str, model: Model, stored: StoredModel | None = None, **opti
         **options: For `get_model`, which also describes the errors.
     """
     default = DEFAULTS[task]
-    if model is not None or stored is None:
-        return get_model(model, default=default, **options)
+    warn = options.get("warn", warn_caller)
+    if model is None and stored is not None and (match := _load_stored(stored, default, options)):
+        warn_if_toy(match[1], warn, task=task, is_stored=True)
+        return match
+    if model is None:
+        warn_if_toy(default.model, warn)
+    return get_model(model, default=default, **options)
+
+
+def warn_if_toy(name: str, warn: Callable[[str], None], *, task: str = "features", is_stored: bool = False) -> None:
+    """Warn if a model that the user did not name is a toy, and propose a real one for the task."""
+    if name in TOYS:
+        real = FULL_DEFAULT.model if DEFAULTS[task].model in TOYS else DEFAULTS[task].model
+        reason = " and start again, since the toy made the existing files" if is_stored else ""
+        warn(f"{name} is a tiny model trained on synthetic scenes; for real footage use -m {real}{reason}")
+
+
+def _load_stored(stored: StoredModel, default: Default, options: dict[str, Any]) -> tuple[MidwayNetwork, str] | None:
+    """Return the model with the stored name or digest; None if there is no name, and no checkpoint has the digest."""
     if not stored.name:
-        return _find_by_digest(stored, default, options) or get_model(None, default=default, **options)
+        return _find_by_digest(stored, default, options)
 
     name = stored.name.removesuffix(FINETUNED)  # the caller checks the weights that it depends on
     try:

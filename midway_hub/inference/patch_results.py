@@ -1,10 +1,10 @@
 """The results on the patch grid: features, and correspondence by perturbation."""
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 import torch
@@ -12,19 +12,38 @@ from PIL import Image, ImageDraw
 
 from midway_hub.analysis.pca import PcaBasis
 from midway_hub.inference.pictures import SAMPLES, Query, perturbation_picture
-from midway_hub.inference.results import Result
+from midway_hub.inference.results import Result, _save_npy
 from midway_hub.media.clip import Clip, as_pixels, size_of
 from midway_hub.media.drawing import MARK, mark_box, mark_ring
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.processing.geometry import nearest_from_model, place
 
 
+class SharedColours:
+    """The PCA basis of some frames' features (D, h, w), which is fitted when it is first needed."""
+
+    def __init__(self, samples: Sequence[np.ndarray]) -> None:
+        self._samples = samples
+
+    @cached_property
+    def basis(self) -> PcaBasis:
+        return PcaBasis.fit(map(torch.tensor, self._samples))
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave the other frames' features out of the pickle of one frame."""
+        return {name: values.numpy() for name, values in vars(self.basis).items()}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.basis = PcaBasis(**{name: torch.tensor(values) for name, values in state.items()})
+
+
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)
 class FeatureResult(Result):
     """The patch features of an image, of several images or of a video.
 
-    `save` writes them as .npy or .npz. `plot` shows their first three principal components as red, green and blue,
-    with one basis for all frames. The drawing option is `side_by_side` (show the frame too).
+    `save` writes them as .npy or .npz, or to a folder as one .npy per frame. `plot` shows their first three principal
+    components as red, green and blue, with one basis for all frames and slices; a stream has that of its first frame.
+    The drawing option is `side_by_side` (show the frame too).
 
     Attributes:
         features: (D, h, w) or (T, D, h, w) float32, after the encoder's final norm; a list if the grids differ. The
@@ -35,16 +54,29 @@ class FeatureResult(Result):
     features: np.ndarray | list[np.ndarray]
     _side: int | None  # short side of the network's input; None: the original size
     _patch_size: int
+    _inherited_colours: SharedColours | None = None  # of the result or the stream that this is a part of
 
     _ARRAYS = ("features",)
+    _FORMATS = (".npz", "")
+
+    def __getitem__(self, index: int | slice) -> Self:
+        return replace(super().__getitem__(index), _inherited_colours=self._shared_colours)
 
     @staticmethod
     def _look(*, side_by_side: bool = False) -> bool:
         return side_by_side
 
     @cached_property
-    def _basis(self) -> PcaBasis:
-        return PcaBasis.fit(torch.tensor(self[position].features) for position in evenly_spaced(len(self), SAMPLES))
+    def _shared_colours(self) -> SharedColours:
+        frames = self.features if self._has_time_axis else [np.asarray(self.features)]
+        return self._inherited_colours or SharedColours([frames[index] for index in evenly_spaced(len(self), SAMPLES)])
+
+    def _save_arrays(self, out: Path, suffix: str, look: bool) -> None:
+        if suffix:
+            super()._save_arrays(out, suffix, look)
+            return
+        for row, file in zip(self, self._files(out, ".npy", digits=5), strict=True):
+            _save_npy(file, np.asarray(row.features))
 
     def _draw(self, position: int, look: bool) -> Image.Image:
         return Image.fromarray(self._colours(self[position], side_by_side=look))
@@ -57,9 +89,17 @@ class FeatureResult(Result):
         frame = row.frame
         side = self._side or min(size_of(frame))
         placement, model_size = place(size_of(frame), "shortest", (side, side), self._patch_size)
-        colours = self._basis.colours(torch.tensor(row.features)).movedim(-1, 0)
+        colours = self._shared_colours.basis.colours(torch.tensor(row.features)).movedim(-1, 0)
         image = as_pixels(nearest_from_model(colours, placement, model_size))
         return np.hstack([frame, image]) if side_by_side else image
+
+
+def with_first_colours(results: Iterable[FeatureResult]) -> Iterator[FeatureResult]:
+    """Let the results of a stream share the colours of the first one."""
+    colours = None
+    for result in results:
+        colours = colours or SharedColours([np.array(result.features)])
+        yield replace(result, _inherited_colours=colours)
 
 
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)

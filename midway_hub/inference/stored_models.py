@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
 
 MODEL = "model"  # key of the model's name, in records, heads and the metadata of files
-DAMAGE = (OSError, ValueError, KeyError, TypeError, AttributeError)  # what reading a damaged record may raise
+DAMAGE = (OSError, ValueError)  # what reading a damaged record may raise
 
 
 @dataclass(frozen=True)
@@ -49,16 +48,18 @@ def name_to_store(net: Any) -> str | None:
 
 def model_of_record(file: Path, *, has_other_head: bool = False) -> StoredModel | None:
     """Read the record of an output folder. With `has_other_head`, no checkpoint has the recorded digest."""
-    with suppress(*DAMAGE):
+    try:
         record = read_json(file)
-        if not has_other_head:
-            return _with_digest(record.get(MODEL), record["request"])
+    except DAMAGE:
+        return None
+    if not has_other_head:
+        return _with_digest(record.get(MODEL), object_at(record, "request"))
+    if name := text_at(record, MODEL):
+        return StoredModel(name)
 
-        # Without a name, the configuration tells the defaults apart.
-        config = record.get(IDENTITY, {}).get("network", {}).get("config", {})
-        default = TOY_MODEL if config and config["encoder"] is None else release_of_config(config).full_model
-        return StoredModel(record.get(MODEL, default))
-    return None
+    # Without a name, the configuration tells the defaults apart.
+    config = object_at(record, IDENTITY, "network", "config")
+    return StoredModel(TOY_MODEL if "encoder" in config and config["encoder"] is None else _default_of(config))
 
 
 def model_of_files(files: Iterable[Path]) -> StoredModel | None:
@@ -66,9 +67,12 @@ def model_of_files(files: Iterable[Path]) -> StoredModel | None:
     from midway_hub.inference.feature_files import read_metadata
 
     for file in filter(Path.is_file, files):
-        with suppress(*DAMAGE):
-            metadata = read_metadata(file)
-            return _with_digest(split_source(metadata.get(MODEL, "")).get("name"), metadata)
+        try:
+            metadata = object_at(read_metadata(file))
+        except DAMAGE:
+            continue
+        if stored := _with_digest(split_source(text_at(metadata, MODEL)).get("name"), metadata):
+            return stored
     return None
 
 
@@ -88,10 +92,30 @@ def model_of_head(head: str | os.PathLike[str] | None, *, offline: bool) -> Stor
     # Without a name, it is the default that the credits or the flow head point to.
     defaults = {release.full_model for release in RELEASES.values()}
     credited = (origin.name for origin in read_credits(folder) if origin.name in defaults)
-    return StoredModel(next(credited, release_of_config(config).full_model))
+    return StoredModel(next(credited, _default_of(config)))
 
 
-def _with_digest(name: object, request: Mapping[str, Any]) -> StoredModel:
+def object_at(data: object, *keys: str) -> Mapping[str, Any]:
+    """Return the JSON object below some nested keys; an empty one if the data has another shape."""
+    if not isinstance(data, Mapping):
+        return {}
+    return object_at(data.get(keys[0]), *keys[1:]) if keys else data
+
+
+def text_at(data: object, key: str) -> str:
+    """Return a string of a JSON object; an empty one if the data has another shape."""
+    value = object_at(data).get(key)
+    return value if isinstance(value, str) else ""
+
+
+def _default_of(config: Mapping[str, Any]) -> str:
+    names_release = text_at(config.get("flow_head"), "auxiliary")
+    return release_of_config(config if names_release else {}).full_model
+
+
+def _with_digest(name: object, request: Mapping[str, Any]) -> StoredModel | None:
+    if "network_sha256" not in request:
+        return None
     return StoredModel(name if isinstance(name, str) else None, partial(_has_digest, request["network_sha256"]))
 
 

@@ -184,7 +184,7 @@ class MotionStream:
         self.number = 0
         self._size: tuple[int, int] | None = None
         self._previous: EncodedFrame | None = None
-        self._flows = self.net.flow_stream() if self.flow else None
+        self._flows = self.net.flow_stream(prefer_nearest=True) if self.flow else None
 
     @torch.inference_mode()
     def push(self, frame: Any) -> StreamOutput:

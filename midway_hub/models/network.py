@@ -268,11 +268,12 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         both: bool = False,
         warm_start: bool = True,
         encode: Encode | None = None,
+        prefer_nearest: bool = False,
     ) -> FlowStream:
         """Start estimating flow between consecutive frames, without gradients and in constant memory.
 
         Args:
-            tile: As for `flow`; so are `overlap`, `updates` and `both`.
+            tile: As for `flow`; so are `overlap`, `updates`, `both` and `prefer_nearest`.
             warm_start: Start from the previous flow, if the head benefits from it.
             encode: Called in place of `dynamics_tokens` on whole frames.
 
@@ -284,7 +285,9 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             ValueError: An option is invalid or unsupported.
         """
         net = with_default_head(self, "flow")
-        estimator = FlowEstimator(net, tile=tile, overlap=overlap, updates=updates, both=both)
+        estimator = FlowEstimator(
+            net, tile=tile, overlap=overlap, updates=updates, both=both, prefer_nearest=prefer_nearest
+        )
         return FlowStream(estimator, warm_start=warm_start, encode=encode)
 
     def flow_of_clip(self, frames: Iterable[Frames], **options: Any) -> Iterator[FlowOutput]:

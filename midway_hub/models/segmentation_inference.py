@@ -1,11 +1,13 @@
 """Running any segmentation head on frames of any size: whole, or in a sliding window (mmsegmentation's rule)."""
 
+from numbers import Integral
+
 import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.base import patch_map
-from midway_hub.models.heads.class_sets import ClassSet
+from midway_hub.models.heads.class_sets import ClassSet, ListWithProbabilities
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.windows import predict_in_windows, stepped_windows
 from midway_hub.outputs import SegmentationOutput
@@ -53,8 +55,15 @@ def segment_frame(
         logits = predict_in_windows(predict, [frame.pixels], offsets, window, at_once=FRAMES_AT_ONCE)
 
     need_finite(logits, "the segmentation")  # argmax would hide it
+    probabilities = None
+    if isinstance(classes, ListWithProbabilities):
+        logits, probabilities = classes.split(logits)
     return SegmentationOutput(
-        logits=logits, labels=logits.max(dim=1).indices, classes=classes.names, palette=classes.palette
+        logits=logits,
+        labels=logits.max(dim=1).indices,
+        classes=classes.names,
+        palette=classes.palette,
+        probabilities=probabilities,
     )
 
 
@@ -73,11 +82,11 @@ def _pixel_logits(frame: EncodedFrame, classes: ClassSet) -> Tensor:
 
 def _checked_slide(slide: object) -> tuple[int, int]:
     pair = tuple(slide) if isinstance(slide, tuple | list) else ()
-    if len(pair) != 2 or not all(type(number) is int for number in pair):
+    if len(pair) != 2 or not all(isinstance(number, Integral) and not isinstance(number, bool) for number in pair):
         raise ValueError(
             f"slide must be (window size, step) in pixels, such as (512, 341), or None for whole frames; got {slide!r}"
         )
-    side, step = pair
+    side, step = map(int, pair)
     if side < 1:
         raise ValueError(f"the window size in slide must be at least 1 pixel, got {side}")
     if not 1 <= step <= side:

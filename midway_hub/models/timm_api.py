@@ -1,6 +1,7 @@
 """The attributes and methods that code written for timm or DINOv2 expects of a backbone."""
 
 from collections.abc import Sequence
+from numbers import Integral
 from typing import Any
 
 from torch import Tensor
@@ -114,6 +115,7 @@ class TimmInterface(MidwayBase):
         if not norm:
             raise ValueError("norm=False is not supported: the final norm is applied to the features of every block")
         depth = self.config.depth
+        n = int(n) if isinstance(n, Integral) else n
         if isinstance(n, int) and not 1 <= n <= depth:
             raise ValueError(f"n must be between 1 and {depth} (the number of encoder blocks), got {n}")
         layers = normalise_layers(range(depth - n, depth) if isinstance(n, int) else n, depth)

@@ -12,6 +12,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub.models.heads.class_names import find_name
 from midway_hub.tracking.moving_objects import (
     CELL,
     FLOW_NOISE,
@@ -58,7 +59,7 @@ class TravelCues:
     def of(cls, cues: MotionCues, frame: Tensor, classes: Tensor | None = None, names: Sequence[str] = ()) -> Self:
         """Fit the camera, given the frame (3, H, W) in [0, 1], and the probabilities (K, h', w') of some classes."""
         scenery = torch.zeros_like(cues.saliency)
-        if classes is not None and (labels := [label for label, name in enumerate(names) if name in SCENERY]):
+        if classes is not None and (labels := [label for label, name in enumerate(names) if is_scenery(name)]):
             scenery = F.interpolate(classes[labels].sum(0)[None, None].float(), scenery.shape, mode="bilinear")[0, 0]
 
         grey = F.pad(frame.mean(0)[None], (1, 1, 1, 1), mode="replicate")[0]
@@ -101,6 +102,11 @@ class TravelCues:
             if (saliency[thing] > 0).float().mean() > MOVING_SHARE:
                 saliency[thing] = 1
         return saliency
+
+
+def is_scenery(name: str) -> bool:
+    """Return whether a class is one of `SCENERY`, in any spelling that `classes=` takes."""
+    return find_name(name, sorted(SCENERY)) is not None
 
 
 def camera_travels(frames: Sequence[TravelCues]) -> bool:

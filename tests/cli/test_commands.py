@@ -71,6 +71,11 @@ def test_recommended_checkpoints_come_first():
     }
 
 
+def test_list_of_a_name_has_its_licence():
+    for name in ("midway_pico", "midway_dinov2_v2", "midway_dino_s16"):
+        assert "Apache-2.0" in cli("list", name).stdout, name
+
+
 def test_help_all_names_every_command():
     ran = cli("--help-all")
     assert ran.returncode == 0

@@ -1,6 +1,7 @@
 """`features`, `perturb`, and the plots of motion latents."""
 
 import pickle
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -40,6 +41,36 @@ def test_features_are_drawn_on_their_patches(shifted, tmp_path):
     with mh.open_video(result.save(tmp_path / "a.mp4", side_by_side=True)) as video:
         assert (len(video), video.width) == (2, 324)
     np.testing.assert_array_equal(np.load(result.save(tmp_path / "a.npz"))["features"], result.features)
+
+
+def test_frames_share_their_colours(shifted):
+    frames = [shifted[0], 255 - shifted[1]]
+    result = mh.features(frames, **TINY)
+    for part in (list(result)[1], result[1:], result[1:][0], pickle.loads(pickle.dumps(result[1]))):
+        np.testing.assert_array_equal(part.plot(), result.plot(1))
+    first, second = mh.features(frames, stream=True, **TINY)
+    np.testing.assert_array_equal(second.plot(), replace(first, features=second.features).plot())
+    assert second.plot() != mh.features(frames[1], **TINY).plot()
+
+
+def test_features_of_mixed_sizes_are_saved(shifted, tmp_path):
+    result = mh.features([shifted[0], shifted[0][:, :60]], **TINY)
+    for file, features in zip(sorted(result.save(tmp_path / "out").iterdir()), result.features, strict=True):
+        np.testing.assert_array_equal(np.load(file), features)
+
+
+def test_layer_is_any_single_integer(shifted):
+    np.testing.assert_array_equal(*(mh.features(shifted, layer=each, **TINY).features for each in (1, np.int64(1))))
+    with pytest.raises(ValueError, match=r"got \[0, 1\]"):
+        mh.features(shifted, layer=[0, 1], **TINY)
+
+
+def test_other_options_take_numpy_integers(shifted):
+    two = np.int64(2)
+    net = mh.MidwayNetwork.from_pretrained("midway_pico")
+    assert len(net.get_intermediate_layers(torch.zeros(1, 3, 16, 16), two)) == 2
+    assert mh.flow(*shifted, iterations=two, **TINY).flow.shape == (112, 162, 2)
+    assert mh.segment(shifted[0], slide=(16 * two, 16 * two), **TINY).labels.shape == (112, 162)
 
 
 def test_perturb_finds_a_shift(shifted, tmp_path):

@@ -69,7 +69,7 @@ def test_three_sets_agree_on_a_street():
         assert (cars.mean((1, 2)) > 0.03).all()
         assert groups.mask("vehicle")[cars].mean() > 0.9
     assert (np.array(HEAD.fine_groups)[every.labels] == groups.labels).mean() > 0.85
-    assert ((chosen.confidence > 0.33) & (chosen.confidence < 1.001)).all()
+    assert ((chosen.confidence > 1 / 133) & (chosen.confidence < 1.001)).all()
 
 
 @pytest.mark.whole
@@ -110,3 +110,15 @@ def test_export(tmp_path):
     ran = run_cli("export", DEFAULT_CHECKPOINT, "-o", tmp_path / "head.onnx", *options)
     assert ran.exit_code == 0, ran.output
     assert tuple(load(tmp_path / "head.onnx").about.classes) == ("road", "animal", "other")
+
+
+@pytest.mark.parametrize(("name", "whole", "slide"), [("car", "all", None), ("vehicle", None, (140, 100))])
+def test_a_list_keeps_the_confidence(name, whole, slide):
+    options = STREET | {"size": 98, "keyframes": 2, "slide": slide}
+    expected, listed = (
+        mh.segment(mh.sample_clip(), classes=each, confidence=True, **options) for each in (whole, name)
+    )
+    both = expected.mask(name) & listed.mask(name)
+    assert both.any((1, 2)).all()
+    np.testing.assert_allclose(listed.confidence[both], expected.confidence[both], atol=1e-3)
+    np.testing.assert_array_equal(listed.labels, mh.segment(mh.sample_clip(), classes=name, **options).labels)

@@ -60,7 +60,9 @@ def test_unwritable_cache_downloads_and_converts(hub, tmp_path):
     (tmp_path / "locked").touch()  # no folder can be made in a file, even by root
     code = "import midway_hub as mh; print(mh.MidwayNetwork.from_pretrained('midway_vits').load_report.commit)"
     caches = {name: str(tmp_path / "locked" / name) for name in ("HF_HUB_CACHE", "HF_ASSETS_CACHE")}
-    environment = {**os.environ, **caches, "HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path)}
+    environment = {**os.environ, **caches, "HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "locked")}
+    environment["HF_TOKEN_PATH"] = str(tmp_path / "locked/token")
+    environment.pop("HF_HUB_DISABLE_IMPLICIT_TOKEN", None)
     ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True)
     assert ran.stdout.strip() == commit, ran.stderr
     assert ran.stderr.count(caches["HF_HUB_CACHE"]) == 1

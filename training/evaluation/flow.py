@@ -97,7 +97,9 @@ class NetworkFlow:
     @torch.no_grad()
     def __call__(self, first: np.ndarray, second: np.ndarray) -> np.ndarray:
         source, target = inputs_of(self.network, first, second)
-        return self.network.flow(source, target, tile=self.tile, overlap=self.overlap).flow[0].float().cpu().numpy()
+        options: dict[str, Any] = {"prefer_nearest": True} if self.network.flow_head.matches_globally else {}
+        output = self.network.flow(source, target, tile=self.tile, overlap=self.overlap, **options)
+        return output.flow[0].float().cpu().numpy()
 
 
 class FeatureMatching:
@@ -449,7 +451,7 @@ def flow_probe(dataset: FlowDataset, limit: int | None = None, *, overlap: float
         zero_meter = FlowMeter()
         for sample in map(dataset.__getitem__, indices):
             frames = inputs_of(network, sample.first, sample.second)
-            flow = network.flow(*frames, **tiling).flow[0].float().cpu().numpy()
+            flow = network.flow(*frames, prefer_nearest=True, **tiling).flow[0].float().cpu().numpy()
             meter.update(flow, sample)
             zero_meter.update(np.zeros_like(flow), sample)
 

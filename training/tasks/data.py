@@ -318,7 +318,7 @@ class DistillationExamples:
         frames = self.pairs.example(index % len(self.pairs), generator)
         normalise = self.teacher.image_processor.normalisation
         source, target = (normalise(torch.from_numpy(frame)[None] / 255) for frame in frames.values())
-        prediction = self.teacher.flow(source, target)
+        prediction = self.teacher.flow(source, target, prefer_nearest=True)
         valid = (prediction.uncertainty[0].exp() < self.settings.max_scale).numpy()
         return {**frames, "flow": prediction.flow[0].numpy(), "valid": valid, "occluded": np.zeros_like(valid)}
 

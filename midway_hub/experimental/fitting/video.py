@@ -564,7 +564,7 @@ def _flow_function(flow: MidwayNetwork | FlowPeer) -> fields.FlowFunction:
     def estimate(first: Tensor, second: Tensor, start: Tensor | None) -> Tensor:
         pair = [normalise(frames).to(flow.device, flow.dtype) for frames in (first, second)]
         initial = {"initial": start.to(flow.device)} if takes_initial and start is not None else {}
-        return flow.flow(*pair, **initial).flow
+        return flow.flow(*pair, prefer_nearest=True, **initial).flow
 
     return estimate
 

@@ -19,11 +19,18 @@ from huggingface_hub import constants, try_to_load_from_cache
 from torch import Tensor, nn
 
 import midway_hub
-from midway_hub.hub.connection import WeightsError, WeightsUnavailableError, cache_alone, downloads, hub_answers
+from midway_hub.hub.connection import (
+    WeightsError,
+    WeightsUnavailableError,
+    cache_alone,
+    downloads,
+    hub_answers,
+    usable_token,
+)
 from midway_hub.hub.credits import origin_of_repository
 from midway_hub.hub.paths import looks_like_path, missing_path
 from midway_hub.hub.repository import Repository, commit_of
-from midway_hub.hub.weight_files import CONFIG, own_cache, read_note, write_note
+from midway_hub.hub.weight_files import CONFIG, WEIGHTS, own_cache, read_note, write_note
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
 from midway_hub.models.encoders.paths import is_local
@@ -65,6 +72,7 @@ def load_external(
     """
     config = FrozenEncoderConfig.of(source)
     load = {"timm": _of_timm, "transformers": _of_transformers, "midway": _of_midway}[config.library]
+    token = usable_token(token)
     repository = _repository(config, cache_dir)
     alone = local_files_only or (
         repository is not None and not hub_answers(repository.repo_id, repository.revision, token)
@@ -151,6 +159,10 @@ def load_timm(name: str, *, pretrained: bool = True, cache_dir: str | Path | Non
     """
 
     def created(**options: Any) -> nn.Module:
+        if pretrained and usable_token(None) is False and (repo_id := _timm_repository(name)):
+            # timm takes no token, and fails if the stored one cannot be read.
+            file = Repository(repo_id, cache_dir=None if cache_dir is None else Path(cache_dir)).fetch(WEIGHTS)
+            options["pretrained_cfg_overlay"] = {"file": str(file), "custom_load": False}
         with downloads(f"timm:{name}"):
             return timm.create_model(name, pretrained=pretrained, num_classes=0, cache_dir=cache_dir, **options)
 

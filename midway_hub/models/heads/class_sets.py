@@ -93,6 +93,34 @@ class ListedClasses(ClassSet):
         return torch.stack([selected[label] for label in range(len(self.names))], 1)
 
 
+class ListWithProbabilities(ListedClasses):
+    """A list that also asks for the probabilities of its classes.
+
+    These are not the softmax of its logits, in which `other` stands only for the strongest rival.
+    """
+
+    def select(self, decode: Callable[[ClassSet], Tensor]) -> Tensor:
+        """Append the logits of the `rivals` to those of the list, so that all are resized and averaged alike."""
+        decoded = [decode(rivals).float() for rivals, _ in self.rivals]
+        remaining = iter(decoded)
+        return torch.cat([super().select(lambda _: next(remaining)), *decoded], 1)
+
+    def split(self, logits: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the logits and the probabilities (B, len(names), h, w) of the list, given the result of `select`."""
+        other = self.names.index(OTHER)
+        selected, *decoded = logits.split([len(self.names), *(len(labels) for _, labels in self.rivals)], 1)
+        probabilities: dict[int, Tensor] = {}
+        for (rivals, labels), values in zip(self.rivals, decoded, strict=True):
+            shares = values.softmax(1)
+            for index, label in enumerate(labels):
+                if label != other:
+                    # A class that is listed beside its group is taken out of it.
+                    members = {own for own, part in zip(self.labels, rivals.labels, strict=True) if part == index}
+                    probabilities[label] = shares[:, index] - sum(probabilities[own] for own in members - {label})
+        probabilities[other] = 1 - torch.stack([*probabilities.values()]).sum(0)
+        return selected.clone(), torch.stack([probabilities[label] for label in range(len(self.names))], 1).clamp(0, 1)
+
+
 def checked_selection(classes: object) -> str | tuple[str, ...] | None:
     """Check the value of `classes=` as far as that is possible without a head; one name needs no list.
 
@@ -115,7 +143,7 @@ def checked_selection(classes: object) -> str | tuple[str, ...] | None:
     return names
 
 
-def as_keyword(classes: ClassSelection) -> dict[str, Any]:
+def as_keyword(classes: ClassSelection | ClassSet) -> dict[str, Any]:
     """Return `classes` as keywords of `segment`. The default is left out, since a subclass's method may lack it."""
     return {} if classes is None else {"classes": classes}
 

@@ -126,7 +126,7 @@ class SegmentationHeadConfig(HeadConfig):
         """The groups of `trained_classes`; without `fine_classes`, each class is its own."""
         return ClassSet(self.classes, self.palette, self.fine_groups or tuple(range(len(self.classes))))
 
-    def class_set(self, classes: ClassSelection = None) -> ClassSet:
+    def class_set(self, classes: ClassSelection | ClassSet = None) -> ClassSet:
         """Return the classes that a value of `classes=` stands for; see `MidwayNetwork.segment`.
 
         Raises:
@@ -134,6 +134,8 @@ class SegmentationHeadConfig(HeadConfig):
             ValueError: A name is unknown or repeated, the list is empty, or the head has only COCO-Stuff's groups and
                 is asked for all classes.
         """
+        if isinstance(classes, ClassSet):
+            return classes
         selection = checked_selection(self.selection if classes is None else classes)
         if selection is None:
             return self.groups

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
+from midway_hub._utils.warnings import warn_user
 from midway_hub.media.path_lists import read_lines
 from midway_hub.models.heads import IGNORE
 
@@ -39,6 +40,7 @@ _COLUMN_HEADERS = {  # in order of precedence
     "blue": ("b", "blue"),
     "colour": ("color", "colour", "hex", "rgb"),
 }
+_VALUE_TITLE = re.compile(r"(class|label|pixel|mask|gr[ae]y|train)?(id|idx|index|value|val|code|number|no|level)?s?")
 _CHANNELS = ("red", "green", "blue")
 _COLOUR_LINES = (
     re.compile(r"(?P<name>.*?)[\s,;:]*#(?P<hex>[0-9a-fA-F]{6})"),  # road #804080
@@ -192,7 +194,7 @@ class _Header:
 
     number: int
     delimiter: str
-    width: int  # number of columns
+    titles: list[str]
     columns: dict[str, int]  # positions, by the keys of `_COLUMN_HEADERS`
 
 
@@ -200,32 +202,84 @@ def _cells(line: str, delimiter: str) -> list[str]:
     return [cell.strip() for cell in next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))]
 
 
+def _folded(title: str) -> str:
+    return re.sub(r"[\s_.-]", "", title.lower())
+
+
 def _find_header(lines: dict[int, str]) -> _Header | None:
     """Find the first line that has the header of the names, and another known one."""
     for (number, line), delimiter in product(lines.items(), ",;\t"):
-        titles = [cell.lower().replace("_", " ") for cell in _cells(line.rstrip(delimiter), delimiter)]
+        titles = _cells(line.rstrip(delimiter), delimiter)
+        folded = [*map(_folded, titles)]
         columns = {
-            key: titles.index(matches[0])
+            key: folded.index(matches[0])
             for key, headers in _COLUMN_HEADERS.items()
-            if (matches := [header for header in headers if header in titles])
+            if (matches := [header for header in map(_folded, headers) if header in folded])
         }
         if "name" in columns and len(columns) > 1:
-            return _Header(number=number, delimiter=delimiter, width=len(titles), columns=columns)
+            return _Header(number=number, delimiter=delimiter, titles=titles, columns=columns)
     return None
 
 
-def _parse_columns(path: Path, lines: dict[int, str], header: _Header) -> list[LabelClass]:
-    """Parse the rows below a header. Without a column of values, they count from 0."""
-    classes: list[LabelClass] = []
+def _rows_below(header: _Header, lines: dict[int, str]) -> dict[int, list[str]]:
+    """Return the cells of each row by its line number, with at least one for every column."""
+    rows = {}
     for number, line in lines.items():
         cells = _cells(line.rstrip(header.delimiter), header.delimiter)
         if number <= header.number or not any(cells):
             continue
-        if header.width == 2 and len(cells) > 2:  # a name with a comma is not always quoted
+        if len(header.titles) == 2 and len(cells) > 2:  # a name with a comma is not always quoted
             name = slice(header.columns["name"], header.columns["name"] + len(cells) - 1)
             cells[name] = [", ".join(filter(None, cells[name]))]
+        rows[number] = cells + [""] * (len(header.titles) - len(cells))
+    return rows
 
-        row = {key: cells[column] if column < len(cells) else "" for key, column in header.columns.items()}
+
+def _choose_columns(header: _Header, rows: Sequence[list[str]]) -> dict[str, int]:
+    """Complete the known headers by what the columns contain. Most tables begin with the value and the name."""
+    columns = dict(header.columns)
+    titles = [*map(_folded, header.titles)]
+    contents = [[row[column] for row in rows] for column in range(len(titles))]
+    numeric = [column for column, cells in enumerate(contents) if any(map(str.isdecimal, cells))]
+    unused = [column for column in range(len(titles)) if column not in columns.values()]
+    has_second_name = 1 in unused and len(set(contents[1]) - {""}) == len(rows) and 1 not in numeric
+
+    # `class` and `label` may stand above the values.
+    if "value" not in columns and columns["name"] == 0 and has_second_name and all(map(str.isdecimal, contents[0])):
+        return columns | {"value": 0, "name": 1}
+
+    # Values under an unknown header. `category id` may number groups of classes, and an untitled column the rows.
+    candidates = [column for column in unused if column in numeric]
+    titled = [column for column in candidates if titles[column] and _VALUE_TITLE.fullmatch(titles[column])]
+    if "value" not in columns and (titled or 0 in candidates):
+        columns["value"] = 0 if 0 in candidates and (titles[0] or not titled) else titled[0]
+    elif 0 in titled and titles[columns["value"]] == "categoryid" and "category" not in titles[columns["name"]]:
+        columns["value"] = 0
+
+    # Names under an unknown header, before a column of their groups
+    if columns.get("value") == 0 and has_second_name and not re.search("super|group|parent", titles[1]):
+        has_groups = "category" in titles[columns["name"]] or len(set(contents[columns["name"]])) < len(rows)
+        if has_groups or ("name" not in titles[columns["name"]] and re.search("name|title|object", titles[1])):
+            columns["name"] = 1
+    return columns
+
+
+def _warn_of_ignored(path: Path, titles: Sequence[str], first: LabelClass) -> None:
+    if titles:
+        warn_user(
+            f"The columns {list(titles)} of {path} are ignored, and its first class is {first.name!r} with the value "
+            f"{first.value}. If that is wrong, use the headers value, name and color."
+        )
+
+
+def _parse_columns(path: Path, lines: dict[int, str], header: _Header) -> list[LabelClass]:
+    """Parse the rows below a header. Without a column of values, they count from 0."""
+    rows = _rows_below(header, lines)
+    columns = _choose_columns(header, [*rows.values()])
+    classes: list[LabelClass] = []
+    for number, cells in rows.items():
+        line = lines[number]
+        row = {key: cells[column] for key, column in columns.items()}
         value = row.get("value", str(len(classes)))
         colour = _colour_of_row(row)
         if not (value.isdecimal() and row["name"]) or (colour is None and "value" not in row):
@@ -236,6 +290,10 @@ def _parse_columns(path: Path, lines: dict[int, str], header: _Header) -> list[L
         classes.append(LabelClass(int(value), row["name"], colour))
     if not classes:
         raise ValueError(f"{path} lists no classes below its header {lines[header.number]!r}.")
+
+    has_colours = any(each.colour for each in classes)
+    used = [column for key, column in columns.items() if has_colours or key in ("value", "name")]
+    _warn_of_ignored(path, [title for column, title in enumerate(header.titles) if column not in used], classes[0])
     return classes
 
 
@@ -276,6 +334,7 @@ def _parse_table(path: Path, lines: dict[int, str]) -> list[LabelClass]:
             header = re.findall(r"[^,;\t]+", line)
     if not classes:
         raise ValueError(f"{path} lists no classes. Expected a pixel value and a name per line: '1, road'.")
+    _warn_of_ignored(path, header[2:], classes[0])
     return classes
 
 

@@ -22,6 +22,7 @@ from midway_hub.models.heads import base
 from midway_hub.models.heads.base import KIND_KEYS, TASKS, build_head, head_classes, register_head
 from midway_hub.training.__main__ import app as training_app
 from midway_hub.training.engine.protocol import RunLength
+from midway_hub.training.evaluation.flow import NetworkFlow
 from midway_hub.training.tasks.flow import FlowSettings, FlowTask
 from midway_hub.training.tasks.segmentation import SegmentationSettings, SegmentationTask
 
@@ -183,6 +184,11 @@ def test_the_flow_command_writes_the_networks_flow(kind, saved, clip, tmp_path):
     frames = net.image_processor.with_short_side(None)([clip / "0.png", clip / "1.png"])["pixel_values"]
     expected = net.flow(frames[:1], frames[1:], prefer_nearest=True).flow[0].detach().permute(1, 2, 0)
     np.testing.assert_allclose(read_flow(tmp_path / "flow.flo").flow, expected, atol=1e-3)
+
+    evaluated = NetworkFlow(net)(*(np.array(Image.open(clip / name)) for name in ("0.png", "1.png")))
+    np.testing.assert_allclose(evaluated.transpose(1, 2, 0), expected, atol=1e-3)
+    if not net.flow_head.matches_globally:
+        np.testing.assert_allclose(result(net, "flow", frames[:1], frames[1:])[0].permute(1, 2, 0), expected, atol=1e-3)
 
 
 @pytest.mark.whole

@@ -8,6 +8,7 @@ from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads.base import build_head, head_config
+from midway_hub.models.heads.class_sets import ListWithProbabilities
 
 GROUPS = ("animal", "wall", "food", "rest")
 CLASSES = ("dog", "cat", "wall", "wall-brick", "pizza", "food", "road")
@@ -83,6 +84,21 @@ def test_merged_logit_is_the_logsumexp_on_the_patch_grid(name):
     torch.testing.assert_close(
         head(features, None, selected).double().maximum(floor), expected.maximum(floor), atol=1e-4, rtol=1e-5
     )
+
+
+@pytest.mark.parametrize("name", ["linear", "guided"])
+@pytest.mark.parametrize("classes", [["road", "animal"], ["other", "animal", "dog"], ["cat"], list(GROUPS)])
+def test_listed_probability_is_the_sum_on_the_patch_grid(name, classes):
+    head = with_head(name=name, **GROUPED).segmentation_head
+    features = [(30 if name == "linear" else 1) * torch.randn(2, 48, 3, 4)]
+    listed = ListWithProbabilities(**vars(head.config.class_set(classes)))
+    shares = head(features, None, head.config.class_set("all")).softmax(1)
+    labels = torch.tensor(listed.labels)
+    expected = torch.stack([shares[:, labels == label].sum(1) for label in range(len(listed.names))], 1)
+
+    logits, probabilities = listed.split(head(features, None, listed))
+    torch.testing.assert_close(probabilities, expected)
+    torch.testing.assert_close(logits, head(features, None, head.config.class_set(classes)))
 
 
 def test_groups_are_merged_before_upsampling(monkeypatch):

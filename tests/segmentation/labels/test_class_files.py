@@ -86,3 +86,28 @@ def test_a_malformed_row_below_headers_is_named(tmp_path, row):
     (tmp_path / "class_dict.csv").write_text(f"name,r,g,b\n{row}")
     with pytest.raises(ValueError, match=row):
         read_class_file(tmp_path / "class_dict.csv")
+
+
+@pytest.mark.parametrize(
+    ("text", "ignored"),
+    [
+        ("idx,name,r,g,b\n1,road,1,2,3\n4,car,0,0,9", None),
+        ("Wert;Class;Color\n1;road;#804080\n4;car;#00008e", None),
+        ("name,r,g,b,Grey Level\nroad,1,2,3,1\ncar,0,0,9,4", None),
+        ("label,name,color\n1,road,#804080\n4,car,#00008e", None),
+        ("class,meaning,color\n1,road,#804080\n4,car,#00008e", None),
+        (",idx,name,color\n0,1,road,#804080\n1,4,car,#00008e", ""),
+        ("idx,name,category_id\n1,road,7\n4,car,8", "category_id"),
+        ("id,classname,category\n1,road,flat\n4,car,vehicle", "category"),
+        ("id,term,category\n1,road,flat\n4,car,vehicle", "category"),
+        ("id,supercategory,category\n1,flat,road\n4,vehicle,car", "supercategory"),
+        ("id,short,class\n1,rd,road\n4,cr,car", "short"),
+        ("id,name,color\n1,road,grey\n4,car,blue", "color"),
+        ("id,term,count\n1,road,70\n4,car,80", "count"),
+    ],
+)
+def test_columns_are_used_or_named(tmp_path, recwarn, text, ignored):
+    (tmp_path / "_classes.csv").write_text(text)
+    assert [(each.value, each.name) for each in read_class_file(tmp_path / "_classes.csv")] == [(1, "road"), (4, "car")]
+    messages = [str(each.message) for each in recwarn if each.category is UserWarning]
+    assert [str([ignored]) in message for message in messages] == [True] * (ignored is not None)
