@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
@@ -101,6 +102,14 @@ class ShardedSource(ClipSource, Protocol):
         """Prefetch a shard. Errors are not raised here, but when the shard is read."""
 
 
+@runtime_checkable
+class FilteredSource(Protocol):
+    """A source that knew of unusable data when it was opened."""
+
+    left_out: Sequence[tuple[str, str]]
+    """(file, reason) for each file that is not used, or only in part."""
+
+
 def order_of(source: ClipSource, generator: np.random.Generator) -> np.ndarray:
     """Draw a permutation (items,) int64 of a source's items that is cheap to read."""
     return source.order(generator) if isinstance(source, ShardedSource) else generator.permutation(len(source))
@@ -149,8 +158,12 @@ def no_clip_error(name: str, kept: str, frames: Frames, gap: Gap, times: np.ndar
         times: (n,) times of the frames that were searched, in the unit of `gap`.
     """
     if frames.kind == "pair" and len(times) > 1 and times[-1] - times[0] >= gap.range[1]:
-        spacing = f"{np.median(np.diff(times)):.3g} {gap.unit}"
-        reason = f"no two frames have a gap of {gap}: it has {kept}, one every {spacing}; change data.gap"
+        spacing = np.median(np.diff(times))
+        wider = f"[{gap.range[0]:g},{math.ceil(gap.range[0] + 2 * spacing)}]"
+        reason = (
+            f"no two frames have a gap of {gap}: it has {kept}, one every {spacing:.3g} {gap.unit}; change data.gap, "
+            f"for example to data.gap.{gap.unit}={wider}"
+        )
         return SampleError(name, reason, always=True)
     required = f"a gap of {gap}" if frames.kind == "pair" else f"{frames.count} frames that are {gap} apart"
     return SampleError(name, f"too short for {required}: it has {kept}", always=True)
@@ -213,6 +226,32 @@ def choose_frames(
     if frames.kind == "sandwich":
         return [_choose_sandwich(len(times), frames, generator) for _ in range(count)]
     return [(index,) for index in generator.integers(len(times), size=count).tolist()]
+
+
+def choose_in_shots(
+    times: np.ndarray,
+    cuts: np.ndarray,
+    frames: Frames,
+    gap: tuple[float, float],
+    count: int,
+    generator: np.random.Generator,
+) -> list[tuple[int, ...]] | None:
+    """Sample clips like `choose_frames`, but each within one shot, which is drawn in proportion to its length.
+
+    `cuts` are the indices in `times` at which a shot starts. Every shot must be long enough for a clip.
+    """
+    bounds = np.unique(np.concatenate([[0, len(times)], cuts]))
+    if len(bounds) <= 2:
+        return choose_frames(times, frames, gap, count, generator)
+
+    clips = []
+    for shot in np.searchsorted(bounds, generator.integers(len(times), size=count), side="right"):
+        start, end = bounds[shot - 1 : shot + 1].tolist()
+        chosen = choose_frames(times[start:end], frames, gap, 1, generator)
+        if chosen is None:
+            return None
+        clips.append(tuple(start + index for index in chosen[0]))
+    return clips
 
 
 def choose_pairs(

@@ -8,10 +8,8 @@ from torch import Tensor
 
 from midway_hub.training.data.clip import Clip, ClipSource, SampleError, order_of
 from midway_hub.training.data.needs import Needs
+from midway_hub.training.data.shots import shows_motion
 from midway_hub.training.data.views import apply_views, draw_views, normalise_views
-
-MIN_CHANGE = 8  # grey levels by which a pixel has to change to count as moving; more than noise does
-MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: 0.4 of a patch, in a grid of 14×14
 
 
 class MovingPairs:
@@ -26,18 +24,13 @@ class MovingPairs:
     def clips(self, index: int, count: int, generator: np.random.Generator) -> list[Clip]:
         """Sample `count` clips, and return those in which something moves."""
         clips = self._source.clips(index, count, generator)
-        moving = [clip for clip in clips if _moves(clip)]
+        moving = [clip for clip in clips if shows_motion(clip.first, clip.second)]
         if not moving:
             raise SampleError(clips[0].name, "nothing moves in the sampled frames")
         return moving
 
     def fingerprint(self) -> dict[str, Any]:
         return self._source.fingerprint()
-
-
-def _moves(clip: Clip) -> bool:
-    change = np.abs(clip.first.astype(np.int16) - clip.second).max(axis=-1)
-    return bool((change >= MIN_CHANGE).mean() >= MIN_MOVING_SHARE)
 
 
 def example_batches(source: ClipSource, needs: Needs, count: int) -> Iterator[dict[str, Tensor]]:

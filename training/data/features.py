@@ -34,10 +34,11 @@ from midway_hub.inference.feature_files import Spool, StorageError, remove_lefto
 from midway_hub.media.files import fitting, no_empty_folder, read_json
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.processing.validation import need_finite
-from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
+from midway_hub.training.data.clip import Clip, SampleError, choose_in_shots, make_clips, no_clip_error
 from midway_hub.training.data.needs import PAIR, Frames, Needs
 from midway_hub.training.data.packs.forecast import HEADERS, Forecast, check_room, free_bytes, read_headers
 from midway_hub.training.data.packs.layout import PackSettings, frames_to_keep
+from midway_hub.training.data.sources.contrast import needs_stretch, warn_of_narrow_range
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.data.views import apply_views, draw_views
 
@@ -199,7 +200,7 @@ class FeatureSource:
 
     Gaps are measured in the frame numbers and times of the original videos. If every frame was cached, the same
     generator selects the same clips as with a `VideoSource`. `subset` limits sampling to some videos, and to
-    the given frame numbers of each.
+    the given frame numbers of each. `cuts` has, by video, the frame numbers that start a shot; no clip spans two shots.
 
     Raises:
         FileNotFoundError: The folder does not exist.
@@ -207,9 +208,16 @@ class FeatureSource:
     """
 
     def __init__(
-        self, path: Path, gap: GapSettings, *, frames: Frames = PAIR, subset: Mapping[str, Sequence[int]] | None = None
+        self,
+        path: Path,
+        gap: GapSettings,
+        *,
+        frames: Frames = PAIR,
+        subset: Mapping[str, Sequence[int]] | None = None,
+        cuts: Mapping[str, Sequence[int]] | None = None,
     ) -> None:
         self.subset = subset
+        self.cuts = cuts or {}
         self.path = path
         self.gap = gap
         self.frames = frames
@@ -252,7 +260,8 @@ class FeatureSource:
             usable = np.flatnonzero(np.isin(frame_indices, frame_indices if self.subset is None else self.subset[name]))
             chosen = None
             if len(usable):
-                chosen = choose_frames(times[usable], self.frames, self.gap.range, count, generator)
+                cuts = np.searchsorted(frame_indices[usable], self.cuts.get(name, ()))
+                chosen = choose_in_shots(times[usable], cuts, self.frames, self.gap.range, count, generator)
             if chosen is None:
                 raise no_clip_error(name, f"features of {len(usable)} frames", self.frames, self.gap, times[usable])
             clip_rows = [tuple(rows) for rows in usable[np.array(chosen)].tolist()]
@@ -340,6 +349,7 @@ class Writer:
         batch: Frames per call of the encoder.
         reader: Name of the video reader.
         chosen: The frame numbers to cache, by the name of the video; None: as `facts` says.
+        opener: Opens a video by its name; None: its path is opened with `reader`.
     """
 
     facts: FeatureFacts
@@ -348,6 +358,7 @@ class Writer:
     batch: int = 32
     reader: str = "auto"
     chosen: Mapping[str, Sequence[int]] | None = None
+    opener: Callable[[str], FrameReader] | None = None
 
     @property
     def choice(self) -> PackSettings:
@@ -484,7 +495,9 @@ def _write_video(
         The path of each shard, with its number of frames or, if it is empty, the reason.
     """
     try:
-        with open_video(path, reader=writer.reader) as video:
+        with writer.opener(name) if writer.opener else open_video(path, reader=writer.reader) as video:
+            if not video.stretch and needs_stretch(video):
+                warn_of_narrow_range(name)
             frame_indices = writer.numbers(video) if writer.chosen is None else np.array(writer.chosen[name])
             shard_frames = writer.facts.shard_frames
             num_shards = max(1, math.ceil(len(frame_indices) / shard_frames))

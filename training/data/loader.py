@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from midway_hub.media.files import IS_WINDOWS
 from midway_hub.training.configuration.settings import Oddities, Settings
-from midway_hub.training.data.clip import ClipSource, ShardedSource
+from midway_hub.training.data.clip import ClipSource, FilteredSource, ShardedSource
 from midway_hub.training.data.dataset import (
     Quarantine,
     SceneSeedDataset,
@@ -341,7 +341,7 @@ class ClipBatches:
 
     def rejected(self) -> list[dict[str, str]]:
         """Return the `file` and `reason` of everything that could not be read so far."""
-        missing = self._sharded_source.left_out if self._sharded_source else ()
+        missing = self.source.left_out if isinstance(self.source, FilteredSource) else ()
         return [*({"file": file, "reason": reason} for file, reason in missing), *self._quarantine.records()]
 
     def _build_prefetcher(self, source: ShardedSource, batch_numbers: range) -> ShardPrefetcher:

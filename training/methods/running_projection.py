@@ -65,7 +65,8 @@ class RunningStatistics(nn.Module):
         self.mean.lerp_(mean.view_as(self.mean), rate)
         self.covariance.lerp_(covariance.view_as(self.covariance), rate)
 
-        variances, axes = torch.linalg.eigh(self.covariance)
+        # MPS lacks `eigh` in some versions of torch
+        variances, axes = torch.linalg.eigh(self.covariance.cpu() if self.covariance.is_mps else self.covariance)
         scales = (variances.clamp(min=0) + floor * variances.mean() + 1e-12).rsqrt()
         projection.weight.copy_(axes[: len(projection.weight)] * scales @ axes.T)
         projection.position_mean.copy_(F.linear(self.mean, projection.weight))

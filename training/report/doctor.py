@@ -69,6 +69,7 @@ class RunPlan:
     precision: Literal["fp32", "bf16", "fp16"] = "fp32"
     checkpoints: int = 3  # on disk at a time, including the one being written
     shares_cores: bool = False  # whether the step runs on the same CPU cores as the workers
+    cached: bool = False  # whether the run first caches the frames of its videos, or their features
 
     @property
     def micro_batch(self) -> int:
@@ -240,7 +241,7 @@ def summarise(
         ("one step", f"{baseline.step:.3g} s", f"data {baseline.data:.3g} s, device {baseline.compute:.3g} s"),
         ("waiting for data", f"{baseline.wait:.0%}", f"with {plan.workers} workers per process"),
         ("pairs per second", f"{plan.pairs / baseline.step:.1f}", f"{plan.pairs} pairs per step"),
-        ("total time", total_time, f"{plan.steps:,} steps"),
+        ("total time", total_time, f"{plan.steps:,} steps" + (", after caching the videos" if plan.cached else "")),
         ("memory", _format_gib(baseline.memory), f"of {memory}, {plan.micro_batch} pairs per micro-batch"),
         ("checkpoints", _format_gib(baseline.disk), f"{plan.checkpoints} kept; {free_disk} free"),
     ]
@@ -286,6 +287,7 @@ def _format_gib(num_bytes: float | None) -> str:
 
 DEFAULT_SECONDS = 5.0  # duration of each measurement
 MAX_CPU_BATCH = 4  # pairs per timed micro-batch on a CPU, where the time per pair hardly depends on the batch size
+QUICK_STEP = 2.0  # seconds; a quicker micro-batch from a cache is timed whole, since its fixed costs matter
 
 _SEED = 20_251_005
 _DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
@@ -325,7 +327,7 @@ def examine(
 
     Args:
         make_trainable: Builds the method. It is called once per timed precision, because timing changes the weights.
-        plan: The run whose micro-batch is timed; on a CPU, at most `MAX_CPU_BATCH` pairs of it.
+        plan: The run whose micro-batch is timed; on a CPU, `MAX_CPU_BATCH` pairs of it, unless it is quick.
         run_dir: Where the checkpoints will be written; its free disk space is measured.
         source_with_reader: Builds the source with a given video reader.
         readers: Names of the video readers to compare.
@@ -361,12 +363,14 @@ def examine(
     # The training step: in float32, and in bfloat16 on a GPU or if the plan uses mixed precision
     on_gpu = device.type == "cuda"
     fp32_cost = time_step("fp32", plan.micro_batch if on_gpu else min(plan.micro_batch, MAX_CPU_BATCH))
+    if plan.cached and fp32_cost.batch < plan.micro_batch and fp32_cost.seconds * plan.micro_batch < QUICK_STEP:
+        fp32_cost = time_step("fp32", plan.micro_batch)
     bf16_cost = time_step("bf16", fp32_cost.batch) if on_gpu or plan.precision != "fp32" else None
     planned_cost = bf16_cost if bf16_cost is not None and plan.precision != "fp32" else fp32_cost
 
-    # Augmentation on the GPU
+    # Augmentation in batches, which cached features do not need
     device_augmenting = None
-    if on_gpu:
+    if (on_gpu or (plan.cached and plan.augment == "device")) and not pairs[0].features:
         progress("augmentation on the device")
         device_augmenting = measure_batched_augmentation(pairs, needs, device, batch=fp32_cost.batch, seconds=seconds)
 

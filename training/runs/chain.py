@@ -40,6 +40,7 @@ from midway_hub.training.runs.stages import ClipsStage, StageFolder, TrainingSta
 FINAL = "export"
 EXPORT_RECORD = "export.json"  # the settings that `export` was made with
 PREPARED_DATA = Path("data")  # the default output of `prepare-data`
+DATA_SECTIONS = ("data", "feature_cache", "frame_cache")  # of a pretraining recipe; its network needs none of them
 CLIPS = "clips"  # the kind of a stage that makes data
 
 logger = logging.getLogger("midway_hub")
@@ -89,7 +90,7 @@ def _build_untrained(recipe: str) -> MidwayNetwork:
         return net.to(getattr(torch, config.dtype))
 
     if recipe_kind == "pretrain":
-        values = {key: value for key, value in read_recipe(recipe).items() if key != "data"}
+        values = {key: value for key, value in read_recipe(recipe).items() if key not in DATA_SECTIONS}
         if not (values.get("start") or {}).get("weights"):
             return Pretraining.rebuild(values).export().eval()
 

@@ -1,10 +1,12 @@
 """Tools to use before pretraining: trace one step, estimate a run's cost, and cache a frozen encoder's features."""
 
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from dataclasses import astuple, dataclass
 from functools import reduce
 from operator import add
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import get_args
 
 import torch
@@ -22,7 +24,7 @@ from midway_hub.training.data.sources.videos import find_videos
 from midway_hub.training.engine.processes import choose_accelerator, choose_precision, processes_wanted
 from midway_hub.training.report.doctor import Diagnosis, Examination, RunPlan, diagnose, examine, summarise
 from midway_hub.training.report.trace import trace_step
-from midway_hub.training.runs.cached_videos import feature_writer
+from midway_hub.training.runs.cached_videos import cache_sample, feature_writer
 from midway_hub.training.runs.pretraining import build_parts, make_trainable, open_source
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
 
@@ -69,28 +71,34 @@ def examine_run(config: RunConfig, *, run_dir: Path, seconds: float, progress: C
         precision=choose_precision(engine, device.type),
         checkpoints=engine.keep_last + 1,
         shares_cores=device.type == "cpu",
+        cached=config.frame_cache is not None or config.feature_cache is not None,
     )
 
     def open_with_reader(reader: str) -> ClipSource:
         return open_source(config.model_copy(update={"data": data.model_copy(update={"reader": reader})}))
 
-    # Measure; comparing readers and packing apply only to video files
-    reads_videos = data.source == "videos"
-    examination = examine(
-        source,
-        lambda: make_trainable(config, plan)[0],
-        run_plan,
-        needs=needs,
-        flow=FlowAsked.by(needs, data.flow),
-        pairs_per_visit=data.pairs_per_visit,
-        device=device,
-        run_dir=run_dir,
-        source_with_reader=open_with_reader if reads_videos else None,
-        readers=available_readers() if reads_videos else (),
-        can_pack=reads_videos,
-        seconds=seconds,
-        progress=progress,
-    )
+    # Measure; comparing readers and packing apply only to a run that reads video files at every step
+    reads_videos = data.source == "videos" and not run_plan.cached
+    with ExitStack() as stack:
+        if run_plan.cached:
+            progress("caching a sample of the videos")
+            folder = Path(stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True)))
+            source = cache_sample(config, make_trainable(config, plan)[0], folder, device)
+        examination = examine(
+            source,
+            lambda: make_trainable(config, plan)[0],
+            run_plan,
+            needs=needs,
+            flow=FlowAsked.by(needs, data.flow),
+            pairs_per_visit=data.pairs_per_visit,
+            device=device,
+            run_dir=run_dir,
+            source_with_reader=open_with_reader if reads_videos else None,
+            readers=available_readers() if reads_videos else (),
+            can_pack=reads_videos,
+            seconds=seconds,
+            progress=progress,
+        )
     return RunExamination(plan=run_plan, examination=examination, diagnosis=diagnose(examination.measured, run_plan))
 
 

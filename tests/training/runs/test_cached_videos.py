@@ -69,7 +69,7 @@ def test_too_little_held_out(tmp_path, caplog):
 
 def test_still_frames_are_not_measured(tmp_path):
     texture = np.random.default_rng(0).integers(0, 256, (32, 32, 3), dtype=np.uint8)
-    frames = [np.roll(texture, 4 * number, axis=1) for number in range(33)] + [0 * texture] * 7
+    frames = [np.roll(texture, 4 * min(number, 33), axis=1) for number in range(40)]
     write_video("ending.mp4", frames, fps=10)
     config, parts = cached(tmp_path, "data.path=ending.mp4", "feature_cache.held_out=0.25")
     moving = MovingPairs(parts.held_out.source)

@@ -22,6 +22,7 @@ import numpy as np
 from midway_hub.media.files import read_at
 from midway_hub.media.video import FrameReader
 from midway_hub.training.data.packs import layout
+from midway_hub.training.data.sources.contrast import needs_stretch
 
 _TAR_BLOCK = tarfile.BLOCKSIZE  # bytes
 _TIME_BASE = Fraction(1, 90000)  # seconds per MP4 timestamp unit
@@ -191,6 +192,8 @@ def decode_resized(
 ) -> Iterator[tuple[np.ndarray, int, float]]:
     """Decode frames of an original video in order, and resize them to the packed size.
 
+    A video of more than 8 bits is stretched if it needs that, because a pack stores only 8.
+
     Yields:
         The image (H, W, 3) uint8 RGB, its frame number, and its timestamp in seconds.
 
@@ -199,6 +202,7 @@ def decode_resized(
     """
     from PIL import Image
 
+    reader.stretch = reader.stretch or needs_stretch(reader)
     size = layout.packed_size(reader.width, reader.height, settings)
     for start in range(0, len(numbers), _DECODE_BATCH):
         batch = numbers[start : start + _DECODE_BATCH]

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from midway_hub.media.finding import count_endings
-from midway_hub.media.picture_files import read_picture
+from midway_hub.media.picture_files import opened_picture, read_picture
 from midway_hub.media.series import Series, series_of
 from midway_hub.training.data.clip import (
     TIME_TOLERANCE,
@@ -22,6 +22,7 @@ from midway_hub.training.data.clip import (
 )
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings, TimeUnit
+from midway_hub.training.data.sources.contrast import DEEP_FORMATS, is_flat, warn_of_narrow_range
 from midway_hub.training.data.sources.videos import find_files, hash_files
 
 logger = logging.getLogger("midway_hub")
@@ -259,9 +260,14 @@ def read_frame(source: Path | bytes, name: str) -> np.ndarray:
         SampleError: It cannot be read.
     """
     try:
-        return read_picture(source, name)
+        frame = read_picture(source, name)
+        if is_flat(frame):
+            with opened_picture(source, name) as (image, _):
+                if image.mode.startswith(DEEP_FORMATS):
+                    warn_of_narrow_range(str(PurePosixPath(name).parent))
     except (OSError, ValueError) as error:
         raise SampleError(name, f"cannot be read as an image: {error}") from error
+    return frame
 
 
 class FrameSource:

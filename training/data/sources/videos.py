@@ -16,6 +16,7 @@ from midway_hub.media.video import VideoError, available_readers, open_video
 from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings
+from midway_hub.training.data.sources.contrast import DEEP_FORMATS, STRETCH_ADVICE, is_flat, warn_of_narrow_range
 
 logger = logging.getLogger("midway_hub")
 
@@ -24,8 +25,9 @@ ALL_FRAMES = slice(None)
 # By the kind of file that was expected, the advice to give if there is none
 SOURCE_HINTS = {
     "image": "for videos, use data.source=videos",
-    "video": "for a folder of frames use data.source=frames, and for a pack data.source=pack",
+    "video": "for a folder of frames use data.source=frames",
 }
+PACK_HINT = "for tar files use data.source=pack (or webdataset), and pretrain with frame_cache=null feature_cache=null"
 
 
 def find_files(path: Path, kind: Literal["image", "video"]) -> tuple[Source, ...]:
@@ -40,7 +42,8 @@ def find_files(path: Path, kind: Literal["image", "video"]) -> tuple[Source, ...
     except FileNotFoundError as error:
         raise FileNotFoundError(f"data.path: {error} (resolved to {path.absolute()})") from None
     except ValueError as error:
-        raise ValueError(f"data.path: {error}; {SOURCE_HINTS[kind]}") from None
+        hint = PACK_HINT if any(path.rglob("*.tar")) else SOURCE_HINTS[kind]
+        raise ValueError(f"data.path: {error}; {hint}") from None
 
     if str(listing.left_out):
         logger.warning("%s: %s", path, listing.left_out)
@@ -189,7 +192,10 @@ def clips_of_video(
         try:
             images = dict(zip(indices.tolist(), video.get_frames(indices), strict=True))
         except (VideoError, OSError) as error:
-            raise SampleError(name, _message_without_path(error, path)) from error
+            reason, task_option, _ = _message_without_path(error, path).partition("use --stretch")
+            raise SampleError(name, reason + STRETCH_ADVICE if task_option else reason) from error
+        if video.index.pixel_format.startswith(DEEP_FORMATS) and all(map(is_flat, images.values())):
+            warn_of_narrow_range(name)
         return make_clips(clip_indices, images, name, frame_numbers, video.timestamps)
 
 

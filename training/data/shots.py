@@ -1,0 +1,106 @@
+"""Find the cuts of a video, and the moments in which something moves."""
+
+from collections import deque
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import numpy as np
+from PIL import Image
+
+from midway_hub.training.data.clip import TIME_TOLERANCE
+
+MIN_CHANGE = 8  # grey levels by which a pixel has to change to count as moving; more than noise does
+MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: 0.4 of a patch, in a grid of 14×14
+MOTION_SIZE = (128, 96)  # width and height at which frames are searched for motion
+CUT_REDUCTION = 4  # cuts are searched at this much lower a resolution, where motion changes little
+CUT_RATIO = 1.4  # at a cut, the image changes this many times as much as around it,
+CUT_MARGIN = 4.0  # and by this many grey levels more
+LOCAL_CUT_RATIO = 4.0  # the same if the background stays, as between a robot's episodes
+CUT_NEIGHBOURS = 3  # frames on either side that show how much change is usual, at least
+
+
+class Scan(NamedTuple):
+    """What n frames of a video contain.
+
+    Attributes:
+        numbers: (n,) their frame numbers.
+        is_cut: (n,) bool, whether a frame starts a new shot.
+        is_moving: (n,) bool, whether it is within a pair in which something moves.
+    """
+
+    numbers: np.ndarray
+    is_cut: np.ndarray
+    is_moving: np.ndarray
+
+
+def shows_motion(first: np.ndarray, second: np.ndarray) -> bool:
+    """Return whether two frames (H, W, 3) uint8 differ by more than noise."""
+    changed = np.abs(first.astype(np.int16) - second) >= MIN_CHANGE
+    return bool((changed[..., 0] | changed[..., 1] | changed[..., 2]).mean() >= MIN_MOVING_SHARE)
+
+
+def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float) -> Scan:
+    """Find hard cuts and motion. Fades and dissolves count as motion.
+
+    Args:
+        frames: The number, time and pixels (H, W, 3) uint8 of each frame, in order.
+        max_gap: The largest gap of a pair, in the unit of the times. Frames that are further apart are not compared.
+    """
+    numbers = []
+    changes = []
+    moving_pairs = []
+    neighbours = CUT_NEIGHBOURS
+    recent: deque[_Frame] = deque()
+    for row, (number, time, pixels) in enumerate(frames):
+        image = Image.fromarray(pixels).resize(MOTION_SIZE, Image.Resampling.BOX)
+        frame = _Frame(time=time, pixels=np.asarray(image), coarse=np.asarray(image.reduce(CUT_REDUCTION), np.int16))
+        while recent and time - recent[0].time > max_gap + TIME_TOLERANCE:
+            recent.popleft()
+
+        # Slow motion shows only over the largest gap, and periodic motion perhaps only over the smallest
+        for distance in {1, len(recent)} if recent else ():
+            if shows_motion(recent[-distance].pixels, frame.pixels):
+                moving_pairs.append((row - distance, row))
+        change = np.abs(frame.coarse - recent[-1].coarse) if recent else np.array(np.nan)
+        changes.append((change.mean(), np.median(change)))
+        numbers.append(number)
+        neighbours = max(neighbours, len(recent))
+        recent.append(frame)
+
+    is_cut = _find_cuts(np.reshape(changes, (-1, 2)), neighbours)
+    is_jump = is_cut | _find_lone_changes(moving_pairs, len(numbers), 2 * neighbours)
+    is_moving = np.zeros(len(numbers), bool)
+    for first, last in moving_pairs:
+        if not is_jump[first + 1 : last + 1].any():
+            is_moving[first : last + 1] = True
+    return Scan(numbers=np.array(numbers, np.int64), is_cut=is_cut, is_moving=is_moving)
+
+
+class _Frame(NamedTuple):
+    time: float
+    pixels: np.ndarray
+    coarse: np.ndarray
+
+
+def _find_lone_changes(moving_pairs: list[tuple[int, int]], count: int, radius: int) -> np.ndarray:
+    """Mark the frames that change while none within `radius` does, like the key frames of a compressed still scene."""
+    changed = np.zeros(count, bool)
+    if count <= radius:
+        return changed
+    changed[[last for first, last in moving_pairs if last == first + 1]] = True
+    return changed & (np.convolve(changed, np.ones(2 * radius + 1))[radius:-radius] == 1)
+
+
+def _find_cuts(changes: np.ndarray, neighbours: int) -> np.ndarray:
+    """Mark the peaks in the mean and median changes (n, 2) from the previous frame; NaN if there is none."""
+    is_cut = np.zeros(len(changes), bool)
+    for row in np.flatnonzero(changes[:, 0] > CUT_MARGIN).tolist():
+        nearby = np.concatenate([changes[max(0, row - neighbours) : row], changes[row + 1 : row + 1 + neighbours]])
+        nearby = np.sort(nearby[~np.isnan(nearby[:, 0])], axis=0)
+        if len(nearby) < 2:
+            continue
+        mean, median = changes[row]
+        usual_mean, usual_median = nearby[-2]  # the largest may be another cut
+        is_global = median > CUT_RATIO * usual_median + CUT_MARGIN / 2
+        is_cut[row] = mean > (CUT_RATIO if is_global else LOCAL_CUT_RATIO) * usual_mean + CUT_MARGIN
+    return is_cut
