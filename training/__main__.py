@@ -5,7 +5,7 @@ from __future__ import annotations
 import typer
 
 from midway_hub._utils import console
-from midway_hub.training.commands import data, evaluating, running
+from midway_hub.training.commands import comparing, data, evaluating, running
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -19,6 +19,7 @@ app = typer.Typer(
 )
 # --help lists the commands, and their panels, in this order.
 app.add_typer(running.app)
+app.add_typer(comparing.app)
 app.add_typer(evaluating.app, name="evaluate", rich_help_panel="Results")
 app.add_typer(data.app)
 app.add_typer(evaluating.writing)

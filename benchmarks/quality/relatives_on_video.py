@@ -1,13 +1,18 @@
-"""The paper's Table 1 at the size of `nano`, on real video; `relatives.py --videos` runs it.
+"""The flow columns of the paper's Table 1 at the size of `nano`, on real video and one core.
 
-Every method gets the encoder, videos, pairs and optimizer of that recipe. A baseline gets the best of three learning
-rates, chosen with the first seed by the score that it is made for. Flow is finetuned with a narrow DPT head, which
-reads Midway's dynamics, CroCo's decoder, or else new dynamics that start as those of `nano` do.
+    python benchmarks/quality/relatives_on_video.py --videos VIDEOS --data DATA
+
+Every method gets the encoder, videos, pairs and optimizer of that recipe. Flow is finetuned with a narrow DPT head,
+which reads Midway's dynamics, CroCo's decoder, or else new dynamics that start as those of `nano` do.
+`midway-hub train compare` scores the features of the runs in `--out`.
+
+A stopped benchmark continues. Other videos or another recipe need a new `--out` and a new file of results.
 
 The row `nano_long` is that recipe, which is larger. It is finetuned and scored on frames that are as much larger as its
 own, and runs only if `--rows` names it.
 """
 
+import argparse
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -19,13 +24,10 @@ import torch
 import yaml
 from flow_finetuning import GAPS, errors_of
 from seeded_runs import Numbers, Results, train_once
-from segmentation import LinearProbe, occurring_miou
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub._utils import console
-from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.evaluation.flow import NetworkFlow, Resized, ZeroMotion
-from midway_hub.training.evaluation.segmentation import SegmentationMeter
 from midway_hub.training.methods.base import method_class
 from midway_hub.training.recipes import read_recipe
 from midway_hub.training.runs.pretraining import build_parts
@@ -34,10 +36,9 @@ from midway_hub.training.runs.pretraining_config import load_config
 RECIPE = "nano"
 LONG_RECIPE = "nano_long"
 ROWS = ("untrained", "midway", "midway_encoder", "dino", "croco")
-FACTORS = (0.1, 0.3, 1, 3)  # multiples of the recipe's learning rate, of which a baseline tries three
+RATE_FACTORS = {"dino": 0.3, "croco": 3}  # multiples of the recipe's learning rate; each is the best of three
 FLOW_COLUMNS = (*(f"DAVIS, gap {gap}" for gap in GAPS), "pairs")
 CROP = 0.6  # side of a training crop, as a fraction of the short side of a frame
-PROBE = {"penalty": 1e-4, "lr": 0.1}  # the defaults suit wide, pretrained features, and underfit these
 WHITENING_STEPS = 10  # batches on which the projection of new dynamics is fitted
 FINETUNING = (  # overrides of `flow_dino_s16`; all weights are trained, as in the paper
     "start.freeze_encoder=false",
@@ -59,49 +60,19 @@ class Comparison:
 
     def measure(self, rows: Sequence[str], seeds: Sequence[int]) -> None:
         """Train and score the runs that the results lack."""
-        for row in rows:
-            factor = self.best_factor(row, seeds[0])
-            for seed in seeds:
-                self.probe(row, seed, factor)
-                self.flow(row, seed, factor)
+        for row, seed in product(rows, seeds):
+            self.flow(row, seed, RATE_FACTORS.get(row, 1))
 
     def print_table(self, rows: Sequence[str], seeds: Sequence[int]) -> None:
-        """Print a line for each run in the results, including those of the learning rates that were not chosen."""
+        """Print a line for each run in the results."""
         lines = []
-        for row, seed, factor in product(rows, seeds, FACTORS):
-            probe, flow = (self.results.get(key(row, seed, factor)) for key in (self.probe_key, self.flow_key))
-            if probe or flow:
-                errors = (f"{flow[column]:.2f}" if flow else "" for column in FLOW_COLUMNS)
-                lines.append([row, str(seed), f"{factor:g}", f"{probe['miou']:.1f}" if probe else "", *errors])
-        header = ["method", "seed", "rate factor", "probe mIoU", *FLOW_COLUMNS]
-        console.table("A linear probe on CamVid, and flow errors over those of no motion", header, lines)
-
-    def best_factor(self, row: str, seed: int) -> float:
-        """Return a row's multiple of the learning rate. The third candidate lies beyond the better of the others."""
-        if row not in ("dino", "croco"):
-            return 1
-
-        def score(factor: float) -> float:
-            miou = self.probe(row, seed, factor)  # also for CroCo, whose export may be gone when the rate is chosen
-            return miou if row == "dino" else -self.flow(row, seed, factor)["pairs"]
-
-        lowest, low, high, highest = FACTORS
-        return max((high, low, highest if score(high) > score(low) else lowest), key=score)
-
-    def probe_key(self, row: str, seed: int, factor: float) -> str:
-        return f"{row.removesuffix('_encoder')}, seed {seed}, rate factor {factor:g}, probe"
+        for row, seed in product(rows, seeds):
+            if flow := self.results.get(self.flow_key(row, seed, RATE_FACTORS.get(row, 1))):
+                lines.append([row, str(seed), *(f"{flow[column]:.2f}" for column in FLOW_COLUMNS)])
+        console.table("Flow errors over those of zero flow", ["method", "seed", *FLOW_COLUMNS], lines)
 
     def flow_key(self, row: str, seed: int, factor: float) -> str:
         return f"{row}, seed {seed}, rate factor {factor:g}, {self.flow_steps} steps of flow"
-
-    def probe(self, row: str, seed: int, factor: float) -> float:
-        """Return a run's mIoU from the results, or train and measure it."""
-        key = self.probe_key(row, seed, factor)
-        if (scores := self.results.get(key)) is None:
-            net = MidwayNetwork.from_pretrained(self.pretrained(row, seed, factor))
-            scores = {"miou": round(probe_miou(net, self.data / "camvid"), 2)}
-            self.results.add(key, scores)
-        return scores["miou"]
 
     def flow(self, row: str, seed: int, factor: float) -> Numbers:
         """Return a run's `FLOW_COLUMNS` from the results, or train and measure them."""
@@ -182,21 +153,26 @@ def short_side(config: MidwayConfig) -> int:
     return config.patch_size * round(config.grid_size / CROP)
 
 
-def probe_miou(net: MidwayNetwork, camvid: Path) -> float:
-    """Fit the linear probe of segmentation.py to CamVid's training frames, and return its mIoU on the others."""
-    train, validation = (
-        build_segmentation_dataset("folder", camvid / split, classes="camvid", ignore=(11,))
-        for split in ("train_small", "val")
-    )
-    processor = net.image_processor.with_short_side(short_side(net.config))
-    count = processor(train[0].image)["pixel_values"][0, 0].numel() // net.patch_size**2
-    patches = [LinearProbe.patches(net, train[index], len(train.classes), count) for index in range(len(train))]
-    probe = LinearProbe(patches, **PROBE)
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--videos", type=Path, required=True, help="the videos to pretrain on")
+    parser.add_argument("--data", type=Path, default=Path("data"), help="the benchmark subsets")
+    parser.add_argument("--out", type=Path, default=Path("runs/relatives"))
+    parser.add_argument("--rows", nargs="+", default=ROWS, choices=(*ROWS, LONG_RECIPE))
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
+    parser.add_argument("--flow-steps", type=int, default=1000)
+    parser.add_argument("--results", type=Path, help="the file of results; default: OUT/results.json")
+    parser.add_argument("--table", action="store_true", help="print the results so far, and train nothing")
+    arguments = parser.parse_args()
+    torch.set_num_threads(1)
 
-    meter = SegmentationMeter(train.classes)
-    with torch.no_grad():
-        for sample in (validation[index] for index in range(len(validation))):
-            inputs = processor(sample.image)
-            logits = processor.undo(probe(net.encode(inputs["pixel_values"]).last), inputs.geometry)
-            meter.update(logits[0].max(dim=0).indices.numpy(), sample.labels)
-    return occurring_miou(meter)
+    out = arguments.out.absolute()
+    results = Results(arguments.results or out / "results.json")
+    comparison = Comparison(arguments.videos, arguments.data, out, arguments.flow_steps, results)
+    if not arguments.table:
+        comparison.measure(arguments.rows, arguments.seeds)
+    comparison.print_table(arguments.rows, arguments.seeds)
+
+
+if __name__ == "__main__":
+    main()

@@ -15,7 +15,7 @@ from torch import Tensor
 from midway_hub.models.states import without_published_weights
 from midway_hub.training.engine.checkpoint import Best, Checkpoint
 from midway_hub.training.engine.processes import EXIT_CODE, Cancelled, Collectives, Interrupt
-from midway_hub.training.engine.protocol import Probe, Run, Trainable
+from midway_hub.training.engine.protocol import Monitor, Probe, Run, Trainable
 from midway_hub.training.engine.run_directory import RunDirectory, check_shared, device_name
 from midway_hub.training.engine.run_log import RunLog, check_writers
 from midway_hub.training.engine.step import Feed, Guard, OptimizerStep, RandomState, Step, preserved, seed_all
@@ -225,10 +225,8 @@ class _Loop:
         After a signal they are left pending instead, because they may outlast the job scheduler's grace period.
         """
         step = self.steps_done
-        due = [probe for probe in self.run.probes if step and step % probe.every == 0]
-        monitor = self.run.monitor
-        if monitor is not None and (step % monitor.every == 0 or step == self.run.run_length.steps):
-            due.append(monitor)
+        probes = [*self.run.probes, *filter(None, [self.run.monitor])]
+        due = [probe for probe in probes if _is_due(probe, step, self.run.run_length.steps)]
 
         def evaluate() -> bool:
             """Return False if a signal cancelled the probes."""
@@ -238,9 +236,10 @@ class _Loop:
                 return False
             if metrics:
                 self.log.values(self.steps_done, metrics)
-            if monitor is not None and (monitored := _select_prefix(f"{monitor.name}/", metrics)):
-                self.log.review(step, monitor.review(step, monitored))
-            if self.best is not None:
+            for probe in due:
+                if isinstance(probe, Monitor) and (monitored := _select_prefix(f"{probe.name}/", metrics)):
+                    self.log.review(step, probe.review(step, monitored), probe.name)
+            if self.best is not None and step:  # a run never exports its starting weights
                 self.best.observe(self.steps_done, metrics, self.run.trainable.network)
             for error in errors:
                 self.directory.record.incident("probe failed", self.steps_done, {"reason": error})
@@ -351,6 +350,12 @@ class _Loop:
                 world_size,
                 len(checkpoint.ranks),
             )
+
+
+def _is_due(probe: Probe, step: int, total_steps: int) -> bool:
+    if step in (0, total_steps) and isinstance(probe, Monitor):
+        return True
+    return step > 0 and step % probe.every == 0
 
 
 def _add_prefix(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

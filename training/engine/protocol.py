@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import torch
 from lightning_fabric import Fabric
@@ -131,6 +131,7 @@ class Review:
     warnings: Mapping[str, str]
 
 
+@runtime_checkable
 class Monitor(Probe, Protocol):
     """A probe that tells whether a run is learning. It also runs before the first step and after the last one."""
 
@@ -252,7 +253,7 @@ class Run:
         run_length: Steps, epochs and batch size.
         seed: Seed of the global RNGs, which dropout and the like draw from. It is combined with the rank.
         alike: Seed all ranks identically instead.
-        probes: Evaluations to run periodically.
+        probes: Evaluations to run periodically. Any of them may be a `Monitor`.
         monitor: Tells whether the run is learning; its warnings are logged and recorded as incidents.
         keep: Criterion for the best weights, which are then saved in every checkpoint. None keeps only the last ones.
         start: Identifies the starting weights in `run.json`; None for random initialization. Starting weights are saved

@@ -37,7 +37,7 @@ class RunLog:
         self._run_length = run.run_length
         self._heartbeat_seconds = settings.heartbeat_seconds
         self._collapse = CollapseMonitor(run.trainable.collapse_values(), patience=settings.collapse_patience_steps)
-        self._failures: set[str] = set()  # the kinds of warnings in the last review
+        self._failures: dict[str, set[str]] = {}  # the kinds of warnings in the last review of each monitor
 
         self._metrics_file = JsonLines(directory.metrics)
         self._writers: list[JsonLines | _TensorBoard | _WeightsAndBiases] = [self._metrics_file]
@@ -88,14 +88,14 @@ class RunLog:
             _log.warning(warning)
             self._record.incident("collapse", done, {"loss": name, "warning": warning})
 
-    def review(self, done: int, review: Review) -> None:
+    def review(self, done: int, review: Review, monitor: str = "") -> None:
         """Log a monitor's summary, and those of its warnings that the previous review did not have."""
         _log.info("step %d, %s", done, review.summary)
         for kind, warning in review.warnings.items():
-            if kind not in self._failures:
+            if kind not in self._failures.get(monitor, ()):
                 _log.warning(warning)
                 self._record.incident(kind, done, {"warning": warning})
-        self._failures = set(review.warnings)
+        self._failures[monitor] = set(review.warnings)
 
     def values(self, done: int, values: Mapping[str, float]) -> None:
         """Send metrics to every writer, together with the epoch and the time."""

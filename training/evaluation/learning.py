@@ -168,12 +168,12 @@ def find_failures(metrics: Mapping[str, float], initial: Mapping[str, float], *,
             f"the predictor is no better than copying the source frame: its relative error is {metrics[ERROR]:.3f} "
             "well after the warm-up. If the loss has risen or jumps, start again with a lower method.base_lr. If "
             "little moves between the frames of a pair, raise data.gap. New dynamics need thousands of steps; "
-            "start.weights=midway_dino_s16 starts from trained ones"
+            "the recipe continue_dino starts from trained ones"
         )
     elif warmed_up and metrics.get(TRANSFER, 0.0) > BLURRING_TRANSFER:
         warnings["blurring"] = (
             f"the motion latents carry no motion: their transfer error is {metrics[TRANSFER]:.3f} well after the "
             "warm-up, so the predictor beats copying only by blurring. The recipe nano learns motion from random "
-            "weights, and start.weights=midway_dino_s16 starts from trained dynamics"
+            "weights, and the recipe continue_dino starts from trained dynamics"
         )
     return warnings

@@ -33,6 +33,7 @@ from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.synthetic import WorldPairs
 from midway_hub.training.data.views.transforms import normalise
+from midway_hub.training.evaluation.linear_probe import class_shares
 
 Probe = Callable[[Any], dict[str, float]]
 
@@ -75,7 +76,7 @@ class ProbeSettings(Settings):
     """Number of neighbours of the k-NN probe."""
 
     images: Path | None = None
-    """Folder of labelled images for the dense probes; default: the held-out scenes."""
+    """Folder of labelled images for the dense probes; default: the held-out scenes. Prefer `validation.labels`."""
 
     labels: Path | None = None
     """Folder of their label maps: single-channel PNGs with the same names, 255 for unlabelled pixels."""
@@ -519,8 +520,9 @@ def patch_labels(labels: Tensor, patch_size: int) -> Tensor:
     labelled = labels[labels != IGNORE]
     if not labelled.numel():
         raise ValueError("every label is 255 (unlabelled); use 0 to 254 for classes")
-    fractions = [F.avg_pool2d((labels == label).float(), patch_size) for label in range(int(labelled.max()) + 1)]
-    max_fraction, majority = torch.stack(fractions, dim=1).max(dim=1)
+    rows, columns = (side // patch_size for side in labels.shape[1:])
+    cropped = labels[:, : rows * patch_size, : columns * patch_size]
+    max_fraction, majority = class_shares(cropped, int(labelled.max()) + 1, (rows, columns)).max(dim=3)
     return majority.masked_fill(max_fraction == 0, IGNORE)
 
 

@@ -25,12 +25,14 @@ from midway_hub.training.evaluation import motion
 from midway_hub.training.experimental.motion import FRAMES, MotionBatches, MotionData, MotionSettings, MotionTask
 from midway_hub.training.experimental.segmenter_masks import SegmenterMasks
 from midway_hub.training.recipes.configuration import Configuration, validate
-from midway_hub.training.runs.finetuning import ARCHITECTURE, Evaluating
+from midway_hub.training.runs.finetuning import ARCHITECTURE, evaluation_probes
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun
+from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score
 from midway_hub.training.tasks.base import Architecture, WeightsSettings
 from midway_hub.training.tasks.config import EvaluationSettings
 
 NUM_PREVIEWS = 3  # samples that a run saves as images
+SCORE = Score("motion/j", "held-out J", min_gain=MIN_MIOU_GAIN / 100, threshold=0.5)  # as in the recall of DAVIS
 HELD_OUT_FRAMES = 4  # frames per synthetic evaluation clip
 
 
@@ -164,7 +166,7 @@ class SegmentingMotion(TrainingRun[MotionConfig]):
         self.batches = MotionBatches(
             source, data=config.data, device=fabric.device, normalisation=normalisation, **self.batch_options()
         )
-        self.probes = [Evaluating(config.evaluation, self._make_evaluator)] if config.evaluation.every_steps else []
+        self.probes = evaluation_probes(self, self._make_evaluator, SCORE)
         self.keep = config.evaluation.best_by()
 
     def inspect_data(self) -> dict[str, Any]:

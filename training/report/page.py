@@ -37,7 +37,7 @@ _PLOTS_TEMPLATE = """
 <figure class="plot"><h3>{{ plot.title }}{% if plot.logarithmic %} <span class="soft">(log scale)</span>{% endif %}</h3>
 {{ draw(plot, steps) }}
 <ul class="legend">{% for curve in plot.curves %}
-<li title="{{ curve.name }}"><span style="color: {{ colours[loop.index0] }}">■</span> {{ curve.label }}
+<li title="{{ curve.name }}"><span style="color: {{ curve.colour or colours[loop.index0] }}">■</span> {{ curve.label }}
 <b>{{ "%.4g" | format(curve.values[-1]) }}</b></li>
 {% endfor %}</ul></figure>
 {% endfor %}</div>
@@ -72,11 +72,10 @@ def write_report(
     derived = [(quantity.get("name"), quantity.get("value"), quantity.get("reason")) for quantity in record.derived]
     settings = table(("name", "value"), flatten(record.config).items())
     versions = table(("name", "value"), flatten(record.versions).items())
-    plot_context = {"steps": event_steps, "draw": draw, "colours": COLOURS}
     sections = {
         "Incidents": table(("step", "event", "detail"), events),
         "Held-out frames": embed([(caption, file) for caption, file in held_out if file.is_file()]),
-        **{title: html(_PLOTS_TEMPLATE, plots=plots, **plot_context) for title, plots in make_plots(record).items()},
+        **{title: draw_plots(plots, event_steps) for title, plots in make_plots(record).items()},
         "Samples": embed(images),
         "Data": _data_section(record.data) if record.data else Markup(),
         "Training plan": table(("quantity", "value", "derived from"), derived),
@@ -171,7 +170,7 @@ def _data_section(data: Mapping[str, Any]) -> Markup:
 METRIC_GROUPS = (
     ("clock", r"time|timestamp|epoch"),
     ("speed", r"(?:.*/)?(.*per_second|seconds.*|.*wait|.*memory.*)"),
-    ("held_out", r"held_out/.+"),
+    ("held_out", r"(held_out|linear_probe)/.+"),
     ("probes", r".+/.+"),
     ("schedules", r"(learning_rate|weight_decay|.*momentum|.*temperature|loss_scale).*"),
     ("clipped", r".*clip.*"),
@@ -238,6 +237,7 @@ class Curve:
     steps: np.ndarray
     values: np.ndarray
     smooth: np.ndarray | None  # the running mean; None if the metric is not smoothed
+    colour: str | None = None  # default: by its position in the plot
 
 
 @dataclass(frozen=True)
@@ -335,6 +335,11 @@ def running_mean(values: Sequence[float] | np.ndarray, window: int) -> np.ndarra
     return np.array(means)
 
 
+def draw_plots(plots: Sequence[Plot], events: Mapping[str, Sequence[int]] | None = None) -> Markup:
+    """Render plots in a grid, with their titles and legends; `events` are those of `draw`."""
+    return html(_PLOTS_TEMPLATE, plots=plots, steps=events, draw=draw, colours=COLOURS) if plots else Markup()
+
+
 def draw(plot: Plot, events: Mapping[str, Sequence[int]] | None = None) -> Markup:
     """Render a plot as inline SVG that inherits the text colour of the page.
 
@@ -353,10 +358,10 @@ def draw(plot: Plot, events: Mapping[str, Sequence[int]] | None = None) -> Marku
         # Curves; a smoothed one is drawn on top of its faded raw values
         for number, curve in enumerate(plot.curves):
             marker = "o" if len(curve.values) == 1 else None
-            (line,) = axes.plot(curve.steps, curve.values, marker=marker, color=COLOURS[number])
+            (line,) = axes.plot(curve.steps, curve.values, marker=marker, color=curve.colour or COLOURS[number])
             if curve.smooth is not None:
                 line.set(alpha=0.3, linewidth=0.8)
-                axes.plot(curve.steps, curve.smooth, color=COLOURS[number])
+                axes.plot(curve.steps, curve.smooth, color=curve.colour or COLOURS[number])
 
         # Reference line and event markers
         if plot.reference is not None:

@@ -17,6 +17,8 @@ METRICS = "metrics.jsonl"
 DERIVED = "derived.json"
 ORIGIN = "origin.json"
 
+PROBE_MIOU = "linear_probe/miou"  # the metric that `validation.labels` adds
+
 _SAMPLE_NAMES = {"segmentation": "pictures", "segment_motion": "clips of three frames"}
 """What a training sample is called, for the kinds of run that do not train on frame pairs."""
 
@@ -40,6 +42,16 @@ class RunRecord:
     def setting(self, section: str, name: str) -> Any:
         """Return the setting `section.name`, or None if the configuration does not have it."""
         return (self.config.get(section) or {}).get(name)
+
+    def logged(self, metric: str, *, until: float = math.inf) -> dict[int, float]:
+        """Return the finite values of a metric by their step, up to the step `until`."""
+        values = zip(self.steps, self.series.get(metric, ()), strict=False)
+        return {step: value for step, value in values if step <= until and math.isfinite(value)}
+
+    @property
+    def kind(self) -> str:
+        """The kind of run, such as `pretrain` or `flow`."""
+        return self.config.get("kind", "pretrain")
 
     @property
     def step(self) -> int:
@@ -69,7 +81,7 @@ class RunRecord:
     def facts(self, step: int) -> dict[str, Any]:
         """Describe the training up to `step`, as table rows for the report and the model card."""
         run = self.run
-        kind = self.config.get("kind", "pretrain")
+        kind = self.kind
 
         # Amount of training
         rows: dict[str, Any] = {"recipe": self.recipe}
@@ -79,11 +91,15 @@ class RunRecord:
             rows[f"{samples} per step"] = f"{self.batch_size:,}"
             rows[f"{samples} seen"] = f"{step * self.batch_size:,}"
 
+        if scores := self.logged(PROBE_MIOU, until=step):
+            ends = sorted({min(scores), max(scores)})
+            rows["linear probe mIoU"] = ", ".join(f"{scores[end]:.1f} at step {end:,}" for end in ends)
+
         # Hardware and time
         devices = Counter(run.get("devices", ()))
         rows["devices"] = ", ".join(f"{n} x {name}" if n > 1 else name for name, n in devices.items()) or "unknown"
         rows["precision"] = self.setting("engine", "precision") or "unknown"
-        if hours := self._training_hours(step):
+        if hours := self.training_hours(step):
             rows["training hours"] = f"{hours:.2f}"
 
         # Initialisation
@@ -107,7 +123,7 @@ class RunRecord:
         quirks = [name for name, enabled in self.config.get("compat", {}).items() if enabled is True]
         return {**rows, "quirks of the released code": ", ".join(quirks) or "none"}
 
-    def _training_hours(self, step: int) -> float:
+    def training_hours(self, step: int) -> float:
         """Sum the time spent in training steps up to `step`."""
         total_seconds = 0.0
         previous_step = 0

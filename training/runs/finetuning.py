@@ -23,6 +23,7 @@ from midway_hub.training.evaluation.flow import flow_probe
 from midway_hub.training.evaluation.segmentation import segmentation_probe
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.runs.run import TrainingRun
+from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score, ScoreMonitor
 from midway_hub.training.tasks import base
 from midway_hub.training.tasks.config import (
     EVALUATION,
@@ -82,8 +83,14 @@ class Finetuning(TrainingRun[AnyConfig]):
 
         if fabric.world_size > 1:
             synchronise_batch_norm(task.network, fabric.device)
-        self.probes = [Evaluating(config.evaluation, self._make_evaluator)] if config.evaluation.every_steps else []
+        self.probes = evaluation_probes(self, self._make_evaluator, self._score())
         self.keep = config.evaluation.best_by()
+
+    def _score(self) -> Score:
+        if isinstance(self.config, FlowConfig):
+            return Score("flow/epe_over_zero", "held-out error relative to zero flow", min_gain=None, threshold=1.0)
+        classes, _ = self.config.data.classes()
+        return Score("segmentation/miou", "held-out mIoU", min_gain=MIN_MIOU_GAIN, threshold=100 / len(classes))
 
     def inspect_data(self) -> dict[str, Any]:
         config = self.config
@@ -214,6 +221,25 @@ def _rebuild_network(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
 
     which, _ = head_of(config)
     return base.set_trainable(model, config.start, which)
+
+
+def evaluation_probes(
+    run: TrainingRun[Any], make_evaluator: Callable[[str], Callable[[Any], dict[str, float]]], score: Score
+) -> list[ScoreMonitor]:
+    """Return the probe of a run's `evaluation` section, if that is enabled; see `Evaluating`.
+
+    Raises:
+        FileNotFoundError: The user has given a new run an `evaluation.root` that does not exist.
+    """
+    evaluation = run.config.evaluation
+    if not evaluation.every_steps:
+        return []
+    root = evaluation.root
+    if not run.resumes and "evaluation.root" in run.config.typed_keys and root and not root.exists():
+        raise FileNotFoundError(f"evaluation.root={root} does not exist; correct it, or set evaluation.every_steps=0")
+
+    measured_on = evaluation.model_dump(mode="json", exclude={"every_steps", "keep_best"})
+    return [ScoreMonitor(Evaluating(evaluation, make_evaluator), score, run.directory, measured_on)]
 
 
 class Evaluating:

@@ -3,7 +3,7 @@
 import contextlib
 import dataclasses
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -27,11 +27,20 @@ from midway_hub.training.data.views import contact_sheet, draw_views
 from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.loop import Outcome, run_probes
 from midway_hub.training.engine.processes import Collectives, processes_wanted
-from midway_hub.training.engine.protocol import Derived, Plan, Trainable
+from midway_hub.training.engine.protocol import Derived, Plan, Review, Trainable
 from midway_hub.training.evaluation.learning import SPREAD, shows_learning
-from midway_hub.training.evaluation.pretraining import Probe, ProbeSettings, held_out_pairs, make_probes
+from midway_hub.training.evaluation.pretraining import (
+    DenseProbe,
+    Probe,
+    ProbeSettings,
+    held_out_pairs,
+    make_probes,
+    read_labelled_folder,
+)
 from midway_hub.training.evaluation.pretraining import run_probes as measure
+from midway_hub.training.evaluation.probe_labels import ProbeLabels, open_probe_labels
 from midway_hub.training.methods import Method, make_method
+from midway_hub.training.methods.extra_losses import check_losses
 from midway_hub.training.report.page import LEARNING_IMAGES
 from midway_hub.training.runs.cached_videos import (
     CachedVideos,
@@ -42,7 +51,8 @@ from midway_hub.training.runs.cached_videos import (
 )
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
-from midway_hub.training.runs.validation import INITIAL_METRICS, HeldOutFootage, Validation
+from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score, ScoreMonitor
+from midway_hub.training.runs.validation import INITIAL_METRICS, HeldOutFootage, LabelProbe, Validation
 from midway_hub.training.runs.warm_start import START, WarmStart, warm_start
 
 _log = logging.getLogger("midway_hub")
@@ -52,6 +62,7 @@ STATISTICS_PAIRS = 512  # the most that `Method.fit_statistics` gets
 HELD_OUT_FRAMES = "held_out_frames.json"  # file with the first held-out frame of each video, if no cache has them
 MISSES = "misses.jsonl"  # file in the `SHARDS` folder that records what was unreachable
 REPLAY = "replay"  # subfolder of the `SHARDS` folder for the replayed data
+DENSE_SCORE = Score("dense/linear/miou", "mIoU of patches on probes.images", min_gain=MIN_MIOU_GAIN / 100)
 
 
 class Pretraining(TrainingRun[RunConfig]):
@@ -70,6 +81,8 @@ class Pretraining(TrainingRun[RunConfig]):
     def open(self) -> None:
         config = self.config
         fabric = self.fabric
+        check_losses(getattr(config.method, "extra_losses", ()))
+        labels = _open_labels(config, resumes=self.resumes)  # before the videos are decoded, which takes a while
 
         # A resumed run reads the record of its warm start instead of loading the initial weights again
         begun = WarmStart.read(self.directory) if config.start.weights is not None and self.resumes else None
@@ -110,8 +123,28 @@ class Pretraining(TrainingRun[RunConfig]):
         if fabric.world_size > 1 and parts.method.shares_batch_norm:
             synchronise_batch_norm(parts.method.network, fabric.device)
         self.alike = config.compat.same_seed_on_every_rank
-        self.probes = [PretrainingProbe(config)] if config.probes.every_steps else []
+        self.probes = [*self._make_probes(labels)]
         self.monitor = self._make_monitor(parts)
+
+    def _make_probes(self, labels: ProbeLabels | None) -> Iterator["ScoreMonitor | PretrainingProbe"]:
+        config = self.config
+        steps = self.plan.run_length.steps
+        if labels is not None:
+            if self.fabric.is_global_zero:
+                _log.info("linear probe on %s", labels.description)
+            probe = LabelProbe(labels, steps, config.validation.every_steps)
+            yield ScoreMonitor(probe, probe.score, self.directory, labels.checksum)
+
+        settings = config.probes
+        if settings.images is not None and settings.dense:
+            if not settings.every_steps:  # only the images, at the start and the end
+                disabled = dict.fromkeys(("coarse_flow", "prediction", "rank"), False)
+                settings = settings.model_copy(update={"every_steps": steps, "worlds": 2, **disabled})
+            dense = PretrainingProbe(config.model_copy(update={"probes": settings}))
+            measured_on = settings.model_dump(mode="json", include={"images", "labels", "size"})
+            yield ScoreMonitor(dense, DENSE_SCORE, self.directory, measured_on)
+        elif settings.every_steps:
+            yield PretrainingProbe(config)
 
     def _make_monitor(self, parts: "Parts") -> Validation | None:
         config = self.config
@@ -119,7 +152,8 @@ class Pretraining(TrainingRun[RunConfig]):
             key, fraction = "feature_cache.held_out", config.feature_cache.held_out
         else:
             key, fraction = "validation.held_out", config.validation.held_out
-        if fraction and config.data.source == "videos" and parts.held_out is None and self.fabric.is_global_zero:
+        can_hold_out = config.data.source == "videos" or config.frame_cache or config.feature_cache
+        if fraction and can_hold_out and parts.held_out is None and self.fabric.is_global_zero:
             _log.warning("no footage is held out: %s=%g needs a longer video, or a second one", key, fraction)
 
         if parts.held_out is None and not 0 < config.validation.every_steps <= self.plan.run_length.steps:
@@ -133,7 +167,13 @@ class Pretraining(TrainingRun[RunConfig]):
             return read_json(file, "remove it to choose the frames again")
         data = self.config.data
         videos = find_videos(Path(str(data.path)), data.pattern)
-        return choose_held_out(videos, data.gap, held_out=self.config.validation.held_out, reader=data.reader)
+        return choose_held_out(
+            videos,
+            data.gap,
+            held_out=self.config.validation.held_out,
+            reader=data.reader,
+            frames=self.config.needs.frames,
+        )
 
     def _cache_features(self, begun: WarmStart | None) -> None:
         plan = make_plan(self.config, items=len(open_source(self.config)), world_size=self.fabric.world_size)
@@ -148,6 +188,7 @@ class Pretraining(TrainingRun[RunConfig]):
 
     def inspect_data(self) -> dict[str, Any]:
         config = self.config
+        _open_labels(config, resumes=self.resumes)
         source = open_source(config)
         plan = make_plan(config, items=len(source), world_size=processes_wanted(config.engine))
         if not plan.replayed_visits:
@@ -187,11 +228,23 @@ class Pretraining(TrainingRun[RunConfig]):
             draw = draw_views(self.config.needs, (height, width), generator)
             contact_sheet(clip, draw).save(folder / f"{index}.jpg", quality=85)
 
-    def has_learned(self) -> bool:
+    def shows_gain(self) -> bool:
         metrics = last_values(self.directory, f"{Validation.name}/")
-        return isinstance(self.monitor, Validation) and shows_learning(metrics, self.monitor.initial_metrics())
+        if not isinstance(self.monitor, Validation) or SPREAD not in metrics:
+            return super().shows_gain()
+        if self._failures(self.monitor.review(self.plan.run_length.steps, metrics)):
+            return False
+        return super().shows_gain() or shows_learning(metrics, self.monitor.initial_metrics())
+
+    def _failures(self, review: Review) -> list[str]:
+        """Return the kinds of a review's warnings. Features whose probe has risen have not collapsed."""
+        probe_rose = super().shows_gain()
+        return [kind for kind in review.warnings if not (kind == "collapse" and probe_rose)]
 
     def learned(self) -> str | None:
+        return "; ".join(filter(None, [super().learned(), self._describe_validation()])) or None
+
+    def _describe_validation(self) -> str | None:
         """Summarise the last validation, or else the probes on held-out synthetic scenes."""
         if self.monitor is not None:
             # A run that an earlier release finished has not logged a validation
@@ -202,7 +255,7 @@ class Pretraining(TrainingRun[RunConfig]):
                 validated = {name.removeprefix(prefix): value for name, value in measured.items()}
             if SPREAD in validated:
                 review = self.monitor.review(self.plan.run_length.steps, validated)
-                failures = "".join(f"; FAILED ({kind})" for kind in review.warnings)
+                failures = "".join(f"; FAILED ({kind})" for kind in self._failures(review))
                 return review.summary + failures
 
         metrics = last_values(self.directory, "probe/")
@@ -222,13 +275,14 @@ class Pretraining(TrainingRun[RunConfig]):
 
         # The linear probe should beat the majority class
         accuracy = metrics.get("dense/linear/accuracy")
-        if accuracy is not None:
+        if accuracy is not None and self.config.probes.images is None:
             baseline = metrics["dense/majority/accuracy"]
             findings.append(f"linear probe accuracy on patches is {accuracy:.0%} (majority class: {baseline:.0%})")
         return f"on synthetic scenes, {'; '.join(findings)}" if findings else None
 
     @classmethod
     def forecast(cls, config: RunConfig) -> Plan:
+        _open_labels(config)
         plan = make_plan(config, items=len(open_source(config)), world_size=processes_wanted(config.engine))
         if config.start.weights is None:
             return plan
@@ -391,6 +445,26 @@ def build_parts(
     replay_batches = build_batches(replay_source, replay.data, plan.replayed_visits, replay.seed, REPLAY)
     batches = ReplayedBatches(new_batches, replay_batches)
     return Parts(plan=plan, method=method, batches=batches, begun=begun, held_out=held_out)
+
+
+def _open_labels(config: RunConfig, *, resumes: bool = False) -> ProbeLabels | None:
+    """Check the labelled images of a run, and return those of `validation.labels`.
+
+    Raises:
+        ConfigError: They are missing or unusable. A run that `resumes` does without those of `probes.images`.
+    """
+    probes = config.probes
+    if probes.images and probes.labels and probes.dense and not resumes:
+        try:
+            DenseProbe(read_labelled_folder(probes.images, probes.labels, size=32))
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"probes.images={probes.images}: {error}") from error
+
+    folder = config.validation.labels
+    try:
+        return None if folder is None else open_probe_labels(folder)
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"validation.labels={folder}: {error}") from error
 
 
 def _replay_config(config: RunConfig) -> RunConfig:

@@ -59,7 +59,7 @@ class FrameCacheSettings(Settings):
 
 
 class ValidationSettings(Settings):
-    """How a run checks that it is learning: by its prediction error, its feature spread and its transfer of motion."""
+    """How a run checks that it is learning: by its prediction, feature spread, transfer of motion and linear probe."""
 
     every_steps: int = Field(0, ge=0)
     """Validate before the first step, every this many steps, and after the last. With 0, or in a shorter run, only
@@ -70,6 +70,11 @@ class ValidationSettings(Settings):
     """For `data.source=videos`: the fraction at the end of about 32 videos to validate on instead of training on it. Of
     the videos that are too short to split, this fraction is held out whole. With 0, and with other sources, the run
     validates on synthetic scenes. A run with `feature_cache` uses `feature_cache.held_out` instead.
+    """
+
+    labels: Path | None = None
+    """Folder of labelled images, as for `segment --examples`, in `train/` and `val/`. The linear probe of `compare`
+    scores the encoder on them before the first step, after the last, and up to four times in between.
     """
 
 
@@ -91,10 +96,10 @@ class RunConfig(Configuration):
     """Source and sampling of frame pairs."""
 
     feature_cache: FeatureCacheSettings | None = None
-    """For a frozen encoder and `data.source=videos`: cache the features in the run directory, and train on them."""
+    """For a frozen encoder, on videos or frames: cache the features in the run directory, and train on them."""
 
     frame_cache: FrameCacheSettings | None = None
-    """For a small network and `data.source=videos`: decode the videos once, into the run directory."""
+    """For a small network, on videos or frames: decode them once, into the run directory."""
 
     replay: ReplaySettings = ReplaySettings()
     """Earlier data to mix into each batch, to reduce forgetting."""
@@ -144,16 +149,19 @@ class RunConfig(Configuration):
 
     @model_validator(mode="after")
     def _check_feature_cache(self) -> Self:
-        if self.feature_cache is not None and (self.data.source != "videos" or self.replay.share):
+        if self.feature_cache is not None and self.frame_cache is not None:
+            raise ValueError("a run cannot have both frame_cache and feature_cache; set frame_cache=null")
+        if self.feature_cache is not None and self.replay.share:
             raise ValueError(
-                f"feature_cache needs data.source=videos and no replay, got data.source={self.data.source} and "
-                f"replay.share={self.replay.share:g}; set feature_cache=null"
+                f"feature_cache allows no replay, got replay.share={self.replay.share:g}; set feature_cache=null"
             )
-        if self.frame_cache is not None and (self.data.source != "videos" or self.feature_cache is not None):
-            raise ValueError(
-                f"frame_cache needs data.source=videos and no feature_cache, got data.source={self.data.source}; set "
-                "frame_cache=null"
-            )
+        for key in ("feature_cache", "frame_cache"):
+            if getattr(self, key) is None:
+                continue
+            if self.data.source not in ("videos", "frames"):
+                raise ValueError(f"{key} needs videos or frames, got data.source={self.data.source}; set {key}=null")
+            if self.data.every_pair:
+                raise ValueError(f"{key} samples its own pairs, but data.every_pair is set; set {key}=null")
         return self
 
     @property

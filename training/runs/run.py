@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 import logging
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
@@ -32,6 +32,7 @@ from midway_hub.training.recipes.configuration import (
 from midway_hub.training.report import write_report
 from midway_hub.training.report.export import checkpoint_steps, export_run, set_export_aside
 from midway_hub.training.report.record import ORIGIN, read_run
+from midway_hub.training.runs.scores import ScoreMonitor
 from midway_hub.training.tasks.base import WeightsSettings
 
 _log = logging.getLogger("midway_hub")
@@ -52,6 +53,9 @@ _OTHER_RECIPE_KINDS = {
     "chain": "runs.chain.Chain",
     "clips": "runs.chain.MixedClipsConfig",
 }
+
+MIN_TOTAL_LEARNING_RATE = 1e-3
+"""Peak learning rate × steps, below which a gain is put down to running statistics, such as those of BatchNorm."""
 
 VIDEO_INDEX = "video_index"
 """Subfolder of a run directory that caches the videos' frame indexes; it may be deleted at any time."""
@@ -144,17 +148,33 @@ class TrainingRun(Run, Generic[C]):
         """Return the values derived from the configuration, each with its reason."""
         return self.plan.derived
 
-    def has_learned(self) -> bool:
-        """Return whether the summary may call the metrics of `learned` a success."""
-        return True
+    def shows_gain(self) -> bool:
+        """Return whether a score of the finished run is clearly better than before training."""
+        return any(monitor.shows_gain(metrics) for monitor, metrics in self._last_scores())
 
     def learned(self) -> str | None:
         """Summarise in one line how well a finished run has learned; None if nothing was evaluated."""
+        parts = [monitor.review(self.plan.run_length.steps, values).summary for monitor, values in self._last_scores()]
         metrics = last_values(self.directory, "evaluation/")
-        entries = [f"{name} {value:.3g}" for name, value in metrics.items() if not name.endswith("seconds")]
-        return f"latest held-out metrics: {', '.join(entries[:4])}" if entries else None
+        if entries := [f"{name} {value:.3g}" for name, value in metrics.items() if not name.endswith("seconds")]:
+            parts.append(f"latest held-out metrics: {', '.join(entries[:4])}")
+        return "; ".join(parts) or None
 
     # Methods shared by all kinds
+
+    def has_learned(self) -> bool:
+        """Return whether the summary may call the metrics of `learned` a success."""
+        peak = next(number.value for number in self.plan.derived if number.name == "peak learning rate")
+        return peak * self.plan.run_length.steps >= MIN_TOTAL_LEARNING_RATE and self.shows_gain()
+
+    def _last_scores(self) -> Iterator[tuple[ScoreMonitor, dict[str, float]]]:
+        """Yield each monitor that has scored the last step, with its metrics."""
+        record = read_run(self.directory)
+        for probe in self.probes:
+            if isinstance(probe, ScoreMonitor):
+                value = record.logged(f"{probe.name}/{probe.score.key}").get(self.plan.run_length.steps)
+                if value is not None:
+                    yield probe, {probe.score.key: value}
 
     @classmethod
     def load(cls, recipe: str | Path, overrides: Sequence[str] = ()) -> C:

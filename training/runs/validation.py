@@ -1,6 +1,7 @@
-"""Validation during pretraining: the held-out frame pairs of a run, and the monitor that measures them."""
+"""Validation during pretraining: the monitor of a run's held-out frame pairs, and the probe of its labels."""
 
 import logging
+import math
 from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
@@ -29,12 +30,15 @@ from midway_hub.training.evaluation.learning import (
     measure_learning,
     measure_transfer,
 )
+from midway_hub.training.evaluation.linear_probe import LinearProbe
 from midway_hub.training.evaluation.pretraining import held_out_pairs
+from midway_hub.training.evaluation.probe_labels import ProbeLabels
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, WholeFrameViews
 from midway_hub.training.methods.midway import MidwaySettings
 from midway_hub.training.report.learning import draw_learning
 from midway_hub.training.runs.pretraining_config import RunConfig
+from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score
 
 _log = logging.getLogger("midway_hub")
 
@@ -45,6 +49,8 @@ TRANSFER_PIXELS = 4 * 224**2  # of all images that the transfer of motion is mea
 DRAWN_PAIRS = 6
 MAX_DRAWN_PATCHES = 144  # per frame; the peaks cost a pass of the predictor for each
 CROP_AREA = (0.4, 1.0)  # of a frame; crops differ so that the features of a fixed camera have a spread too
+PROBE_STEPS = 500  # the shortest interval of the linear probe, unless the run validates more often
+MAX_PROBES = 5  # after the one before training
 WARMUP_MULTIPLE = 3  # the predictor should beat copying after this many times the steps of the warm-up
 
 
@@ -181,6 +187,28 @@ class Validation:
         )
         pairs = torch.stack([scenes.source, scenes.target], dim=1)
         return "held-out synthetic scenes", [{FRAMES: pair} for pair in pairs.split(1)]
+
+
+class LabelProbe:
+    """The engine's `Probe` of `validation.labels`. It reads only the encoder, so it suits any method and data source.
+
+    Args:
+        labels: The labelled images.
+        steps: The length of the run.
+        every_steps: The interval of the run's validation, or 0. The probe's is a multiple of it.
+    """
+
+    name = "linear_probe"
+    score = Score("miou", "linear probe mIoU", min_gain=MIN_MIOU_GAIN)
+
+    def __init__(self, labels: ProbeLabels, steps: int, every_steps: int) -> None:
+        unit = every_steps or PROBE_STEPS
+        self.every = unit * math.ceil(steps / (unit * MAX_PROBES))
+        self._probe = LinearProbe(labels)
+
+    def __call__(self, trainable: Trainable) -> dict[str, float]:
+        result = self._probe(cast(Method, trainable).readable)
+        return {"miou": result.miou, "accuracy": result.accuracy}
 
 
 def _frame_needs(config: RunConfig) -> Needs:

@@ -49,11 +49,12 @@ class _Annotations:
     classes: list[str] = field(default_factory=list)
 
 
-def open_label_folder(root: Path) -> LabelFolder:
+def open_label_folder(root: Path, *, warn_of_splits: bool = True) -> LabelFolder:
     """Find the labelled images in a folder, and decide what their labels mean. All label files are read once.
 
     Args:
         root: A folder with images, and with masks or the JSON of COCO, labelme or Label Studio, or YOLO's text files.
+        warn_of_splits: Warn if it contains several splits, such as `train` and `val`.
 
     Returns:
         The images that have labels. The others are left out, with a warning.
@@ -90,7 +91,7 @@ def open_label_folder(root: Path) -> LabelFolder:
             raise ValueError(f"{annotations.files[0]} contains no annotations. Label some images and export again.")
         folder = open_drawings(_pair_drawings(images, annotations.drawings), annotations.classes, listed, kind)
 
-    _warn_of_selection(images, [sample.image for sample in folder.samples])
+    _warn_of_selection(images, [sample.image for sample in folder.samples], warn_of_splits)
     samples = sorted(folder.samples, key=lambda sample: natural_key(sample.image.relative_to(root).as_posix()))
     return replace(folder, samples=tuple(samples))
 
@@ -179,10 +180,10 @@ def _check_pairs(root: Path, matches: Sequence[tuple[Path | None, Path, str]]) -
     return list(annotations)
 
 
-def _warn_of_selection(images: ImageIndex, labelled: Sequence[Path]) -> None:
+def _warn_of_selection(images: ImageIndex, labelled: Sequence[Path], warn_of_splits: bool) -> None:
     if unlabelled := sorted(set(images.paths) - set(labelled)):
         logger.warning("Skipping images without labels: %s", some_of([path.name for path in unlabelled]))
-    if len(splits := splits_of(images.root, labelled)) > 1:
+    if warn_of_splits and len(splits := splits_of(images.root, labelled)) > 1:
         logger.warning("%s contains the splits %s, and all are used.", images.root, " and ".join(splits))
 
 

@@ -191,7 +191,8 @@ def flow_run(tmp_path_factory):
 def test_run_exports_best_weights(flow_run):
     rows = [json.loads(line) for line in (flow_run / "metrics.jsonl").read_text().splitlines()]
     measured = {row["step"]: row["evaluation/flow/epe"] for row in rows if "evaluation/flow/epe" in row}
-    assert set(measured) == {1, 2, 3, 4}
+    assert set(measured) == {0, 1, 2, 3, 4}
+    del measured[0]  # the starting weights are never exported
     best = min(measured, key=measured.get)
     facts = json.loads((flow_run / "checkpoints" / "step_4" / "engine.json").read_text())["best"]
     assert (facts["step"], facts["value"]) == (best, measured[best])

@@ -1,0 +1,51 @@
+"""How the probe's labelled images are split, limited and checked."""
+
+import numpy as np
+import pytest
+from labelled_scenes import write_labelled
+from PIL import Image
+
+from midway_hub.training.evaluation import probe_labels
+from midway_hub.training.evaluation.probe_labels import open_probe_labels
+
+
+@pytest.mark.parametrize(
+    ("counts", "sizes", "rule"),
+    [
+        ({"train": 3, "train_small": 1, "Valid": 2, "test": 1}, (3, 2), "train and val"),
+        ({"train2017": 1, "val2017": 2}, (1, 2), "train and val"),
+        ({"train": 1, "test": 2}, (1, 2), "train and test"),
+        ({"a": 1, "b": 2, "c": 4}, (3, 4), "by video"),
+        ({"": 6}, (4, 2), "by order"),
+        ({"train": 2}, (1, 1), "by order"),
+    ],
+)
+def test_splits(tmp_path, caplog, counts, sizes, rule):
+    labels = open_probe_labels(write_labelled(tmp_path, counts))
+    assert (len(labels.train), len(labels.val)) == sizes
+    assert rule in labels.description
+    assert not caplog.records
+
+
+def test_large_splits_are_thinned(tmp_path, monkeypatch):
+    monkeypatch.setattr(probe_labels, "MAX_IMAGES", 2)
+    labels = open_probe_labels(write_labelled(tmp_path, {"train": 5, "val": 4}))
+    assert (len(labels.train), len(labels.val)) == (2, 2)
+
+
+@pytest.mark.parametrize("last", ["", "Void", "_unlabelled_"])
+def test_void_is_ignored(tmp_path, last):
+    (tmp_path / "classes.txt").write_text(f"red\ngreen\n{last}")
+    _, labels = open_probe_labels(write_labelled(tmp_path, {"train": 1, "val": 1})).val[0]()
+    assert np.unique(labels).tolist() == [0, 1, 255]
+
+
+@pytest.mark.parametrize("fault", ["one image", "one class", "other size", "damaged"])
+def test_unusable_folder_is_refused(tmp_path, fault):
+    write_labelled(tmp_path, {"train": 1, "val": int(fault != "one image")})
+    if fault == "damaged":
+        (tmp_path / "train/images/0.png").write_text("no image")
+    elif fault != "one image":
+        Image.new("L", (39, 39 if fault == "one class" else 20)).save(tmp_path / "train/labels/0.png")
+    with pytest.raises((OSError, ValueError), match=tmp_path.name):
+        open_probe_labels(tmp_path)

@@ -1,0 +1,1 @@
+"""The `compare` command: scoring runs and checkpoints by one protocol, beside two references."""

@@ -1,0 +1,148 @@
+"""The labelled images of the linear probe: which ones it is fitted to, and which ones it is scored on."""
+
+import hashlib
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+
+from midway_hub.media.splits import SPLITS
+from midway_hub.models.heads import IGNORE
+from midway_hub.segmentation.labels import open_label_folder
+from midway_hub.segmentation.labels.class_files import CLASS_FILE, Colour
+
+MAX_IMAGES = 128  # per split, so that a large dataset costs no more time and memory
+MAX_SCORED_PIXELS = 25_000_000  # of all validation images
+MIN_SCORED_IMAGES = 8  # however large they are
+TRAIN_SHARE = 2 / 3  # of images that come without a split
+VOID_NAMES = ("void", "unlabelled", "unlabeled", "ignore")
+
+T = TypeVar("T")
+
+ReadExample = Callable[[], tuple[np.ndarray, np.ndarray]]
+"""Returns an image (H, W, 3) uint8 and its class ids (H, W) uint8, in which 255 is unlabelled."""
+
+
+@dataclass(frozen=True)
+class ProbeLabels:
+    """Labelled images in two splits, which are read on demand."""
+
+    train: Sequence[ReadExample]
+    val: Sequence[ReadExample]
+    classes: tuple[str, ...]
+    palette: tuple[Colour, ...]
+    description: str  # where they come from, and how they were split
+    checksum: str  # of their pixels
+
+
+def open_probe_labels(root: Path) -> ProbeLabels:
+    """Open a folder in any format of `segment --examples`, and check every image that the probe will use.
+
+    Raises:
+        OSError: The folder, its labels or their images are missing.
+        ValueError: A file is unreadable, or there are too few images or classes.
+    """
+    folder = open_label_folder(root, warn_of_splits=False)
+    if len(folder.samples) < 2:
+        raise ValueError(f"{root} has one labelled image; a probe needs at least two, to fit and to score")
+
+    class_ids = np.arange(IGNORE + 1, dtype=np.uint8)
+    class_ids[[index for index, name in enumerate(folder.classes) if name.lower() in VOID_NAMES]] = IGNORE
+
+    def read(index: int) -> tuple[np.ndarray, np.ndarray]:
+        image, labels = folder.read(index)
+        return image, class_ids[labels]
+
+    # Split the images, and thin out large splits
+    parents = [sample.image.parent.relative_to(root) for sample in folder.samples]
+    all_train, all_val, rule = _split_by_name(parents) or split_by_video([*map(str, parents)])
+    affordable = max(MIN_SCORED_IMAGES, MAX_SCORED_PIXELS // read(all_val[0])[1].size)
+    train = [partial(read, index) for index in evenly_spaced(all_train, MAX_IMAGES)]
+    val = [partial(read, index) for index in evenly_spaced(all_val, min(MAX_IMAGES, affordable))]
+
+    description = (
+        f"{root}, split {rule}: fitted to {len(train)} of {len(all_train)} images, and scored on {len(val)} of "
+        f"{len(all_val)}"
+    )
+    if folder.classes[:1] == ("class 0",):
+        description += f". Every value but {IGNORE} counts as a class; if one is void, list the others in {CLASS_FILE}"
+    return ProbeLabels(
+        train=train,
+        val=val,
+        classes=folder.classes,
+        palette=folder.palette,
+        description=description,
+        checksum=check_examples(train, val, str(root)),
+    )
+
+
+def check_examples(train: Sequence[ReadExample], val: Sequence[ReadExample], name: str) -> str:
+    """Read all examples, and return their checksum.
+
+    Raises:
+        ValueError: The splits have fewer than two classes in common.
+    """
+    digest = hashlib.sha256()
+    in_both = np.ones(IGNORE, dtype=bool)
+    for split in (train, val):
+        occurs = np.zeros(IGNORE + 1, dtype=bool)
+        for read in split:
+            image, labels = read()
+            occurs[labels] = True
+            digest.update(image.tobytes())
+            digest.update(labels.tobytes())
+        in_both &= occurs[:IGNORE]
+        digest.update(b"end of split")
+
+    if in_both.sum() < 2:
+        raise ValueError(
+            f"a probe needs two classes that occur in both its training and its validation images, but {name} has "
+            f"{in_both.sum()}; use labels with more classes, in train/ and val/"
+        )
+    return digest.hexdigest()
+
+
+def split_by_video(videos: Sequence[str]) -> tuple[list[int], list[int], str]:
+    """Split two or more images, given the video of each. A single video is split by order.
+
+    Returns:
+        The indices of the training images, those of the validation images, and the rule in words.
+    """
+    names = list(dict.fromkeys(videos))
+    indices = list(range(len(videos)))
+    if len(names) == 1:
+        count = round(TRAIN_SHARE * len(videos))
+        return indices[:count], indices[count:], "by order"
+
+    training = set(evenly_spaced(names, round(TRAIN_SHARE * len(names))))
+    train = [index for index in indices if videos[index] in training]
+    return train, [index for index in indices if videos[index] not in training], "by video"
+
+
+def evenly_spaced(items: Sequence[T], limit: int) -> list[T]:
+    """Return at most `limit` items from all over a sequence."""
+    count = min(limit, len(items))
+    return [items[index * len(items) // count] for index in range(count)]
+
+
+def _split_by_name(folders: Sequence[Path]) -> tuple[list[int], list[int], str] | None:
+    """Split images by the names of their folders, as `split_by_video` does; None if a split is missing."""
+
+    def find(split: str) -> list[int]:
+        names = "|".join(name for name, meaning in SPLITS.items() if meaning == split)
+        for pattern in (names, rf"({names})[\d_-].*"):  # `train2017` counts only if there is no `train`
+            matches = re.compile(pattern, re.IGNORECASE).fullmatch
+            if indices := [index for index, folder in enumerate(folders) if any(map(matches, folder.parts))]:
+                return indices
+        return []
+
+    for split in ("val", "test"):
+        val = find(split)
+        train = sorted(set(find("train")) - set(val))
+        if train and val:
+            return train, val, f"into train and {split}"
+    return None
