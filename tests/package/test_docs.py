@@ -64,7 +64,8 @@ def test_links_lead_to_files_and_headings(page):
 @every_text
 def test_commands_and_their_options_exist(page):
     for line in command_lines_of(page):
-        if not (match := re.search(rf"({'|'.join(PROGRAMS)}) ([a-z].*)", line)):
+        expanded = line.replace("midway-hub train ", "python -m midway_hub.training ")
+        if not (match := re.search(rf"({'|'.join(PROGRAMS)}) ([a-z].*)", expanded)):
             continue
         command = command_tree(match[1])
         words = match[2].split()

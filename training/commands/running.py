@@ -39,6 +39,7 @@ START_HERE = (
 )
 RECIPE_GROUPS = {
     "": "General recipes",
+    "nano": "Short runs on real video, for `compare`",
     "small": "Small versions of every method, for a CPU",
     "paper": "Published experiments",
 }

@@ -108,7 +108,7 @@ def _previews(comparison: Comparison) -> Markup:
 
 def _stack(images: Sequence[Image.Image]) -> np.ndarray:
     width = max(image.width for image in images)
-    return np.vstack([np.pad(image, ((0, 4), (0, width - image.width), (0, 0))) for image in images])
+    return np.vstack([np.pad(np.array(image), ((0, 4), (0, width - image.width), (0, 0))) for image in images])
 
 
 def _plots(comparison: Comparison) -> Iterator[Plot]:

@@ -30,7 +30,7 @@ class EvaluationSettings(Settings):
     """The available metrics, and for each whether lower is better."""
 
     every_steps: int = Field(default=0, ge=0)
-    """Evaluate every this many optimizer steps; 0 disables evaluation."""
+    """Evaluate before the first step, every this many steps, and after the last; 0 disables evaluation."""
 
     dataset: str | tuple[str, ...] = "world"
     """Dataset name, e.g. `sintel/subval/clean`, or `world` or `collages` for held-out scenes like those in training.
