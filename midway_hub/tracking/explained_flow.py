@@ -13,9 +13,13 @@ TERMS = 6
 LEAST = 0.05  # error of good flow estimates in squared pixels; smaller residuals are not distinguished
 
 
+def _exact_dtype(device: torch.device | str) -> torch.dtype:
+    return torch.float32 if torch.device(device).type == "mps" else torch.float64  # MPS has no float64
+
+
 def quadratic_terms(height: int, width: int, *, device: torch.device | str = "cpu") -> Tensor:
     """Return x, y, x², y², xy and 1 at every pixel, (6, H·W) float64; x and y are column/W and row/H, from 0 to 1."""
-    exact = torch.float32 if torch.device(device).type == "mps" else torch.float64  # MPS has no float64
+    exact = _exact_dtype(device)
     rows, columns = (torch.arange(side, dtype=exact, device=device) / side for side in (height, width))
     y, x = torch.meshgrid(rows, columns, indexing="ij")
     return torch.stack([x, y, x * x, y * y, x * y, torch.ones_like(x)]).flatten(1)
@@ -32,16 +36,26 @@ def explained_flow(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, 
         known: (B, H, W) bool, pixels with valid flow; default: all.
     """
     known = check_masks(flow, masks, known)
+    known_flow = torch.where(known[:, None], flow, 0.0)
+    weights = (masks * known[:, None]).to(_exact_dtype(flow.device)) ** 2
+    motions = fitted_motions(known_flow, weights, ridge=ridge)
+    return (masks[:, :, None].to(motions) * motions).sum(dim=1).to(flow.dtype)
+
+
+def fitted_motions(flow: Tensor, weights: Tensor, *, ridge: float = RIDGE) -> Tensor:
+    """Fit a quadratic motion to flow (B, C, H, W) by least squares, once for each map of weights (B, K, H, W).
+
+    Returns:
+        The motions at every pixel, (B, K, C, H, W) float64.
+    """
     terms = quadratic_terms(flow.shape[-2], flow.shape[-1], device=flow.device)
-    known_flow = torch.where(known[:, None], flow, 0.0).flatten(2).to(terms)
-    weights = (masks * known[:, None]).flatten(2).to(terms) ** 2 / terms.shape[1]
+    weights = weights.flatten(2).to(terms) / terms.shape[1]
     left = (weights @ (terms[:, None] * terms).flatten(0, 1).mT).unflatten(-1, (TERMS, TERMS))
-    right = weights @ (known_flow[:, :, None] * terms).flatten(1, 2).mT  # (B, K, C·6)
+    right = weights @ (flow.flatten(2).to(terms)[:, :, None] * terms).flatten(1, 2).mT  # (B, K, C·6)
     right = right.unflatten(-1, (flow.shape[1], TERMS)).mT
     identity = torch.eye(TERMS, dtype=terms.dtype, device=terms.device)
     fitted = torch.linalg.solve_ex(left + ridge * identity, right).result  # `solve` would wait for the device
-    motions = (fitted.mT @ terms).unflatten(-1, flow.shape[-2:])  # (B, K, C, H, W)
-    return (masks[:, :, None].to(terms) * motions).sum(dim=1).to(flow.dtype)
+    return (fitted.mT @ terms).unflatten(-1, flow.shape[-2:])
 
 
 def unexplained(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, ridge: float = RIDGE) -> Tensor:

@@ -58,7 +58,7 @@ def recipes(
 
     To write your own: recipes --show smoke > mine.yaml
     """
-    from midway_hub.training.recipes import CHECKPOINTS, folder_of, kind_of, list_recipes, read_recipe
+    from midway_hub.training.recipes import CHECKPOINTS, command_of, folder_of, kind_of, list_recipes, read_recipe
     from midway_hub.training.runs.run import KINDS, settings_of
 
     if show is not None:
@@ -79,7 +79,7 @@ def recipes(
         console.print_json({name: {"kind": kind, "description": text} for name, kind, text in rows})
         return
     for folder, title in RECIPE_GROUPS.items():
-        group = [(name, _command_name(kind), text) for name, kind, text in rows if folder_of(name) == folder]
+        group = [(name, command_of(kind), text) for name, kind, text in rows if folder_of(name) == folder]
         console.table(title, ["recipe", "command", "description"], group)
 
     by_checkpoint: dict[str, list[str]] = {}
@@ -117,9 +117,12 @@ def _trains(kind: str, text: str) -> None:
         ] = False,
         as_json: Json = False,
     ) -> None:
+        from midway_hub.training.recipes import command_of, kind_of
         from midway_hub.training.runs import run as runs
 
-        run_class = runs.kind(kind)
+        # A command may run several kinds. For a recipe of another command, `load` names that one.
+        recipe_kind = kind_of(recipe)
+        run_class = runs.kind(recipe_kind if command_of(recipe_kind) == command_of(kind) else kind)
         config = run_class.load(recipe, overrides or ())
         if dry_run:
             _show_plan(run_class.forecast(config), as_json=as_json)
@@ -172,13 +175,17 @@ _trains(
 )
 _trains(
     "segment_motion",
-    """Train a moving-object segmenter on videos, without labels.
+    """Learn from videos, without labels, to find moving things in single images.
 
-    The network predicts masks from single frames, and is trained so that they explain the optical flow.
+    The masks are trained to explain the optical flow. The recipe guess_what_moves trains a head on a frozen encoder, in
+    minutes on a CPU; use its export with `midway-hub segment IMAGE --model`. The other recipes train an experimental
+    segmenter for `midway-hub segment-motion --model`.
 
-    Examples: segment-motion small/segment_motion
+    Examples: segment-motion guess_what_moves data.path=VIDEOS
 
-    segment-motion segment_motion_videos data.path=VIDEOS --dry-run
+    segment-motion guess_what_moves data.source=frames data.path=FOLDERS_OF_IMAGES --dry-run
+
+    segment-motion small/segment_motion
     """,
 )
 
@@ -448,7 +455,7 @@ def submit(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the sbatch script.")] = False,
 ) -> None:
     """Submit a run to Slurm, with automatic requeueing and resuming."""
-    from midway_hub.training.recipes import kind_of
+    from midway_hub.training.recipes import command_of, kind_of
     from midway_hub.training.runs import submit as jobs
     from midway_hub.training.runs.run import kind
 
@@ -471,7 +478,7 @@ def submit(
     if dry_run:
         console.say(jobs.sbatch_script(run_dir, resources))
         return
-    arguments = (name, recipe, *wanted, "--run-dir", str(run_dir))
+    arguments = (command_of(name), recipe, *wanted, "--run-dir", str(run_dir))
     job = jobs.submit(arguments, run_dir=run_dir, resources=resources, cluster=cluster)  # type: ignore[arg-type]
     console.say(f"submitted job {job.job_id}; log: {job.paths.stdout}")
 

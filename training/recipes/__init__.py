@@ -18,7 +18,17 @@ from midway_hub.training.configuration.text import merged, parse_yaml, read_yaml
 CHECKPOINTS = "checkpoints"  # the folder of the bundled checkpoints' recipes
 
 _FOLDER = Path(__file__).parent
-_COMMANDS = {"chain": "reproduce", "clips": "reproduce", "segment_motion": "segment-motion"}  # else the kind's name
+_COMMANDS = {
+    "chain": "reproduce",
+    "clips": "reproduce",
+    "segment_motion": "segment-motion",
+    "moving_objects": "segment-motion",
+}
+
+
+def command_of(kind: str) -> str:
+    """Return the command that runs recipes of a kind. Most kinds have a command of their own name."""
+    return _COMMANDS.get(kind, kind)
 
 
 def list_recipes(kind: str | None = None) -> list[str]:
@@ -59,7 +69,7 @@ def read_recipe(recipe: str | Path, *, kind: str = "pretrain") -> dict[str, Any]
     values = _read(recipe)
     actual_kind = values.pop("kind", "pretrain")
     if actual_kind != kind:
-        command = _COMMANDS.get(actual_kind, actual_kind)
+        command = command_of(actual_kind)
         raise ValueError(
             f"{recipe} is a recipe of kind {actual_kind!r}, expected {kind!r}; run it with the `{command}` command, or "
             "choose another from `recipes`"

@@ -13,6 +13,7 @@ from midway_hub.hub.credits import read_credits
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.media.files import differences, flatten
 from midway_hub.models.storage.cards import CARD, card_header, encoder_note, made_from
+from midway_hub.training.recipes import command_of
 from midway_hub.training.recipes.configuration import Configuration
 from midway_hub.training.report.record import RunRecord, without_folder
 
@@ -196,6 +197,11 @@ def _describe_training(record: RunRecord) -> str:
     if kind == "segment_motion":
         start = weights_name or "an untrained encoder"
         return f"A moving-object segmenter, trained on the optical flow of unlabelled videos, starting from {start}"
+    if kind == "moving_objects":
+        return (
+            f"{weights_name} with a segmentation head that marks moving things in single images, trained on the "
+            "optical flow of unlabelled videos"
+        )
     head = {"flow": "an optical flow head", "segmentation": "a segmentation head"}[kind]
     trained = "only the head" if record.setting("start", "freeze") else "the whole network"
     return f"A network with {head}, finetuned ({trained}) from {weights_name or 'an untrained network'}"
@@ -246,7 +252,8 @@ def reproduction_command(record: RunRecord, load: LoadRecipe | None = None) -> s
     Data paths are replaced by the placeholder `PATH`. Without `load`, or if the recipe can no longer be loaded, the
     command refers to the run's `config.yaml` instead.
     """
-    command = ["python", "-m", "midway_hub.training", record.config.get("kind", "pretrain")]
+    name = record.kind if record.kind == "segment_motion" else command_of(record.kind)  # as its cards always had
+    command = ["python", "-m", "midway_hub.training", name]
     try:
         recipe_config = load(record.config.get("recipe") or record.recipe, ()).to_dict() if load else None
     except (ValueError, OSError):

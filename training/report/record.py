@@ -19,7 +19,7 @@ ORIGIN = "origin.json"
 
 PROBE_MIOU = "linear_probe/miou"  # the metric that `validation.labels` adds
 
-_SAMPLE_NAMES = {"segmentation": "pictures", "segment_motion": "clips of three frames"}
+_SAMPLE_NAMES = {"segmentation": "pictures", "segment_motion": "clips of three frames", "moving_objects": "frames"}
 """What a training sample is called, for the kinds of run that do not train on frame pairs."""
 
 T = TypeVar("T", dict[str, Any], list[Any])
@@ -104,7 +104,7 @@ class RunRecord:
 
         # Initialisation
         rows["seed"] = self.config.get("seed", "unknown")
-        if kind != "pretrain":
+        if kind in ("flow", "segmentation"):
             rows["dynamics"] = self.setting("start", "dynamics")
             rows["encoder for both frames"] = self.setting("start", "encoder")
         elif start := run.get("start"):

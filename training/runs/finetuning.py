@@ -106,9 +106,7 @@ class Finetuning(TrainingRun[AnyConfig]):
 
     def on_open(self) -> None:
         super().on_open()
-        model = cast(base.Task, self.trainable).network.model
-        model.image_processor.save_pretrained(self.directory)
-        write_text(self.directory / ARCHITECTURE, model.config.to_json_string(use_diff=False))
+        write_architecture(cast(base.Task, self.trainable).network.model, self.directory)
 
     def derived(self) -> Sequence[Derived]:
         return (*self.plan.derived, *explain_initial_weights(self.config))
@@ -209,7 +207,13 @@ def explain_initial_weights(config: AnyConfig) -> Iterator[Derived]:
             yield Derived(f"task.head.{key}", getattr(new_config, which)[key], reason)
 
 
-def _rebuild_network(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
+def write_architecture(model: MidwayNetwork, run_dir: Path) -> None:
+    """Save what `read_architecture` needs."""
+    model.image_processor.save_pretrained(run_dir)
+    write_text(run_dir / ARCHITECTURE, model.config.to_json_string(use_diff=False))
+
+
+def read_architecture(run_dir: Path) -> MidwayNetwork:
     """Build the network of an existing run from its saved architecture, to load a checkpoint into."""
     architecture = read_json(run_dir / ARCHITECTURE, "resume the run to rewrite it")
     model = MidwayNetwork(MidwayConfig.from_dict(architecture))
@@ -218,9 +222,12 @@ def _rebuild_network(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
     model.image_processor = read_processor(
         processor_file if processor_file.is_file() else None, patch_size=model.config.patch_size
     )
+    return model
 
+
+def _rebuild_network(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
     which, _ = head_of(config)
-    return base.set_trainable(model, config.start, which)
+    return base.set_trainable(read_architecture(run_dir), config.start, which)
 
 
 def evaluation_probes(

@@ -44,6 +44,7 @@ KINDS = {
     "flow": "runs.finetuning.FlowFinetuning",
     "segmentation": "runs.finetuning.SegmentationFinetuning",
     "segment_motion": "experimental.segmenting_motion.SegmentingMotion",
+    "moving_objects": "experimental.guess_what_moves.run.MovingObjectsRun",
 }
 """The class of each kind of run, as `module.Class` below `midway_hub.training`; it is imported on first use."""
 
