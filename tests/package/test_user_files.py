@@ -63,7 +63,7 @@ WRITERS = {
     "train evaluate segmentation": (EVALUATION, ANOTHER_SCENE),
     "train evaluate tapvid": (f"{EVALUATION} --trackers still --clip-frames 3", ANOTHER_SCENE),
     "train export": ("run OUT", "--dtype float16"),
-    "train flow": (f"flow_synthetic_small data.batch_size=2 {SCENES} -o OUT", "seed=1"),
+    "train flow": (f"flow_synthetic_small data.batch_size=2 evaluation.limit=1 {SCENES} -o OUT", "seed=1"),
     "train init": ("pico_untrained OUT", ""),
     "train pack": ("actions -s processes=1 -o OUT", "-s short_side=32"),
     "train prepare-data": ("complete --coco coco -o OUT", ""),
@@ -75,7 +75,10 @@ WRITERS = {
     "train reproduce-tracker": ("--photographs photographs --things things -o OUT", "--photographs things/images"),
     "train resume": ("OUT steps=3", "steps=4"),
     "train segment-motion": (f"small/segment_motion {SHORT} -o OUT", "seed=1"),
-    "train segmentation": (f"segmentation_synthetic_small data.batch_size=2 {SCENES} -o OUT", "seed=1"),
+    "train segmentation": (
+        f"segmentation_synthetic_small data.batch_size=2 evaluation.limit=1 {SCENES} -o OUT",
+        "seed=1",
+    ),
 }
 """The arguments of each command that writes a folder, and the further options of its reruns."""
 
