@@ -44,6 +44,7 @@ ShareRange = Annotated[tuple[Share, Share], AfterValidator(_check_order)]
 Positive = Annotated[float, Field(gt=0)]
 AspectRange = Annotated[tuple[Positive, Positive], AfterValidator(_check_order)]
 Strength = Annotated[float, Field(ge=0, le=1)]
+Jitter = tuple[Strength, Strength, Strength, Annotated[float, Field(ge=0, le=0.5)]]
 Radius = Annotated[float, Field(gt=0, le=5)]
 RadiusRange = Annotated[tuple[Radius, Radius], AfterValidator(_check_order)]
 
@@ -261,6 +262,20 @@ class Views(Settings):
     @abstractmethod
     def needs(self) -> Needs:
         """Return what the method requires of the data."""
+
+
+class JitteredViews(Views):
+    """Views with colour jitter and greyscale. The defaults are DINO's."""
+
+    jitter: Jitter = (0.4, 0.4, 0.2, 0.1)
+    """Colour jitter strength: brightness, contrast, saturation and hue, as in torchvision's ColorJitter."""
+
+    grayscale_probability: Probability = 0.2
+    """Probability of converting a view to greyscale."""
+
+    def palette(self) -> Palette:
+        """Return the colour augmentation that all views have in common."""
+        return Palette(jitter=self.jitter, grayscale_probability=self.grayscale_probability)
 
 
 def _format_range(interval: tuple[float, float]) -> str:

@@ -55,6 +55,7 @@ class Method(Trainable):
         unit: The name of a sample in logs, such as "pairs".
         dynamics: Whether it trains dynamics.
         trains_conv_encoder: Whether it can train a convolutional encoder.
+        can_collapse: Whether constant features would lower its loss, as they do if features are its targets.
         shares_batch_norm: Whether BatchNorm is synchronised across processes.
         formulas: The function behind each loss, by name prefix, for the `trace` command.
         numbers: The hyperparameters of this instance, an object of the class `settings`.
@@ -74,6 +75,7 @@ class Method(Trainable):
     unit: ClassVar[str] = "pairs"
     dynamics: ClassVar[bool] = False
     trains_conv_encoder: ClassVar[bool] = False
+    can_collapse: ClassVar[bool] = True
     shares_batch_norm: ClassVar[bool] = True
     formulas: ClassVar[Mapping[str, Callable[..., Any]]] = {}
     numbers: optimization.MethodSettings

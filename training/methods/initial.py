@@ -50,6 +50,13 @@ class EncoderInitial(Settings):
         return values
 
 
+class BaselineInitial(EncoderInitial):
+    """Initialisation of the encoder of a baseline without DINO's; the defaults keep the method's own."""
+
+    patch_embedding: Literal["convolution", "normal"] = "normal"
+    """Initialisation of the patch embedding. `normal` keeps the method's own; `convolution` is torch's default."""
+
+
 class InitialSettings(EncoderInitial):
     """Initialisation of encoder and dynamics; the defaults are the paper's."""
 

@@ -170,8 +170,11 @@ class PlannedLonger(AdamWSettings):
 class SgdSettings(MethodSettings):
     """Hyperparameters of SGD with momentum, with cosine or step decay of the learning rate."""
 
+    optimizer: Literal["sgd", "adamw", "muon"] = "sgd"
+    """A ViT learns much faster with `adamw` or `muon`, which need a far lower `base_lr`."""
+
     momentum: float = Field(0.9, ge=0, lt=1)
-    """SGD momentum."""
+    """SGD momentum. For the other optimizers it is the first beta, and the second is 0.95."""
 
     milestones: tuple[float, ...] = ()
     """Fractions of the run at which the learning rate is divided by 10; empty: cosine decay to `min_lr`."""
@@ -185,7 +188,10 @@ class SgdSettings(MethodSettings):
         return peak * (step / warmup if step < warmup else 0.1**milestones_passed)
 
     def make_optimizer(self, groups: list[dict[str, Any]], lr: float) -> Optimizer:
-        return SGD(groups, lr=lr, momentum=self.momentum)
+        if self.optimizer == "sgd":
+            return SGD(groups, lr=lr, momentum=self.momentum)
+        adaptive = AdamWSettings(name=self.name, optimizer=self.optimizer, betas=(self.momentum, 0.95))
+        return adaptive.make_optimizer(groups, lr)
 
 
 class TeacherSettings(MethodSettings):

@@ -19,12 +19,12 @@ from midway_hub.training.data.needs import (
     ColorRecipe,
     Crops,
     Frames,
+    Jitter,
     Needs,
     Palette,
     Probability,
     RadiusRange,
     ShareRange,
-    Strength,
     Views,
     ViewSize,
 )
@@ -62,7 +62,7 @@ class DinoViews(Views):
     aspect: AspectRange = (3 / 4, 4 / 3)
     """Aspect ratio (width / height) of every crop."""
 
-    jitter: tuple[Strength, Strength, Strength, Annotated[float, Field(ge=0, le=0.5)]] = (0.4, 0.4, 0.2, 0.1)
+    jitter: Jitter = (0.4, 0.4, 0.2, 0.1)
     """Colour jitter strength: brightness, contrast, saturation and hue, as in torchvision's ColorJitter."""
 
     jitter_probability: Probability = 0.8

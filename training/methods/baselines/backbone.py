@@ -10,6 +10,7 @@ from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub._utils.moved import moved_names
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.training.methods.base import Architecture, Method, copy_for_export, hub_network
+from midway_hub.training.methods.initial import BaselineInitial, initialise_encoder
 
 __getattr__ = moved_names(__name__)
 
@@ -71,17 +72,29 @@ class ConvBackbone(nn.Module):
 Backbone = VitBackbone | ConvBackbone
 
 
-def make_backbone(model: Architecture, method: str, *, count: int = 1) -> Backbone:
+def make_backbone(
+    model: Architecture, method: str, *, count: int = 1, initial: BaselineInitial | None = None
+) -> Backbone:
     """Build a convolutional backbone if the architecture has the key `timm`, and a ViT otherwise.
 
     Args:
         model: Architecture, or keywords for it.
         method: Name of the method, for error messages.
         count: Number of feature maps that the backbone returns.
+        initial: Initialisation of a ViT.
+
+    Raises:
+        ValueError: `initial` is set for a convolutional encoder.
     """
+    initial = initial or BaselineInitial()
     if isinstance(model, Mapping) and TIMM in model:
+        if initial.model_dump(exclude_defaults=True):
+            raise ValueError(f"method.initial applies to a ViT, but model.timm is {model[TIMM]!r}; add ~method.initial")
         return ConvBackbone(ConvConfig(**model), count)
-    return VitBackbone(hub_network(model, method, target_network="shared"), count)
+
+    backbone = VitBackbone(hub_network(model, method, target_network="shared"), count)
+    initialise_encoder(backbone.model, initial)
+    return backbone
 
 
 class BackboneMethod(Method):

@@ -26,6 +26,7 @@ from midway_hub.training.data.needs import Crops, Frames, Needs, Positive, Share
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.baselines.backbone import Backbone, BackboneMethod, make_backbone
+from midway_hub.training.methods.initial import BaselineInitial
 from midway_hub.training.methods.losses import at_least_float32
 from midway_hub.training.methods.optimization import SgdSettings
 
@@ -104,13 +105,14 @@ def _watershed_points(flow: np.ndarray, generator: np.random.Generator, distance
     is_peak[[0, -1], :] = False
     is_peak[:, [0, -1]] = False
     peaks = np.argwhere(is_peak)
+    radius = (distance - 1) / 2
 
     # In random order, drop the maxima that are within half a window of one that was kept
-    kept: list[np.ndarray] = []
-    for peak in peaks[generator.permutation(len(peaks))]:
-        if all(np.abs(peak - other).max() >= (distance - 1) / 2 for other in kept):
-            kept.append(peak)
-    return [(int(row) * stride, int(column) * stride) for row, column in kept]
+    kept: list[tuple[int, int]] = []
+    for row, column in peaks[generator.permutation(len(peaks))].tolist():
+        if all(abs(row - y) >= radius or abs(column - x) >= radius for y, x in kept):
+            kept.append((row, column))
+    return [(row * stride, column * stride) for row, column in kept]
 
 
 # The method
@@ -165,6 +167,7 @@ class CmpSettings(SgdSettings):
     warmup_epochs: int | float = Field(0, ge=0)
     milestones: tuple[float, ...] = (4 / 7, 6 / 7)
     weight_decay: float = Field(1e-4, ge=0)
+    initial: BaselineInitial = BaselineInitial()
     largest_flow: float = Field(50.0, gt=0)
     """Range of the flow bins in pixels, in both directions; larger flow is clipped. Adjust it with the frame gap and
     size.
@@ -191,6 +194,8 @@ class CmpSettings(SgdSettings):
     """
 
     decoder_width: int = Field(128, ge=1)
+    loss_stride: int = Field(1, ge=1)
+    """Compute the loss at every this many pixels. The paper computes it at every pixel, which is slower."""
 
 
 class SparseEncoder(nn.Module):
@@ -319,8 +324,9 @@ class CmpNetwork(nn.Module):
         if self.compat.occluded_pixels_count:
             valid = torch.isfinite(flow).all(dim=1)
 
-        guides = self._sample_guides(flow, valid)
-        logits = self.logits(image, flow, guides)
+        guides = self.sample_guides(flow, valid)
+        logits = self.logits(image, flow, guides, stride=self.settings.loss_stride)
+        flow, valid = (_nearest_pixels(each, logits.shape[-2:]) for each in (flow, valid))
         loss = bin_loss(logits, flow, valid, largest=self.settings.largest_flow)
 
         with torch.no_grad():
@@ -328,16 +334,17 @@ class CmpNetwork(nn.Module):
             epe = (error * valid).sum() / valid.sum().clamp(min=1)
         return StepOutput({"bins": loss}, {"guides": guides.float().sum(dim=(1, 2)).mean(), "epe": epe})
 
-    def logits(self, image: Tensor, flow: Tensor, guides: Tensor) -> Tensor:
+    def logits(self, image: Tensor, flow: Tensor, guides: Tensor, *, stride: int = 1) -> Tensor:
         """Predict the flow bin of every pixel, for both flow components.
 
         Args:
             image: (B, 3, H, W).
             flow: (B, 2, H, W) in pixels; only its values at the guides are used.
             guides: (B, H, W) bool.
+            stride: Predict only a grid that is this many times coarser, and includes the corners of the image.
 
         Returns:
-            Logits (B, 2, bins, H, W).
+            Logits (B, 2, bins, H / stride, W / stride).
         """
         # Encode the image
         maps = self.backbone.maps(image)
@@ -350,10 +357,11 @@ class CmpNetwork(nn.Module):
 
         # Decode both, and upsample to the image size
         logits = self.decoder(torch.cat([features, motion.to(features.dtype)], dim=1), maps)
-        return _resize(at_least_float32(logits), image.shape[-2:]).unflatten(1, (2, self.settings.bins))
+        size = tuple(math.ceil(side / stride) for side in image.shape[-2:])
+        return _resize(at_least_float32(logits), size).unflatten(1, (2, self.settings.bins))
 
     @torch.no_grad()
-    def _sample_guides(self, flow: Tensor, valid: Tensor) -> Tensor:
+    def sample_guides(self, flow: Tensor, valid: Tensor) -> Tensor:
         """Sample guide masks (B, H, W) on the CPU, with seeds from torch's global generator."""
         settings = self.settings
         seeds = torch.randint(2**31, (len(flow),)).tolist()
@@ -414,6 +422,15 @@ def _resize(maps: Tensor, size: torch.Size | tuple[int, ...]) -> Tensor:
     return F.interpolate(maps, size=tuple(size), mode="bilinear", align_corners=True)
 
 
+def _nearest_pixels(maps: Tensor, size: torch.Size) -> Tensor:
+    """Reduce maps (..., H, W) to the pixels that are nearest to the grid of `_resize`."""
+    for dim in (-2, -1):
+        if size[dim] != maps.shape[dim]:
+            positions = torch.linspace(0, maps.shape[dim] - 1, size[dim], device=maps.device)
+            maps = maps.index_select(dim, positions.round().long())
+    return maps
+
+
 @torch.no_grad()
 def _init_small_weights(module: nn.Module) -> None:
     """Reinitialise a layer as the released code does; see `CmpCompat.initial_gain`."""
@@ -434,10 +451,13 @@ class Cmp(BackboneMethod):
     settings = CmpSettings
     views = CmpViews
     oddities = CmpCompat
+    can_collapse = False
     formulas: ClassVar = {"bins": bin_loss}
     numbers: CmpSettings
     compat: CmpCompat
 
     def make_network(self, model: Architecture) -> CmpNetwork:
-        backbone = make_backbone(model, self.name, count=NUM_FEATURE_MAPS[self.numbers.decoder])
+        backbone = make_backbone(
+            model, self.name, count=NUM_FEATURE_MAPS[self.numbers.decoder], initial=self.numbers.initial
+        )
         return CmpNetwork(backbone, self.numbers, self.compat)

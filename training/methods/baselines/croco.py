@@ -28,6 +28,7 @@ from midway_hub.training.data.needs import (
 )
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, hub_network, register
+from midway_hub.training.methods.initial import BaselineInitial, initialise_encoder
 from midway_hub.training.methods.losses import at_least_float32
 from midway_hub.training.methods.optimization import PlannedLonger
 
@@ -97,6 +98,7 @@ class CrocoSettings(PlannedLonger):
     """Fraction of the first frame's patches that are masked; the count is the same for every sample."""
 
     decoder: DecoderSettings = DecoderSettings()
+    initial: BaselineInitial = BaselineInitial()
 
 
 class CrocoNetwork(nn.Module):
@@ -116,6 +118,7 @@ class CrocoNetwork(nn.Module):
             if isinstance(module, nn.Linear):
                 nn.init.xavier_uniform_(module.weight)
         nn.init.xavier_uniform_(self.model.student.patch_embed.proj.weight.data.flatten(1))
+        initialise_encoder(self.model, settings.initial)
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
         """Mask the first frame of every pair, and compute the loss of its reconstruction.
@@ -218,6 +221,7 @@ class Croco(HubMethod):
     name = "croco"
     settings = CrocoSettings
     views = CrocoViews
+    can_collapse = False
     formulas: ClassVar = {"completion": completion_loss}
     numbers: CrocoSettings
     network: CrocoNetwork

@@ -22,16 +22,17 @@ from midway_hub.training.data.needs import (
     ColorRecipe,
     Crops,
     Frames,
+    Jitter,
+    JitteredViews,
     Needs,
-    Palette,
     Probability,
     ShareRange,
-    Views,
     ViewSize,
 )
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.baselines.backbone import Backbone, BackboneMethod, ConvBackbone, make_backbone
+from midway_hub.training.methods.initial import BaselineInitial
 from midway_hub.training.methods.losses import at_least_float32, exactly
 from midway_hub.training.methods.optimization import ConstantTeacherSettings, SgdSettings
 
@@ -117,7 +118,7 @@ def encode_shuffled(encode: Callable[[Tensor], Tensor], images: Tensor) -> Tenso
     return encoded[permutation.argsort().chunk(world_size)[rank]]
 
 
-class DenseclViews(Views):
+class DenseclViews(JitteredViews):
     """Two views of one frame."""
 
     size: ViewSize = 224
@@ -126,12 +127,15 @@ class DenseclViews(Views):
     area: ShareRange = (0.2, 1.0)
     """Area of a view as a fraction of the frame."""
 
+    jitter: Jitter = (0.4, 0.4, 0.4, 0.1)
+    """Colour jitter strength: brightness, contrast, saturation and hue."""
+
     flip_probability: Probability = 0.5
     blur_probability: Probability = 0.5
 
     def needs(self) -> Needs:
         """Return the group `views`: two independently augmented crops."""
-        palette = Palette(jitter=(0.4, 0.4, 0.4, 0.1), jitter_probability=0.8, grayscale_probability=0.2)
+        palette = self.palette()
         recipe = ColorRecipe(blur=self.blur_probability, solarize=0.0)
         size = (self.size, self.size)
         views = Crops(size, count=2, area=self.area, flip=self.flip_probability, color=(recipe,), palette=palette)
@@ -171,6 +175,7 @@ class DenseclSettings(SgdSettings, ConstantTeacherSettings):
     """Number of initial steps without the dense loss."""
 
     neck: NeckSettings = NeckSettings()
+    initial: BaselineInitial = BaselineInitial()
 
 
 class DenseclNeck(nn.Module):
@@ -335,4 +340,4 @@ class Densecl(BackboneMethod):
                 f"method.queue={self.numbers.queue} must be a multiple of the batch size "
                 f"({self.run_length.batch_size} images); change one of them"
             )
-        return DenseclNetwork(make_backbone(model, self.name), self.numbers)
+        return DenseclNetwork(make_backbone(model, self.name, initial=self.numbers.initial), self.numbers)

@@ -27,11 +27,10 @@ from midway_hub.training.data.needs import (
     ColorRecipe,
     Crops,
     Frames,
+    JitteredViews,
     Needs,
-    Palette,
     Probability,
     ShareRange,
-    Views,
     ViewSize,
 )
 from midway_hub.training.engine.protocol import StepOutput
@@ -57,7 +56,7 @@ class DoraCompat(Oddities):
     """The same-view check compares view indices, so local view 0 is mistaken for the global view and skipped."""
 
 
-class DoraViews(Views):
+class DoraViews(JitteredViews):
     """One global and several local views of every frame, all taken from an initial crop that the frames share."""
 
     frames: int = Field(8, ge=2, le=8)
@@ -96,7 +95,7 @@ class DoraViews(Views):
     def needs(self) -> Needs:
         """Return the groups `globals` and `locals`, and `clip`, the initial crop that they are taken from."""
         clip_size = self.clip_size or self.global_size
-        palette = Palette(jitter=(0.4, 0.4, 0.2, 0.1), jitter_probability=0.8, grayscale_probability=0.2)
+        palette = self.palette()
         clip = Crops(
             (clip_size, clip_size),
             area=self.clip_area,

@@ -28,11 +28,12 @@ from torch.optim import Optimizer
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.training.configuration.settings import Settings
-from midway_hub.training.data.needs import Crops, Frames, Needs, Views, ViewSize
+from midway_hub.training.data.needs import Crops, Frames, Needs, ShareRange, Views, ViewSize
 from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, hub_network, register
 from midway_hub.training.methods.dino import Dino, DinoNetwork, DinoSettings
+from midway_hub.training.methods.initial import BaselineInitial, initialise_encoder
 from midway_hub.training.methods.losses import at_least_float32, dino_loss, exactly, prediction_loss
 from midway_hub.training.methods.optimization import AdamWSettings, TeacherSettings
 
@@ -206,17 +207,20 @@ class DynamoNetwork(DinoNetwork):
 
 
 class DynamoWindowViews(Views):
-    """A window of frames, each centre-cropped to a square and resized."""
+    """A window of frames, all cropped to the same square and resized."""
 
     frames: int = Field(5, ge=2, le=8)
     """Frames per window: 2 on Kitchen, 5 on LIBERO, Block-push and Push-T."""
 
     size: ViewSize = 224
-    """Side of the view in pixels: the largest centred square of the frame, resized."""
+    """Side of the view in pixels. By default it shows the largest centred square of the frame."""
+
+    area: ShareRange = (1.0, 1.0)
+    """Area of a crop that the frames share, as a fraction of the frame. The paper takes no random crop."""
 
     def needs(self) -> Needs:
         """Return the group `frames`, without augmentation."""
-        square = Crops((self.size, self.size), area=(1.0, 1.0), aspect=(1.0, 1.0), same_box=True)
+        square = Crops((self.size, self.size), area=self.area, aspect=(1.0, 1.0), same_box=True)
         return Needs(Frames("window", self.frames), {"frames": square})
 
 
@@ -260,6 +264,8 @@ class DynamoWindowSettings(AdamWSettings, TeacherSettings):
     dropout: float = Field(0.0, ge=0, lt=1)
     """Dropout of the forward model; 0.3 on Block-push."""
 
+    initial: BaselineInitial = BaselineInitial()
+
 
 class DynamoWindowNetwork(nn.Module):
     """The original DynaMo: an encoder, and an inverse and a forward model over a window of frames."""
@@ -268,6 +274,7 @@ class DynamoWindowNetwork(nn.Module):
         super().__init__()
         self.settings = settings
         self.model = MidwayNetwork(config)
+        initialise_encoder(self.model, settings.initial)
         width = config.embed_dim
         latent_dim = settings.latent_dim
         self.inverse = CausalTransformer(width, latent_dim, **settings.inverse.model_dump(), length=frames)

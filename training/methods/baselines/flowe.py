@@ -10,6 +10,7 @@ BatchNorm sees one micro-batch, and is synchronised between processes.
 
 import copy
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import ClassVar
 
 import torch
@@ -25,18 +26,19 @@ from midway_hub.training.data.needs import (
     ColorRecipe,
     Crops,
     Frames,
+    Jitter,
+    JitteredViews,
     Needs,
-    Palette,
     Positive,
     Probability,
     RadiusRange,
     ShareRange,
-    Views,
     ViewSize,
 )
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.baselines.backbone import Backbone, BackboneMethod, make_backbone
+from midway_hub.training.methods.initial import BaselineInitial
 from midway_hub.training.methods.losses import exactly
 from midway_hub.training.methods.optimization import PlannedLonger, TeacherSettings
 from midway_hub.training.methods.teachers import ByolSettings, byol_distance, byol_head, masked_mean
@@ -98,7 +100,7 @@ class FlowAlignedCompat(Oddities):
     """
 
 
-class FlowAlignedViews(Views):
+class FlowAlignedViews(JitteredViews):
     """One crop that both frames share. Each frame has its own colour augmentation and affine transform."""
 
     size: tuple[ViewSize, ViewSize] = (512, 1024)
@@ -118,6 +120,9 @@ class FlowAlignedViews(Views):
     flip_probability: Probability = 0.5
     """Probability that an affine transform includes a flip."""
 
+    jitter: Jitter = (0.8, 0.8, 0.8, 0.2)
+    """Colour jitter strength: brightness, contrast, saturation and hue."""
+
     blur_probability: Probability = 0.5
     blur_radius: RadiusRange = (0.1, 2.0)
     """Standard deviation of the Gaussian blur in pixels."""
@@ -134,12 +139,7 @@ class FlowAlignedViews(Views):
             scale=self.scale,
             affine_flip=self.flip_probability,
             color=(ColorRecipe(blur=self.blur_probability, solarize=0.0),),
-            palette=Palette(
-                jitter=(0.8, 0.8, 0.8, 0.2),
-                jitter_probability=0.8,
-                grayscale_probability=0.2,
-                blur_radius=self.blur_radius,
-            ),
+            palette=replace(self.palette(), blur_radius=self.blur_radius),
         )
         return Needs(Frames("pair", 2), {"crops": crops}, flow=((0, 1), (1, 0)), flow_on="crops")
 
@@ -152,6 +152,9 @@ class FlowAlignedSettings(PlannedLonger, TeacherSettings):
     planned: float = Field(3.0, ge=1)
     weight_decay: float = Field(0.01, ge=0)
     head: ByolSettings = ByolSettings()
+    initial: BaselineInitial = BaselineInitial()
+    loss_stride: int = Field(1, ge=1)
+    """Compare the feature maps at every this many pixels. The papers compare them at every pixel, which is slower."""
 
 
 class FloweSettings(FlowAlignedSettings):
@@ -174,6 +177,7 @@ class FlowAlignedNetwork(nn.Module):
     """
 
     averages_buffers = False
+    settings: FlowAlignedSettings
 
     def __init__(
         self, backbone: Backbone, width: int, head: ByolSettings, compat: FlowAlignedCompat, *, first_bias: bool
@@ -208,7 +212,8 @@ class FlowAlignedNetwork(nn.Module):
             The mean BYOL distance over the valid pixels, and the fraction of the pixels that are valid.
         """
         frames, affine, flow = stack_directions(batch)
-        size = (frames.shape[-2], frames.shape[-1])
+        flow, hidden = subsample_flow(flow, hidden, self.settings.loss_stride)
+        size = (flow.shape[-2], flow.shape[-1])
         batch_size = len(affine) // 2  # rolling by this swaps the two frames of every pair
         other_affine = affine.roll(batch_size, dims=0)
 
@@ -255,6 +260,8 @@ class FlowAlignedNetwork(nn.Module):
 class FloweNetwork(FlowAlignedNetwork):
     """Dense BYOL on the encoder's last feature map, with a forward-backward consistency check of the flow."""
 
+    settings: FloweSettings
+
     def __init__(self, backbone: Backbone, settings: FloweSettings, compat: FlowAlignedCompat) -> None:
         super().__init__(backbone, backbone.dims[-1], settings.head, compat, first_bias=False)
         self.settings = settings
@@ -293,6 +300,20 @@ def stack_directions(batch: Mapping[str, Tensor]) -> tuple[Tensor, Tensor, Tenso
     return frames, affine, torch.cat([batch["flow/0/1"], batch["flow/1/0"]])
 
 
+def subsample_flow(flow: Tensor, hidden: Tensor, stride: int) -> tuple[Tensor, Tensor]:
+    """Reduce flow (B, 2, H, W) and its mask `hidden` (B, H, W) to a grid that is `stride` times coarser.
+
+    The flow is converted to cells of that grid. A cell is hidden if any pixel that it is interpolated from is.
+    """
+    if stride == 1:
+        return flow, hidden
+    height, width = flow.shape[-2:]
+    size = (max(1, height // stride), max(1, width // stride))
+    planes = torch.cat([flow.float(), hidden[:, None].float()], dim=1)
+    x, y, is_hidden = F.interpolate(planes, size, mode="bilinear", align_corners=False).unbind(1)
+    return torch.stack([x * (size[1] / width), y * (size[0] / height)], dim=1), is_hidden > 0
+
+
 def warp_by_flow(maps: Tensor, flow: Tensor, ends_at_centres: bool = False) -> Tensor:
     """Sample the other frame's maps (B, C, H, W) at the positions that the flow points to.
 
@@ -322,4 +343,5 @@ class Flowe(BackboneMethod):
     compat: FlowAlignedCompat
 
     def make_network(self, model: Architecture) -> FloweNetwork:
-        return FloweNetwork(make_backbone(model, self.name), self.numbers, self.compat)
+        backbone = make_backbone(model, self.name, initial=self.numbers.initial)
+        return FloweNetwork(backbone, self.numbers, self.compat)

@@ -261,6 +261,8 @@ class PoodleNetwork(FlowAlignedNetwork):
     The teacher is the moving average of the encoder, the decoder and both projectors.
     """
 
+    settings: PoodleSettings
+
     def __init__(self, backbone: Backbone, settings: PoodleSettings, compat: FlowAlignedCompat) -> None:
         width = backbone.dims[-1]
         super().__init__(backbone, width, settings.head, compat, first_bias=True)
@@ -355,4 +357,5 @@ class Poodle(BackboneMethod):
     compat: FlowAlignedCompat
 
     def make_network(self, model: Architecture) -> PoodleNetwork:
-        return PoodleNetwork(make_backbone(model, self.name, count=NUM_FEATURE_MAPS), self.numbers, self.compat)
+        backbone = make_backbone(model, self.name, count=NUM_FEATURE_MAPS, initial=self.numbers.initial)
+        return PoodleNetwork(backbone, self.numbers, self.compat)

@@ -37,8 +37,8 @@ from midway_hub.training.data.needs import (
     ColorRecipe,
     Crops,
     Frames,
+    JitteredViews,
     Needs,
-    Palette,
     Probability,
     Share,
     ShareRange,
@@ -136,7 +136,7 @@ class TcoreCompat(Oddities):
     """Every student block uses the last block's drop path rate."""
 
 
-class TcoreViews(Views):
+class TcoreViews(JitteredViews):
     """Global and local crops of the current frame, and centre crops of a past and a future frame."""
 
     global_size: ViewSize = 224
@@ -179,7 +179,7 @@ class TcoreViews(Views):
                 frames=(1,),
                 area=self.global_area,
                 color=global_color,
-                palette=Palette(),
+                palette=self.palette(),
             ),
             "locals": Crops(
                 (self.local_size, self.local_size),
@@ -188,7 +188,7 @@ class TcoreViews(Views):
                 area=self.local_area,
                 flip=self.flip_probability,
                 color=(self.local,),
-                palette=Palette(),
+                palette=self.palette(),
             ),
             "others": Crops(
                 global_size,
@@ -197,7 +197,7 @@ class TcoreViews(Views):
                 area=(1.0, 1.0),
                 same_box=True,
                 color=global_color,
-                palette=Palette(),
+                palette=self.palette(),
             ),
         }
         return Needs(Frames("sandwich", 3, around=self.around), crops)

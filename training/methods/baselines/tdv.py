@@ -21,23 +21,27 @@ from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.layers.blocks import CrossBlock
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.training.configuration.settings import Settings
-from midway_hub.training.data.needs import Crops, Frames, Needs, Views, ViewSize
+from midway_hub.training.data.needs import Crops, Frames, Needs, ShareRange, Views, ViewSize
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, hub_network, register
+from midway_hub.training.methods.initial import BaselineInitial, initialise_encoder
 from midway_hub.training.methods.losses import at_least_float32, cross_entropy, entropy
 from midway_hub.training.methods.optimization import ConstantTeacherSettings, PlannedLonger
 from midway_hub.training.methods.teachers import Centre, CentredNetwork, DinoHead, HeadSettings
 
 
 class TdvViews(Views):
-    """Two uncropped frames, resized to a square."""
+    """Two frames, by default uncropped, resized to a square."""
 
     size: ViewSize = 224
     """Side in pixels of the view."""
 
+    area: ShareRange = (1.0, 1.0)
+    """Area of a crop that the frames share, as a fraction of the frame. The paper takes no random crop."""
+
     def needs(self) -> Needs:
-        """Return the group `frames`, without crops, flips or colour augmentation."""
-        square = Crops((self.size, self.size), area=(1.0, 1.0), aspect=None, same_box=True)
+        """Return the group `frames`, without flips or colour augmentation."""
+        square = Crops((self.size, self.size), area=self.area, aspect=None, same_box=True)
         return Needs(Frames("pair", 2), {"frames": square})
 
 
@@ -78,6 +82,7 @@ class TdvSettings(PlannedLonger, ConstantTeacherSettings):
 
     head: HeadSettings = HeadSettings(prototypes=32768)
     motion: MotionEncoderSettings = MotionEncoderSettings()
+    initial: BaselineInitial = BaselineInitial()
 
 
 class MotionEncoder(nn.Module):
@@ -121,6 +126,7 @@ class TdvNetwork(CentredNetwork):
         super().__init__()
         self.settings = settings
         self.model = MidwayNetwork(config)
+        initialise_encoder(self.model, settings.initial)
         self.motion = MotionEncoder(config, settings.motion)
         self.student_head = DinoHead(config.embed_dim, settings.head)
         self.teacher_head = copy.deepcopy(self.student_head).requires_grad_(False)

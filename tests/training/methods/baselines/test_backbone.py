@@ -15,7 +15,9 @@ from training_runs import finish
 from midway_hub import MidwayNetwork
 from midway_hub.training.engine.batch_norm import SharedBatchNorm2d, synchronise_batch_norm
 from midway_hub.training.engine.protocol import RunLength
+from midway_hub.training.methods.baselines.backbone import make_backbone
 from midway_hub.training.methods.baselines.densecl import encode_shuffled
+from midway_hub.training.methods.initial import BaselineInitial
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.tasks.base import StartSettings, starting_network
 from midway_hub.training.tasks.config import load_task_config, make_task_plan
@@ -191,3 +193,8 @@ def test_distributed_upernet_exports_plain_batch_norm(tmp_path):
         for module in net.segmentation_head.modules()
         if isinstance(module, nn.modules.batchnorm._BatchNorm)
     )
+
+
+def test_initial_is_refused_for_a_convnet():
+    with pytest.raises(ValueError, match="resnet18"):
+        make_backbone({"timm": "resnet18"}, "cmp", initial=BaselineInitial(encoder_std=0.1))

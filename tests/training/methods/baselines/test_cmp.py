@@ -97,3 +97,16 @@ def test_skip_decoder_shapes(name, laterals, merge, sides):
     maps = method.network.backbone.maps(torch.randn(1, 3, 64, 64))
     assert [each.shape[-1] for each in maps[:2]] == sides
     assert decoder(torch.randn(1, 272, 8, 8), maps).shape == (1, 198, sides[0], sides[0])
+
+
+def test_loss_stride_samples_the_full_loss():
+    network = make("cmp", loss_stride=3, bins=9, largest_flow=4, features=8, decoder_width=8).network.eval()
+    flow = 2 * torch.randn(2, 2, 16, 16)
+    valid = torch.rand(2, 16, 16) > 0.2
+    image = torch.randn(2, 3, 16, 16)
+    with torch.random.fork_rng(devices=()):
+        guides = network.sample_guides(flow, valid)
+
+    loss = network({"image": image[:, None], "flow/0/1": flow, "valid/0/1": valid}).losses["bins"]
+    sampled = (each[..., ::3, ::3] for each in (network.logits(image, flow, guides), flow, valid))
+    torch.testing.assert_close(loss, bin_loss(*sampled, largest=4))

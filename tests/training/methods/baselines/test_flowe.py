@@ -133,3 +133,17 @@ def test_inconsistent_flow_is_excluded():
     batch["flow/1/0"][..., 20:] += 5  # there and back leads 7 pixels away
     share = pixel_flowe()(batch).diagnostics["aligned_pixels"]
     assert share < 0.6
+
+
+def test_loss_stride_keeps_the_alignment():
+    network = pixel_flowe()
+    network.settings = network.settings.model_copy(update={"loss_stride": 4})
+    batch = shifted_pair(8, -4)
+    output = network(batch)
+    assert output.losses["alignment"] < 1e-5
+    assert output.diagnostics["aligned_pixels"] == pytest.approx((1 - 8 / 48) * (1 - 4 / 32))
+
+    batch["valid/0/1"] = batch["valid/0/1"] & (torch.arange(48) >= 24)
+    assert network(batch).diagnostics["aligned_pixels"] < 0.8 * output.diagnostics["aligned_pixels"]
+    batch["flow/0/1"], batch["flow/1/0"] = batch["flow/1/0"], batch["flow/0/1"]
+    assert network(batch).losses["alignment"] > 0.1
