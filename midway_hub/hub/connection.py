@@ -150,9 +150,9 @@ def _access_error(what: str, response: Any, repository: str) -> WeightsAccessErr
         cause = "No token was sent: if the repository is private or gated, log in with `hf auth login`."
     return WeightsAccessError(
         f"The Hub denied access to {what} (HTTP {response.status_code}). {cause} If it is public, a proxy or firewall "
-        f"may be blocking {constants.ENDPOINT}: set HF_ENDPOINT to a mirror, or run `midway-hub download NAME` on "
-        "another machine, copy its Hugging Face cache (HF_HOME) here, and use --offline. For flow and tracks, "
-        f"{FLOW_MODEL} needs no download."
+        f"may be blocking {constants.ENDPOINT}: set HF_ENDPOINT to a mirror, or get the model with `midway-hub "
+        "download` on another machine, copy its Hugging Face cache (HF_HOME) here, and use --offline. For flow and "
+        f"tracks, {FLOW_MODEL} needs no download."
     )
 
 

@@ -43,6 +43,8 @@ from midway_hub.hub.weight_files import (
 from midway_hub.media.files import remove_partials
 from midway_hub.registry import COMPLETED, RegistryEntry, bundled_folder, of_repository
 
+PAPER_LIKE_MODEL = "midway_dino_s16"  # proposed where the authors' weights cannot be loaded
+
 logger = logging.getLogger("midway_hub")
 
 _UPDATE_CHECK_TIMEOUT = 3.0  # seconds; the check is optional and must not delay loading
@@ -133,6 +135,15 @@ class Published:
 
     def open(self, converter: Converter) -> Resolved:
         """Fetch and verify the weights, and return their location."""
+        try:
+            return self._open_mirror_or_own(converter)
+        except (WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError) as error:
+            if self.entry.name not in COMPLETED.values() or not is_pickle(self._filename):  # also for the mirror
+                raise
+            advice = f"Without the authors' file, use {PAPER_LIKE_MODEL}, which has the paper's dynamics."
+            raise type(error)(f"{error} {advice}") from None  # the message has the cause
+
+    def _open_mirror_or_own(self, converter: Converter) -> Resolved:
         if self._mirror is None or self._has_conversion():
             return self._open_own(converter)
         try:

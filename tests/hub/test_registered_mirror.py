@@ -7,6 +7,8 @@ from authors_checkpoint import build_authors_checkpoint
 from hub_client import Cache, Client
 from huggingface_hub import ModelCard
 
+from midway_hub import MidwayNetwork
+from midway_hub.hub import WeightsNotFoundError
 from midway_hub.registry import get_entry
 
 pytestmark = pytest.mark.whole
@@ -68,6 +70,12 @@ def test_authors_file_is_the_fallback_and_stays_in_use(stranger, hub):
     hub.log.clear()
     assert stranger.resolve("midway_vits")["converted"]
     assert asked(hub, MIRROR) == []
+
+
+def test_one_error_proposes_another_model(tmp_path):
+    with pytest.raises(WeightsNotFoundError, match="midway_dino_s16") as raised:
+        MidwayNetwork.from_pretrained("midway_vits", cache_dir=tmp_path, local_files_only=True)
+    assert (raised.value.__cause__, raised.value.__suppress_context__) == (None, True)
 
 
 def test_revision_is_that_of_the_authors_repository(stranger, hub):
