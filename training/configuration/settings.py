@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import inspect
 import logging
+import re
 import types
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, cached_property
@@ -332,6 +333,14 @@ class KeywordsOf:
                     fields[name] = (hints[name], parameter.default)
         config = {"use_attribute_docstrings": False}  # or pydantic searches all modules for this class's source
         return create_model(first.__name__, __base__=Settings, __cls_kwargs__=config, **fields)
+
+    def descriptions(self) -> dict[str, str]:
+        """Return the meaning of each keyword, from its field or else from `Args` in the docstring of its class."""
+        documented: dict[str, str] = {}
+        for target in reversed(self._targets):
+            documented |= re.findall(r"(?m)^    (\w+): (.+(?:\n {8}.+)*)", inspect.getdoc(target) or "")
+        fields = self.section.model_fields.items()
+        return {name: " ".join((field.description or documented.get(name, "")).split()) for name, field in fields}
 
     def __get_pydantic_core_schema__(self, source: Any, handler: GetCoreSchemaHandler) -> core_schema.CoreSchema:
         # Reject excluded keys, validate the rest as `section`, and convert the result back to a dict.

@@ -330,8 +330,11 @@ def _section_lines(
         # The description, as a comment.
         description = " ".join((field.description or "").split())
         keywords = keywords_in(field)
-        description += f" Keys: {', '.join(keywords.section.model_fields)}." if keywords else ""
+        description += " Keys:" if keywords else ""
         yield from textwrap.wrap(description, WIDTH, initial_indent=f"{indent}# ", subsequent_indent=f"{indent}# ")
+        for key, meaning in keywords.descriptions().items() if keywords else ():
+            line = f"{key}: {meaning}" if meaning else key
+            yield from textwrap.wrap(line, WIDTH, initial_indent=f"{indent}#   ", subsequent_indent=f"{indent}#     ")
 
         if name not in values and name not in defaults and field.is_required():
             yield f"{indent}# {name} is required"

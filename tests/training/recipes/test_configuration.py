@@ -348,6 +348,12 @@ def test_a_recipe_is_shown_as_one_that_does_the_same(name, tmp_path):
     assert validate(settings_of(kind), with_data[0]) == validate(settings_of(kind), with_data[1])
 
 
+def test_model_keys_are_explained():
+    text = shown(settings_of("pretrain"), read_recipe("smoke"))
+    assert "#   gating: Whether gating units" in text
+    assert "#   output_stride: " in text
+
+
 def test_what_a_key_means_and_where_its_value_comes_from_is_shown():
     text = shown(settings_of("pretrain"), read_recipe("smoke"))
     assert "# Length of the run in optimizer steps.\nsteps: 30  # set by the recipe\n" in text
