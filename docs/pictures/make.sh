@@ -64,6 +64,37 @@ draw_tracks() {
   keep tracks.mp4
 }
 
+# Stripes are painted on the pixels of one frame, and carried to an earlier and a later frame by their tracks.
+draw_field() {
+  excerpt 31 40 street
+  midway-hub fit-video street.mp4 -o fitted
+  python - <<'PY'
+import numpy as np
+from PIL import Image
+
+from midway_hub import open_video
+from midway_hub.experimental.fitting import FittedVideo
+from midway_hub.media.drawing import strip
+from midway_hub.visualization.tracks import COLOURS
+
+with open_video("street.mp4") as video:
+    frames = video.get_frames(range(len(video)))
+y, x = np.indices(frames.shape[1:3]).reshape(2, -1)
+painted = x % 32 < 10
+tracks = FittedVideo.load("fitted").track(np.column_stack([x, y])[painted], frame=4)
+colours = np.array(COLOURS)[x[painted] // 32 % len(COLOURS)]
+
+panels = []
+for title, number in (("Frame 0", 0), ("Frame 4, painted", 4), ("Frame 8", 8)):
+    visible = ~tracks.lost[number]
+    x, y = tracks.positions[number, visible].round().astype(int).clip(0, [video.width - 1, video.height - 1]).T
+    frames[number, y, x] = 0.4 * frames[number, y, x] + 0.6 * colours[visible]
+    panels.append((title, Image.fromarray(frames[number, :, 170:554])))
+strip(panels, width=384).save("field.png")
+PY
+  keep field.png
+}
+
 draw_objects() {
   excerpt 31 42 street
   midway-hub propagate street.mp4 --box 175,0,398,272 -o objects.mp4
@@ -125,7 +156,7 @@ draw_first() {
   cp demo/overview.gif "$here/first.gif"
 }
 
-[ $# -gt 0 ] || set -- first flow segmentation tracks objects correspondence pca latents
+[ $# -gt 0 ] || set -- first flow segmentation tracks field objects correspondence pca latents
 for name in "$@"; do
   "draw_$name"
 done

@@ -32,8 +32,9 @@ WAS: dict[str, str] = {
     "export.runtime": "explore.exported exported exported.{about,running}",
     "export.writing": "explore.export exported.{parts,writing}",
     "experimental.fitting": "fitting explore.fitting",
-    "experimental.fitting.field": "fitting.{flows,sampling}",
-    "experimental.fitting.video": "fitting.{fitted,objective,run,settings,written}",
+    "experimental.fitting.fitted": "fitting.written",
+    "experimental.fitting.optimization": "fitting.{objective,run,settings}",
+    "experimental.fitting.supervision": "fitting.{flows,sampling}",
     "models.storage.authors": "hub.authors convert.{authors_architecture,authors_layout,authors_training}",
     "models.storage.cards": "hub.cards cards hub.{description,origin,push}",
     "hub.connection": "hub.{errors,network,patience,reach,watching}",
@@ -343,6 +344,13 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "models.storage.cards": {
         "hub.credits": "origin_of origin_of_repository",
         "models.storage.upload": "push_folder push_to_hub",
+    },
+    "experimental.fitting.field": {
+        "_legacy.motion_field": "FieldConfig GaborFilters FilterNetwork Coupling MotionField contract",
+    },
+    "experimental.fitting.video": {
+        "experimental.fitting.fitted": "write_fitted_tracks",
+        "_legacy.motion_field": "to_pixels to_unit",
     },
     "experimental.motion_segmenter": {"hub.local_files": "is_segmenter"},
     "hub": {

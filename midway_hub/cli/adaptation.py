@@ -81,34 +81,37 @@ def fit_video(
     video: opt.Video,
     out: Annotated[Path, opt.out_option("Folder for the motion field.")] = Path("fitted"),
     flow: opt.FlowEstimator = FLOW_MODEL,
-    steps: Annotated[int, Option(max=opt.MAX_COUNT, help="Optimisation steps.")] = 4000,
+    steps: Annotated[int, Option(max=opt.MAX_COUNT, help="Optimisation steps.")] = 150,
     seed: opt.Seed = 0,
     frames: Annotated[
         int,
         Option(
             max=opt.MAX_COUNT,
-            help="Maximum number of frames. Flow is estimated between all pairs of them.",
+            help="Maximum number of frames, from 3 to 200. Use --every to cover a longer video.",
             rich_help_panel=opt.INPUT_PANEL,
         ),
     ] = 48,
     start: Annotated[int, Option(help="Index of the first frame.", rich_help_panel=opt.INPUT_PANEL)] = 0,
-    size: Annotated[str, opt.size_option()] = "96",
+    size: Annotated[str, opt.size_option()] = "224",
     *,
     reading: opt.Frames,
     runtime: opt.Runtime,
     as_json: opt.Json = False,
 ) -> None:
-    """Experimental: track points by fitting a motion field.
+    """Experimental: fit a clip once, to look up any pixel's track.
 
-    A reduced form of OmniMotion; on real videos, `midway-hub track` is faster and more accurate. preview.mp4 in the
-    output folder shows the current state. Run the command again to resume.
+    Tracks thousands of points, and fits a motion field to them, after OmniMotion. This takes about ten times as long
+    as `midway-hub track` does for a few points. `track --from` then looks up any number of points, of any frame.
+    preview.mp4 in the output folder shows a grid of tracks. Run the command again to resume.
 
     Examples:
       midway-hub fit-video clip.mp4 -o fitted
-      midway-hub track clip.mp4 --from fitted
+      midway-hub track clip.mp4 --from fitted --points '120,80;300,95@30'
+      midway-hub track clip.mp4 --from fitted --grid 300 --tracks dense.npz
     """
     from midway_hub.experimental import fitting
-    from midway_hub.experimental.fitting.video import RECORD, is_fitted_with
+    from midway_hub.experimental.fitting.fitted import RECORD
+    from midway_hub.experimental.fitting.video import is_fitted_with
     from midway_hub.inference.stored_models import StoredModel
 
     (source,) = opt.fetched([video])

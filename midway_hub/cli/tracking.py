@@ -75,7 +75,11 @@ def track(
     ] = None,
     fitted: Annotated[
         Path | None,
-        Option("--from", help="Experimental: use this motion field of `fit-video`.", rich_help_panel=METHOD_PANEL),
+        Option(
+            "--from",
+            help="Experimental: look the tracks up in this folder of `fit-video`.",
+            rich_help_panel=METHOD_PANEL,
+        ),
     ] = None,
     when_lost: Annotated[
         str, Option(help="What to do with a lost point: search, stop or ignore.", rich_help_panel=METHOD_PANEL)
@@ -160,13 +164,19 @@ def track(
     if fitted is not None:
         from midway_hub.experimental.fitting import write_fitted_tracks
 
-        if mask is not None or query_frame or frames.end or any(frame for _, _, frame in queries or ()):
-            raise ValueError(
-                "--from tracks points of the first fitted frame; remove --mask, --query-frame, @FRAME, --start, --end"
-            )
-        coordinates = None if queries is None else [(x, y) for x, y, _ in queries]
+        if frames.start or frames.end:
+            raise ValueError("--from tracks through all fitted frames; pass --start and --frames to fit-video instead")
         facts = write_fitted_tracks(
-            fitted, source, out, points=coordinates, grid=grid, tracks_out=tracks, reader=frames.reader, look=look
+            fitted,
+            source,
+            out,
+            points=queries,
+            grid=grid,
+            mask=mask,
+            query_frame=query_frame,
+            tracks_out=tracks,
+            reader=frames.reader,
+            look=look,
         )
         show({"model": str(fitted), **facts}, as_json=as_json)
         return

@@ -4,7 +4,7 @@ import numpy as np
 import torch
 
 import midway_hub as mh
-from midway_hub.experimental.fitting.video import _flow_function
+from midway_hub.experimental.fitting.supervision import flow_between
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.training.data.flow_provider.providers import MidwayFlow
 from midway_hub.training.evaluation.flow import NetworkFlow
@@ -30,7 +30,7 @@ def test_all_paths_agree_on_a_chessboard():
         "MotionStream": [stream.push(frame) for frame in frames][1].flow.transpose(2, 0, 1),
         "evaluate flow": NetworkFlow(net)(*frames),
         "provider": provider(*tensors.split(1))[0],
-        "fit-video": _flow_function(net)(*(tensors / 255).split(1), None)[0],
+        "fit-video": flow_between(net, *(tensors / 255).split(1))[0],
     }
     expected = mh.flow(*frames).flow.transpose(2, 0, 1)
     different = [name for name, flow in flows.items() if np.abs(np.asarray(flow) - expected).mean() > 0.01]

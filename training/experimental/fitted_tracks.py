@@ -14,14 +14,15 @@ import numpy as np
 
 from midway_hub import MidwayNetwork
 from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames
+from midway_hub.experimental.fitting.video import DEFAULT_SIZE
 from midway_hub.training.evaluation.loop import network_settings
 from midway_hub.training.evaluation.tapvid import PredictedTracks, Queries
 
 
 class FitTracker:
-    """Fits a field to the flow between all frames, as `midway-hub fit-video` does, and reads the tracks from it.
+    """Fits a field to the video, as `midway-hub fit-video` does, and looks the tracks up in it.
 
-    It takes minutes per video, and recovers points that reappear.
+    The fit does not see the queries. On a CPU, it takes about three seconds per frame.
 
     Args:
         size: Short side in pixels at which the frames are fitted.
@@ -34,7 +35,7 @@ class FitTracker:
         settings: FitSettings,
         *,
         name: str,
-        size: int = 96,
+        size: int = DEFAULT_SIZE,
         folder: Path | None = None,
         progress: Callable[[str, int, int], None] = lambda what, done, total: None,
     ) -> None:
@@ -46,7 +47,7 @@ class FitTracker:
         self._folder = folder
         self._progress = progress
         self.settings: dict[str, Any] = {
-            "kind": "a field fitted to the video",
+            "kind": "a field fitted to the video's tracks",
             "size": size,
             **asdict(settings),
             **network_settings(network),
@@ -62,16 +63,10 @@ class FitTracker:
             fit_frames(self.network, list(video), folder, settings=self.fit, size=self.size, progress=self._progress)
             fitted = FittedVideo.load(folder)
 
-        # Read the tracks, one query frame at a time
-        positions = np.empty((len(queries.frames), len(frames), 2))
-        hidden = np.ones(positions.shape[:2], dtype=bool)
+        # Look up the tracks
         max_xy = np.array(video.shape[2:0:-1]) - 1
-        for frame in np.unique(queries.frames):
-            in_frame = queries.frames == frame
-            tracks = fitted.track(queries.points[in_frame].clip(0, max_xy), frame=int(frame))
-            positions[in_frame] = tracks.positions.swapaxes(0, 1)
-            hidden[in_frame] = tracks.lost.T
-        return positions, hidden
+        tracks = fitted.track(queries.points.clip(0, max_xy), frame=queries.frames)
+        return tracks.positions.swapaxes(0, 1).astype(np.float64), tracks.lost.T
 
     def _cache_key(self, frames: np.ndarray) -> str:
         """Hash everything that a fit depends on."""

@@ -1,177 +1,103 @@
-"""Fitting a motion field to a video: bijections, sampling, resuming, tracks, and the commands."""
+"""Fitting a motion field to a video: its tracks, resuming, limits, and the commands."""
 
 import json
+import signal
 
 import numpy as np
 import pytest
 import torch
 from commands import run_cli
+from disc_clips import disc_frames
+from PIL import Image
 from processes import Python
+from sliding_texture import ShiftFlow, moving
 from small_heads import CORRELATION
 from tiny_networks import make_minimal_net
 
-from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames
-from midway_hub.experimental.fitting.field import FieldConfig, MotionField, Sampler, contract, pairwise_flows
-from midway_hub.experimental.fitting.video import STATE, Fit, to_pixels, to_unit
+from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames, fit_video, video, write_fitted_tracks
+from midway_hub.media.files import DamagedFileError
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import DIS
+from midway_hub.tracking.tracks import Tracks
 from midway_hub.training.evaluation.tapvid import Queries
 from midway_hub.training.experimental.fitted_tracks import FitTracker
 
 SMALL = FitSettings(steps=6, pairs=2, points=8, couplings=3, hidden=8, canonical=8, samples=4)
+TINY_CLIP = moving(3, (16, 24))
 
 
 @pytest.fixture(scope="module")
-def field():
-    torch.manual_seed(0)
-    made = MotionField(FieldConfig(frames=5, couplings=6, hidden=16, code=8, canonical=16, samples=4))
-    with torch.no_grad():
-        for coupling in made.couplings:
-            coupling.body[-1].weight.normal_(std=0.3)
-    return made
+def work(tmp_path_factory):
+    """A folder with `clip.mp4`, and the `fit` of its frames 1, 3, 5 and 7 at half their size."""
+    folder = tmp_path_factory.mktemp("fitting")
+    write_video(folder / "clip.mp4", moving(10), fps=10)
+    fit_video(DIS(), folder / "clip.mp4", folder / "fit", settings=SMALL, start=1, every=2, frames=4, size=24)
+    return folder
 
 
-def moving(count=6, size=(48, 64)):
-    """Frames of a texture that moves by two pixels a frame."""
-    draw = np.random.default_rng(0)
-    texture = draw.random((size[0] // 4 + 4, size[1] // 4 + 8, 3)).repeat(4, 0).repeat(4, 1)
-    return [(255 * texture[: size[0], 2 * step : 2 * step + size[1]]).astype(np.uint8) for step in range(count)]
+def track_from(work, *options):
+    return run_cli("track", work / "clip.mp4", "--from", work / "fit", *options)
 
 
-def test_canonical_mapping_is_invertible(field):
-    points = torch.rand(40, 3, 3, dtype=torch.float64) * 2 - 1
-    frames = torch.arange(40) % 5
-    double = MotionField(field.config).double()
-    double.load_state_dict(field.state_dict())
-    codes = [double_code.double() for double_code in field.codes()]
-    there = double.to_canonical(points, frames, codes)
-    assert (there - points).abs().max() > 0.1
-    torch.testing.assert_close(double.from_canonical(there, frames, codes), points, atol=1e-6, rtol=0)
-
-
-def test_ray_weights_sum_to_at_most_one(field):
-    ray = field.ray(torch.zeros(3, 2), torch.tensor([0, 1, 2]), field.codes())
-    assert (ray.weights >= 0).all()
-    assert (ray.weights.sum(1) <= 1 + 1e-5).all()
-
-
-def test_far_points_are_contracted():
-    assert torch.equal(contract(torch.tensor([0.1, 0.2, 0.3])), torch.tensor([0.1, 0.2, 0.3]))
-    torch.testing.assert_close(contract(torch.tensor([0.0, 4.0, 0.0])), torch.tensor([0.0, 1.75, 0.0]))
-
-
-def test_pixel_normalisation_round_trip():
-    places = torch.tensor([[0.0, 0.0], [63.0, 47.0], [10.5, 3.0]])
-    assert torch.equal(to_unit(places, (48, 64))[:2], torch.tensor([[-1.0, -1.0], [1.0, 1.0]]))
-    torch.testing.assert_close(to_pixels(to_unit(places, (48, 64)), (48, 64)), places)
-
-
-def shift(first, second, start):
-    """Flow of `moving` between frames that say by their first pixel which they are."""
-    steps = (first[:, 0, 0, 0] - second[:, 0, 0, 0]).round()
-    return torch.stack([2 * steps, torch.zeros_like(steps)], 1)[..., None, None].expand(-1, -1, *first.shape[-2:])
-
-
-def test_pairwise_flow_is_filtered_and_cached(tmp_path):
-    frames = torch.arange(4.0).view(4, 1, 1, 1).expand(4, 3, 8, 12)
-    asked = []
-
-    def lying(first, second, start):
-        asked.append(len(first))
-        found = shift(first, second, start).clone()
-        wrong = (first[:, 0, 0, 0] == 3) & (second[:, 0, 0, 0] == 1)
-        found[wrong] += 5
-        return found
-
-    options = {"reach": 3, "within": 1.0, "alike": None, "progress": lambda *_: None}
-    known = pairwise_flows(frames, lying, tmp_path / "flow", **options)
-    assert [flow.shape for flow in known.flows] == [(2, 3, 2, 8, 12), (2, 2, 2, 8, 12), (2, 1, 2, 8, 12)]
-    assert (known.flows[1][0, 0, 0] == -4).all()
-    assert known.trusted[1][
-        0, 0, :, 4:
-    ].all()  # what moves by 4 to the left stays in the frame from the fifth column on
-    assert not known.trusted[1][0, 0, :, :4].any()
-    assert not known.trusted[1][:, 1].any()  # there and back again does not lead back
-    count = len(asked)
-    pairwise_flows(frames, lying, tmp_path / "flow", **options)
-    assert len(asked) == count
-
-
-def test_sampler_prefers_high_errors(tmp_path):
-    frames = torch.arange(4.0).view(4, 1, 1, 1).expand(4, 3, 8, 12)
-    known = pairwise_flows(
-        frames, lambda *pair: torch.zeros(len(pair[0]), 2, 8, 12), tmp_path / "flow",
-        reach=3, within=1.0, alike=None, progress=lambda *_: None,
-    )  # fmt: skip
-    sampler = Sampler(known, 4, (8, 12))
-    sampler.errors[:] = 0.0
-    sampler.errors[2, 5, 7] = 25.0
-    sampler.refresh()
-    drawn = sampler.draw(torch.Generator().manual_seed(0), pairs=50, count=20, reach=4)
-    assert (drawn.source == 2).all()
-    near = (drawn.places - torch.tensor([7.0, 5.0])).abs().max(1).values <= 2
-    assert 0.5 < near.float().mean() < 0.8  # half by error, and of the other half 25 of 96 pixels
-    assert (drawn.target != 2).all()
-
-
-def test_sampler_skips_frames_without_reliable_flow(tmp_path):
-    frames = torch.arange(4.0).view(4, 1, 1, 1).expand(4, 3, 8, 12)
-
-    def cut(first, second, start):
-        apart = ((first[:, 0, 0, 0] == 3) | (second[:, 0, 0, 0] == 3)).float()
-        return (100 * apart).view(-1, 1, 1, 1).expand(-1, 2, 8, 12)
-
-    known = pairwise_flows(frames, cut, tmp_path / "flow", reach=3, within=1.0, alike=None, progress=lambda *_: None)
-    drawn = Sampler(known, 4, (8, 12)).draw(torch.Generator().manual_seed(0), pairs=50, count=2, reach=4)
-    assert set(drawn.source.tolist()) == set(drawn.target.tolist()) == {0, 1, 2}
-
-
-@pytest.mark.whole
 def test_fit_tracks_a_shift(tmp_path):
     frames = moving()
-    settings = FitSettings(steps=150, pairs=4, points=64, couplings=3, hidden=32, canonical=16, samples=4, lr=5e-3)
-    facts = fit_frames(DIS(), frames, tmp_path / "fit", settings=settings, size=48)
-    assert facts["off_the_flow_by_pixels"] < 2
-    tracks = FittedVideo.load(tmp_path / "fit").track([(40, 20), (50, 30)], frame=2)
-    np.testing.assert_allclose(tracks.positions[2], [(40, 20), (50, 30)], atol=1e-3)
-    np.testing.assert_allclose(tracks.positions[4], [(36, 20), (46, 30)], atol=2)
-    again = fit_frames(DIS(), frames, tmp_path / "fit", settings=settings, size=48)
+    facts = fit_frames(DIS(), frames, tmp_path / "fit", settings=SMALL, size=48)
+    assert facts["off_the_flow_by_pixels"] < 0.5
+    tracks = FittedVideo.load(tmp_path / "fit").track([(40, 20), (50, 30), (3, 30)], frame=2)
+    np.testing.assert_allclose(tracks.positions[2], [(40, 20), (50, 30), (3, 30)], atol=1e-3)
+    np.testing.assert_allclose(tracks.positions[4, :2], [(36, 20), (46, 30)], atol=0.3)
+    np.testing.assert_allclose(tracks.positions[0], [(44, 20), (54, 30), (7, 30)], atol=0.3)
+    assert tracks.lost[[0, 5]].tolist() == [[False, False, False], [False, False, True]]
+    again = fit_frames(DIS(), frames, tmp_path / "fit", settings=SMALL, size=48)
     assert again["note"] == "already fitted"
     assert {path.name for path in (tmp_path / "fit").iterdir()} == {"field.safetensors", "fit.json", "preview.mp4"}
 
 
+@pytest.mark.slow
+def test_a_point_is_hidden_behind_an_object_and_returns(tmp_path):
+    frames, _ = disc_frames([{1: (40 + 6 * number, 48)} for number in range(13)])
+    fit_frames(DIS(), frames, tmp_path / "fit")
+    tracks = FittedVideo.load(tmp_path / "fit").track([(40, 48), (76, 48)])
+    np.testing.assert_allclose(tracks.positions[-1], [(112, 48), (76, 48)], atol=1)
+    assert tracks.lost[[1, 6, 12]].tolist() == [[False, False], [False, True], [False, False]]
+
+
+def test_resume_is_bit_exact_and_repeats_no_stage(tmp_path):
+    fit_frames(ShiftFlow(), TINY_CLIP, tmp_path / "whole", settings=SMALL)
+    stages = []
+
+    def resume(stop_at=None):
+        def progress(stage, done, total):
+            stages.append(stage)
+            if (stage, done) == stop_at:
+                signal.raise_signal(signal.SIGINT)
+
+        stages.clear()
+        return fit_frames(ShiftFlow(), TINY_CLIP, tmp_path / "parts", settings=SMALL, progress=progress)
+
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores the signal
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            resume(("tracking backward", 1))
+        assert resume(("fitting", 3))["steps"] == 3
+    finally:
+        signal.signal(signal.SIGINT, before)
+    assert stages[0] == "tracking backward"
+    with pytest.raises(FileNotFoundError, match="unfinished"):
+        FittedVideo.load(tmp_path / "parts")
+
+    resume()
+    assert (stages[0], stages.count("fitting")) == ("fitting", 3)
+    assert len({(tmp_path / name / "field.safetensors").read_bytes() for name in ("whole", "parts")}) == 1
+
+
 KILLED = """
 import sys
-from tests.experimental.fitting.test_video import SMALL, moving
-from dataclasses import replace
-from midway_hub.experimental.fitting import fit_frames
+from sliding_texture import moving
+from midway_hub.experimental.fitting import FitSettings, fit_frames
 from midway_hub.models.flow_peers import DIS
-fit_frames(DIS(), moving(), sys.argv[1], settings=replace(SMALL, steps=400), size=48)
+fit_frames(DIS(), moving(3), sys.argv[1], settings=FitSettings(steps=400, pairs=2), size=24)
 """
-
-
-def test_resume_is_bit_exact(tmp_path):
-    frames = torch.from_numpy(np.stack(moving())).movedim(-1, 1).float() / 255
-    known = pairwise_flows(
-        frames, lambda a, b, start: torch.ones(len(a), 2, 48, 64), tmp_path / "flow",
-        reach=5, within=9.0, alike=None, progress=lambda *_: None,
-    )  # fmt: skip
-    whole, parts = tmp_path / "whole", tmp_path / "parts"
-    for folder in (whole, parts):
-        folder.mkdir()
-    first = Fit(frames, known, SMALL, whole, "cpu")
-    assert first.run(lambda *_: None, lambda *_: None)
-    cut = Fit(frames, known, SMALL, parts, "cpu")
-    for _ in range(3):
-        cut._train_step()
-        cut.step += 1
-    cut.save()
-    second = Fit(frames, known, SMALL, parts, "cpu")
-    assert second.step == 3
-    assert second.run(lambda *_: None, lambda *_: None)
-    assert (parts / STATE).is_file()
-    for name, value in first.field.state_dict().items():
-        assert torch.equal(value, second.field.state_dict()[name]), name
 
 
 @pytest.mark.whole
@@ -200,16 +126,72 @@ def test_fit_and_track_commands(tmp_path):
     assert "different settings: steps was" in " ".join(ran.output.split())
 
 
+def test_points_of_any_frame_are_looked_up(work, tmp_path):
+    ran = track_from(work, "--points", "40,20;30,30@5;20,10@7", "--tracks", tmp_path / "tracks.npz")
+    assert ran.exit_code == 0, ran.output
+    tracks = Tracks.load(tmp_path / "tracks.npz")
+    assert tracks.frames.tolist() == [1, 3, 5, 7]
+    assert tracks.about["seconds"] == pytest.approx([0.1, 0.3, 0.5, 0.7])
+    np.testing.assert_allclose(tracks.positions[..., 0].T, [[40], [38], [32]] - 4 * np.arange(4), atol=1)
+
+
+def test_a_mask_of_any_frame_is_looked_up(work, tmp_path):
+    mask = np.zeros((48, 64), np.uint8)
+    mask[20:22, 30:33] = 255
+    Image.fromarray(mask).save(tmp_path / "mask.png")
+    ran = track_from(work, "--mask", tmp_path / "mask.png", "--query-frame", 5, "--tracks", tmp_path / "tracks.npz")
+    assert ran.exit_code == 0, ran.output
+    np.testing.assert_allclose(Tracks.load(tmp_path / "tracks.npz").positions[2], np.argwhere(mask)[:, ::-1], atol=1e-3)
+
+
+@pytest.mark.parametrize("frame", [4, 9])
+def test_a_frame_that_was_not_fitted_is_refused(work, frame):
+    with pytest.raises(ValueError, match=f"frame {frame} .* 1, 3, .* 7"):
+        write_fitted_tracks(work / "fit", work / "clip.mp4", None, points=[(5, 5, frame)])
+    with pytest.raises(ValueError, match=f"frame {frame} .* 4 frames"):
+        FittedVideo.load(work / "fit").track([(5, 5)], frame=frame)
+
+
+def test_a_track_does_not_depend_on_other_queries(work):
+    fitted = FittedVideo.load(work / "fit")
+    points = np.random.default_rng(0).uniform(0, 47, (8200, 2))  # more than one batch
+    together = fitted.track(points, frame=1).positions
+    np.testing.assert_allclose(fitted.track(points[-3:], frame=1).positions, together[:, -3:], atol=1e-3)
+
+
 @pytest.mark.parametrize(
     ("frames", "wanted"),
     [
         (moving()[:1], "needs 3 to 200 frames, .*got 1"),
         ([np.zeros((48, 64, 3), np.uint8)] * 2 + [np.zeros((40, 64, 3), np.uint8)], "different sizes"),
+        ([np.zeros((48, 64, 3))] * 2 + [np.full((48, 64, 3), np.nan)], "frame 2"),
     ],
 )
 def test_invalid_frames_are_refused(tmp_path, frames, wanted):
     with pytest.raises(ValueError, match=wanted):
         fit_frames(DIS(), frames, tmp_path / "fit", settings=SMALL)
+    assert not (tmp_path / "fit").exists()
+
+
+def test_a_long_video_is_cut_or_refused_without_reading_it(tmp_path, monkeypatch, caplog):
+    write_video(tmp_path / "long.mp4", TINY_CLIP * 70, fps=10)
+    assert fit_video(ShiftFlow(), tmp_path / "long.mp4", tmp_path / "fit", settings=SMALL, frames=3)["frames"] == 3
+    assert "210" in caplog.text
+    monkeypatch.delattr(video, "FrameSequence")
+    with pytest.raises(ValueError, match=r"200 .* 210"):
+        fit_video(ShiftFlow(), tmp_path / "long.mp4", tmp_path / "other", frames=100_000)
+
+
+def test_large_frames_are_reduced_to_the_memory_limit(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(video, "MAX_CLIP_PIXELS", 3 * 12 * 16)
+    assert fit_frames(ShiftFlow(), moving(3), tmp_path / "fit", settings=SMALL)["fitted_at"] == "16x12 pixels"
+    assert "16x12" in caplog.text
+
+
+def test_blank_frames_give_a_warning_and_finite_tracks(tmp_path, caplog):
+    fit_frames(ShiftFlow(), [np.zeros((16, 24, 3), np.uint8)] * 6, tmp_path / "fit", settings=SMALL)
+    assert "17%" in caplog.text
+    assert np.isfinite(FittedVideo.load(tmp_path / "fit").track([(5, 5)], frame=1).positions).all()
 
 
 def test_nan_flow_is_unreliable(tmp_path):
@@ -235,4 +217,11 @@ def test_fit_tracker_handles_several_query_frames(tmp_path):
 
 def test_loading_a_missing_fit_fails(tmp_path):
     with pytest.raises(FileNotFoundError, match="no fitted video: create one"):
+        FittedVideo.load(tmp_path)
+
+
+def test_a_damaged_field_is_reported(work, tmp_path):
+    for name, length in (("fit.json", None), ("field.safetensors", 1000)):
+        (tmp_path / name).write_bytes((work / "fit" / name).read_bytes()[:length])
+    with pytest.raises(DamagedFileError, match=r"field\.safetensors"):
         FittedVideo.load(tmp_path)

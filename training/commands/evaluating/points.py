@@ -71,8 +71,8 @@ def tapvid(
         typer.Option(
             "--size",
             "--short-side",
-            help="Short side in pixels for track, dynamics, features and fit. Default: original size (badja: 224; "
-            "fit: 96).",
+            help="Short side in pixels for track, dynamics, features and fit. Default: original size (badja and fit: "
+            "224).",
         ),
     ] = None,
     draws: Annotated[int, typer.Option(help="Random directions per heatmap.")] = 8,
@@ -154,8 +154,8 @@ def _trackers(
     keyframes: int | None,
 ) -> list[PointTracker]:
     """Return the trackers that each network supports, then baselines."""
+    from midway_hub.experimental.fitting import FitSettings
     from midway_hub.experimental.fitting.video import DEFAULT_SIZE as FIT_SIZE
-    from midway_hub.experimental.fitting.video import FitSettings
     from midway_hub.training.evaluation import trackers
     from midway_hub.training.experimental.fitted_tracks import FitTracker
 
