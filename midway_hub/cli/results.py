@@ -32,7 +32,7 @@ LABELS = {
     "meaning": "about the classes",
     "megabytes": "size (MB)",
     "moving_percent": "moving pixels (%)",
-    "off_the_flow_by_pixels": "flow error (px)",
+    "off_the_flow_by_pixels": "track error (px)",
     "on_pairs_held_back": "held-out pairs",
     "out": "output",
     "picture": "preview",
