@@ -28,8 +28,7 @@ def segment_motion(frames: list[np.ndarray]) -> np.ndarray:
     return np.asarray(mh.segment_motion(frames).mask("moving"))
 
 
-def f_measure(masks: np.ndarray, folder: Path) -> float:
-    files = sorted(folder.glob("*.png"))
+def f_measure(masks: np.ndarray, files: list[Path]) -> float:
     truth = np.stack([np.asarray(Image.open(file).convert("L")) for file in files])
     truth = truth[:, : masks.shape[1], : masks.shape[2]]  # H.264 needs even sides
     predicted = masks[[int(file.stem) for file in files]] & np.isin(truth, (0, 50, 255))
@@ -53,7 +52,7 @@ def main() -> None:
             start = time.process_time()
             masks = method(frames)
             seconds.append((time.process_time() - start) / len(frames))
-            scores.append(f_measure(masks, video.parent / "masks"))
+            scores.append(f_measure(masks, sorted(video.parent.glob("masks/*.png"))))
         values = (*scores, np.mean(scores), 1000 * np.median(seconds))
         rows.append([method.__name__, *(f"{value:.1f}" for value in values)])
     console.table(

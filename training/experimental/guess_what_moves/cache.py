@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -136,6 +137,10 @@ class CachedExamples:
         maps = {"features": frame.features, "flow": frame.flow}
         is_upright = frame.image.shape[0] > frame.image.shape[1]
         return {name: values.swapaxes(1, 2) if is_upright else values for name, values in maps.items()}
+
+    def mean_square(self) -> float:
+        """Return the mean square of all features."""
+        return fmean(np.square(CachedFrame.load(file).features, dtype=np.float32).mean() for file in self._files)
 
     def fingerprint(self) -> Mapping[str, Any]:
         return self._fingerprint

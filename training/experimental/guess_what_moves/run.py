@@ -72,6 +72,7 @@ class MovingObjectsRun(TrainingRun[MovingObjectsConfig]):
         self.plan = make_plan(config, items=len(training), world_size=self.fabric.world_size)
         self.trainable = MovingObjectsTask(model, config.task, self.plan.run_length)
         examples = CachedExamples([*training.values()], videos.fingerprint())
+        self.trainable.network.scale_features(examples.mean_square())
         self.batches = _Batches(examples, self.selection, **self.batch_options())
         self.probes = [validation.HeadMonitor(model, training, held_out, self.directory, self.plan.run_length.steps)]
 
@@ -87,7 +88,7 @@ class MovingObjectsRun(TrainingRun[MovingObjectsConfig]):
             selection = videos.select(scan=True, progress=progress.update)
 
         files = {}
-        cache = FrameCache(data.cache or self.directory / FEATURES, model.eval(), flow, data.size)
+        cache = FrameCache(data.cache or self.directory / FEATURES, model, flow, data.size)
         with told(logger.info) as progress:
             for sample, file in cache.fill(videos, selection):
                 files[sample] = file

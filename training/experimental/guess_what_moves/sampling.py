@@ -58,10 +58,12 @@ class Videos:
 
     Raises:
         FileNotFoundError: `data.path` does not exist.
-        ValueError: It contains no videos.
+        ValueError: It is not set, or contains no videos.
     """
 
     def __init__(self, data: VideoSettings) -> None:
+        if data.path is None:
+            raise ConfigError("this recipe learns from your videos; add data.path=FOLDER")
         self._data = data
         self._gap = GapSettings(frames=(data.gap, data.gap))
         self._recordings = Recordings(

@@ -26,7 +26,7 @@ class VideoSettings(Settings):
     source: Literal["videos", "frames"] = "videos"
     """`videos`, or `frames` (image files)."""
 
-    path: Path
+    path: Path | None = None
     """`videos`: a folder, a `.txt` list or one video. `frames`: a folder of images, or one subfolder per video."""
 
     pattern: str = Field("*", min_length=1)
@@ -80,7 +80,7 @@ class MovingObjectsConfig(Configuration):
     start: EncoderSettings = EncoderSettings()
     """The frozen encoder."""
 
-    data: VideoSettings
+    data: VideoSettings = VideoSettings()
     """The unlabelled videos."""
 
     task: RegionSettings = RegionSettings()

@@ -1,25 +1,29 @@
 """A segmentation head whose regions are trained to explain optical flow."""
 
 from collections.abc import Mapping
+from typing import cast
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor
+from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.heads.guided import GuidedHeadConfig
+from midway_hub.models.heads.guided import GuidedHead, GuidedHeadConfig, PatchClassifier
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.experimental.guess_what_moves.loss import motion_loss
 from midway_hub.training.experimental.guess_what_moves.settings import MovingObjectsConfig, RegionSettings
-from midway_hub.training.tasks.base import StartSettings, Task, TaskNetwork, set_trainable, starting_network
+from midway_hub.training.tasks.base import Task, TaskNetwork
 from midway_hub.visualization.labels import MOVING
 
 
 def network_with_head(config: MovingObjectsConfig) -> MidwayNetwork:
-    """Load the run's checkpoint, and give it a head whose regions are grouped into `background` and `moving`."""
+    """Load the run's checkpoint, and give it a new head whose regions are grouped into `background` and `moving`.
+
+    The head is a guided one, for its outlines, but only its linear layer is used.
+    """
     others = range(1, config.task.regions)
     background, moving = MOVING.palette
-    head = GuidedHeadConfig(
+    head_config = GuidedHeadConfig(
         classes=tuple(MOVING.classes),
         palette=(background, moving),
         fine_classes=(MOVING.classes[0], *(f"region {number}" for number in others)),
@@ -27,16 +31,40 @@ def network_with_head(config: MovingObjectsConfig) -> MidwayNetwork:
         fine_groups=(0, *(1 for _ in others)),
         hidden_dim=1,
     )
-    start = StartSettings(weights=config.start.weights, revision=config.start.revision, freeze=True)
-    return starting_network(start, head, which="segmentation_head", seed=config.seed)
+
+    net = MidwayNetwork.from_pretrained(config.start.weights, revision=config.start.revision)
+    torch.manual_seed(config.seed)
+    head = GuidedHead(head_config, net.config.feature_info)
+    nn.init.zeros_(head.classifier.output.weight)
+    net.set_head(head)
+    return net
 
 
 class RegionNetwork(TaskNetwork):
-    """Computes the losses of a head on cached features."""
+    """Computes the losses of the head of `network_with_head` on cached features, and trains its linear layer."""
 
     def __init__(self, model: MidwayNetwork, settings: RegionSettings) -> None:
         super().__init__(model, "segmentation_head", freeze=True)
         self.settings = settings
+        model.requires_grad_(False)
+        self.classifier.linear.requires_grad_(True)
+
+    @property
+    def classifier(self) -> PatchClassifier:
+        return cast(GuidedHead, self.model.segmentation_head).classifier
+
+    def train(self, mode: bool = True) -> "RegionNetwork":
+        """Keep the head's BatchNorm from gathering statistics; see `scale_features`."""
+        super().train(mode)
+        self.model.eval()
+        return self
+
+    def scale_features(self, mean_square: float) -> None:
+        """Make the head bring features to unit scale, without centring them.
+
+        Their common mean lets the first region spread quickly. With centred features, half of a frame stays marked.
+        """
+        cast(Tensor, self.classifier.norm.running_var).fill_(mean_square)
 
     def regions(self, features: Tensor, size: tuple[int, ...]) -> Tensor:
         """Return each region's share of each cell, (B, K, *size), for features (B, D, h, w)."""
@@ -73,5 +101,4 @@ class MovingObjectsTask(Task):
     network: RegionNetwork
 
     def __init__(self, model: MidwayNetwork, settings: RegionSettings, run_length: RunLength) -> None:
-        set_trainable(model, StartSettings(freeze=True), "segmentation_head")
         super().__init__(RegionNetwork(model, settings), settings.optimization, run_length)

@@ -14,7 +14,7 @@ from midway_hub.media.flow import flow_picture
 from midway_hub.media.outputs import save_picture
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.protocol import Review, Trainable
-from midway_hub.training.experimental.guess_what_moves.cache import CachedFrame
+from midway_hub.training.experimental.guess_what_moves.cache import CELLS, CachedFrame
 from midway_hub.training.experimental.guess_what_moves.loss import moving_cells
 from midway_hub.training.experimental.guess_what_moves.sampling import Sample, evenly_spaced
 from midway_hub.training.experimental.guess_what_moves.task import RegionNetwork
@@ -102,8 +102,9 @@ def describe_collapse(marked: float) -> str | None:
 
 def count_moving(files: Sequence[Path]) -> int:
     """Count the cached frames in which something moves against the camera's motion."""
-    masks = (moving_cells(torch.from_numpy(CachedFrame.load(file).flow)[None]) for file in files)
-    return sum(bool(mask.float().mean() >= MIN_MARKED) for mask in masks)
+    masks = (moving_cells(torch.from_numpy(CachedFrame.load(file).flow)[None])[0] for file in files)
+    inner = slice(CELLS, -CELLS)  # the flow of what leaves the frame is often wrong
+    return sum(bool(mask[inner, inner].float().mean() >= MIN_MARKED) for mask in masks)
 
 
 def panels_of(sample: Sample, frame: CachedFrame) -> list[tuple[str, Image.Image]]:
