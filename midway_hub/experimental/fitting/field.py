@@ -14,7 +14,8 @@ from midway_hub.models.layers.flow import resize_flow, resized, warp
 
 __getattr__ = moved_names(__name__)
 
-NEIGHBOURS = 16  # tracks that a query attends to
+NEIGHBOURS = 10  # tracks that a query attends to
+GROUP_SIZE = 8  # tracks that the search for them rules out at once
 RADIUS = 3.0  # pixels; nearer tracks count about equally
 FAR = 1e9  # squared distance in pixels to a track that is lost
 ROBUST_ITERATIONS = 2
@@ -142,15 +143,25 @@ class TrackField(nn.Module):
 
     def _nearest_tracks(self, points: Tensor, frames: Tensor, excluded: Tensor | None) -> Tensor:
         """Return the indices (B, P, K) of the nearest tracks, preferring those that are visible in a point's frame."""
+        padding = (0, -len(self.tracks) % GROUP_SIZE)
         candidates = self.tracks[:, frames].permute(1, 2, 0)
         positions = candidates[:, :2]
 
         # The squared distances, without the term that is the same for all tracks
-        offsets = positions.square().sum(1, keepdim=True) + FAR * (candidates[:, 2:] == 0)
-        distances = torch.baddbmm(offsets, points, positions, alpha=-2)
+        offsets = F.pad(
+            positions.square().sum(1, keepdim=True) + FAR * (candidates[:, 2:] == 0), padding, value=2 * FAR
+        )
+        distances = torch.baddbmm(offsets, points, F.pad(positions, padding), alpha=-2)
         if excluded is not None:
             distances.scatter_(2, excluded[..., None], 2 * FAR)
-        return distances.topk(min(NEIGHBOURS, len(self.tracks) - 1), largest=False, sorted=False).indices
+
+        # The K nearest tracks are in the K groups with the smallest minima, and `amin` is far faster than `topk`.
+        minima = distances.unflatten(2, (GROUP_SIZE, -1)).amin(2)
+        num_groups = minima.shape[2]
+        groups = minima.topk(min(NEIGHBOURS, num_groups), largest=False, sorted=False).indices
+        members = (groups[..., None] + num_groups * torch.arange(GROUP_SIZE, device=points.device)).flatten(2)
+        nearest = distances.gather(2, members).topk(min(NEIGHBOURS, len(self.tracks) - 1), largest=False, sorted=False)
+        return members.gather(2, nearest.indices)
 
     def _reliability(self) -> Tensor:
         """Return the weight (N, T) of each track in each frame. That of a lost point is small, but is never 0."""

@@ -47,7 +47,7 @@ def estimate_flows(frames: Tensor, estimator: MidwayNetwork | FlowPeer, progress
     Raises:
         ValueError: None of the flow is finite.
     """
-    flows = []
+    flows: list[Tensor] = []
     for first, second in pairwise(frames.split(1)):
         progress("estimating flow", len(flows), len(frames) - 1)
         directions = [_reduced_flow(estimator, first, second), _reduced_flow(estimator, second, first)]

@@ -160,7 +160,7 @@ def fit_frames(
     write_video(
         folder / PREVIEW,
         draw_tracks(frames, tracks, f"step {fit.step}", DEFAULT_LOOK),
-        fps=record["fps"],
+        fps=about["fps"],
         shown_at=times,
         progress=lambda done: progress("drawing the preview", done, len(frames)),
     )

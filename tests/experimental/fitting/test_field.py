@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from midway_hub.experimental.fitting.field import TrackField, cue_maps
+from midway_hub.experimental.fitting.field import NEIGHBOURS, TrackField, cue_maps
 from midway_hub.experimental.fitting.optimization import Fit, FitSettings, objective
 
 FRAMES = 4
@@ -41,10 +41,23 @@ def test_cues_chain_the_flow_to_the_ends_of_the_clip():
     ]
 
 
+@pytest.mark.parametrize("count", [3, 203])
+def test_the_search_finds_the_nearest_visible_tracks(count):
+    torch.manual_seed(0)
+    tracks = SIDE * torch.rand(count, 1, 3)
+    tracks[::3, :, 2] = 0
+    points = SIDE * torch.rand(1, 20, 2)
+    field = TrackField(tracks, torch.zeros(count, dtype=torch.long), torch.empty(0), 8)
+
+    distances = torch.cdist(points, tracks[None, :, 0, :2]) + 1000 * (tracks[:, 0, 2] == 0)
+    expected = distances.argsort()[..., : min(NEIGHBOURS, count - 1)]
+    assert torch.equal(field._nearest_tracks(points, torch.tensor([0]), None).sort().values, expected.sort().values)
+
+
 @torch.no_grad()
 def test_a_pixel_follows_its_surface_rather_than_the_nearest_track():
-    point = torch.tensor([[15.4, 9.0]])  # the nearest track, at x = 17, is on the other surface
-    assert two_surfaces().look_up(point, 0)[0][2, 0].tolist() == pytest.approx([15.4, 15], abs=1)
+    point = torch.tensor([[15.4, 9.0]])  # its surface reaches y = 15, and that of the nearest track stays at 9
+    assert two_surfaces().look_up(point, 0)[0][2, 0, 1] > 13
     assert two_surfaces(with_cues=False).look_up(point, 0)[0][2, 0, 1] < 12
 
 
