@@ -150,13 +150,34 @@ PY
   keep nano.png
 }
 
+# Single frames of the sample clip, marked by a head that has learned from that clip.
+draw_moving() {
+  clip=$(python -c 'import midway_hub as mh; print(mh.sample_clip())')
+  midway-hub train segment-motion guess_what_moves "data.path=$clip" data.max_frames=50 -o run
+  python - <<'PY'
+import midway_hub as mh
+from midway_hub.media.drawing import stacked, strip
+from midway_hub.visualization.labels import overlay_moving
+
+with mh.open_video(mh.sample_clip()) as video:
+    numbers = (40, 100, 123, 200)
+    frames = video.get_frames(numbers)
+panels = [
+    (f"frame {number}", overlay_moving(frame, mh.segment(frame, model="run/export").mask("moving")))
+    for number, frame in zip(numbers, frames)
+]
+stacked([strip(panels[:2]), strip(panels[2:])]).save("moving.png")
+PY
+  keep moving.png
+}
+
 # The README's animation: segmentation, flow and tracks side by side.
 draw_first() {
   midway-hub demo --frames 2 -o demo
   cp demo/overview.gif "$here/first.gif"
 }
 
-[ $# -gt 0 ] || set -- first flow segmentation tracks field objects correspondence pca latents
+[ $# -gt 0 ] || set -- first flow segmentation tracks field objects correspondence pca latents moving
 for name in "$@"; do
   "draw_$name"
 done

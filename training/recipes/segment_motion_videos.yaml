@@ -1,4 +1,5 @@
 # What moves in your own videos, from the small segmenter that comes with the package. Needs data.path: a folder of videos.
+# It is experimental: for real footage, use the recipe guess_what_moves.
 # A larger encoder sees more: start.weights=midway_vits_bdd100k (or timm:vit_small_patch8_224.dino, ...) with
 # task.decoder.layers=[5,7,9,11], on a GPU.
 kind: segment_motion
