@@ -186,13 +186,14 @@ def pretrain_and_resume():
     torch.testing.assert_close(load_file(last / "network.safetensors"), expected, rtol=0, atol=0)
 
 
-def nano():
+def nano(recipe="nano", overrides="method.shift_only_steps=1"):
     """A whole run from random weights, with its cache of frames, its validation and its report."""
     with open_video(sample_clip()) as video:
         write_video("street.mp4", video.get_frames(range(138, 186))[:, ::4, ::4], fps=5)
-    short = "steps=2 method.shift_only_steps=1 data.visits_per_step=2"
-    run(training_commands, f"pretrain nano {ENGINE} {short} data.path=street.mp4 --run-dir nano")
-    assert Path("nano/held_out_after.png").is_file()
+    short = f"steps=2 data.visits_per_step=2 {overrides}"
+    run(training_commands, f"pretrain {recipe} {ENGINE} {short} data.path=street.mp4 --run-dir runs/{recipe}")
+    assert not json.loads(Path(f"runs/{recipe}/run.json").read_text())["incidents"]
+    assert Path(f"runs/{recipe}/held_out_after.png").is_file() == (recipe in ("nano", "nano/midway", "nano/cmp"))
 
 
 def finetune(task, recipe):
@@ -253,6 +254,7 @@ SCENARIOS = {
     "finetune flow": partial(finetune, "flow", "small/flow"),
     "finetune segmentation": partial(finetune, "segmentation", "segmentation_synthetic_small"),
 }
+SLOW_SCENARIOS = {f"nano/{name}": partial(nano, f"nano/{name}", "") for name in METHODS}  # run only by name
 SEEN = None  # what the simulated device has recorded
 
 
@@ -277,7 +279,7 @@ def main(work, *names):
             SEEN.faults.clear()
             SEEN.ops.clear()
             try:
-                result = {"waits": SCENARIOS[name](), "error": None}
+                result = {"waits": (SCENARIOS | SLOW_SCENARIOS)[name](), "error": None}
             except Exception:
                 result = {"waits": None, "error": traceback.format_exc()}
             results[name] = {**result, "refused": list(SEEN.faults), "operations": [*map(str, SEEN.ops)]}

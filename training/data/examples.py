@@ -7,6 +7,7 @@ import numpy as np
 from torch import Tensor
 
 from midway_hub.training.data.clip import Clip, ClipSource, SampleError, order_of
+from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.needs import Needs
 from midway_hub.training.data.shots import shows_motion
 from midway_hub.training.data.views import apply_views, draw_views, normalise_views
@@ -33,8 +34,12 @@ class MovingPairs:
         return self._source.fingerprint()
 
 
-def example_batches(source: ClipSource, needs: Needs, count: int) -> Iterator[dict[str, Tensor]]:
+def example_batches(
+    source: ClipSource, needs: Needs, count: int, flow: FlowAsked | None = None
+) -> Iterator[dict[str, Tensor]]:
     """Yield up to `count` normalised batches of one clip each, spread over a source and the same in every call.
+
+    With `flow`, they also contain the flow of their views.
 
     Raises:
         SampleError: None of the sampled items can provide a clip.
@@ -50,7 +55,8 @@ def example_batches(source: ClipSource, needs: Needs, count: int) -> Iterator[di
             continue
         for clip in clips:
             height, width = clip.first.shape[:2]
-            views = apply_views(clip, draw_views(needs, (height, width), generator))
+            draw = draw_views(needs, (height, width), generator)
+            views = apply_views(clip, draw) | ({} if flow is None else flow.of_clip(clip, draw))
             yield normalise_views({name: values[None] for name, values in views.items()})
     if len(errors) == len(indices):
         raise errors[0]

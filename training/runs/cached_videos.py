@@ -21,6 +21,7 @@ from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features
 from midway_hub.training.data.clip import ClipSource
 from midway_hub.training.data.dataset import Quarantine, Rejection, TooManyRejectedError
+from midway_hub.training.data.flow_provider.providers import FILES, WORLD
 from midway_hub.training.data.footage import (
     MIN_FRAMES_PER_VIDEO,
     STILL,
@@ -29,6 +30,7 @@ from midway_hub.training.data.footage import (
     footage_of_earlier_release,
 )
 from midway_hub.training.data.packs.forecast import check_room, free_bytes
+from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.shots import Scan, scan_frames
 from midway_hub.training.data.sources.decoded import (
     DecodedFrame,
@@ -53,6 +55,7 @@ logger = logging.getLogger("midway_hub")
 
 FEATURES = "features"  # subfolder of the run directory; if it is deleted, a resumed run computes it again
 DECODED = "frames"  # the same for `frame_cache`
+FLOW_CACHE = "flow_cache"  # the same for `frame_cache.flow`
 MIN_FRAMES = 150  # with `frame_cache`, including those that are held out; half a minute at its default rate
 SCANNED_SIDE = 128  # pixels of the short side at which frames are scanned, if they are not cached
 SAMPLED_FRAMES = 64  # that `cache_sample` caches
@@ -221,6 +224,15 @@ def decoded_sources(
     return training, _held_out(held_out, footage) if len(held_out) else None
 
 
+def with_flow_cache(config: RunConfig, run_dir: Path | None) -> DataSettings:
+    """Return the `data` section, with a flow cache in the run directory if `frame_cache.flow` asks for one."""
+    flow = config.data.flow
+    is_wanted = config.frame_cache is not None and config.frame_cache.flow
+    if not is_wanted or run_dir is None or flow.cache is not None or flow.provider in (WORLD, FILES):
+        return config.data
+    return config.data.model_copy(update={"flow": flow.model_copy(update={"cache": run_dir / FLOW_CACHE})})
+
+
 @contextmanager
 def _counting(step: str, total: int) -> Iterator[Callable[[int], None]]:
     """Yield a function that adds frames to the progress in the log."""
@@ -249,7 +261,7 @@ def _cache_section(config: RunConfig) -> str:
 def _make_chooser(config: RunConfig, videos: Recordings, **changes: Any) -> FootageChooser:
     section = _cache_section(config)
     options: dict[str, Any] = {"held_out": config.validation.held_out, "fps_key": f"{section}.fps"}
-    options |= getattr(config, section).model_dump(exclude={"short_side"}) | changes
+    options |= getattr(config, section).model_dump(exclude={"short_side", "flow"}) | changes
     return FootageChooser(
         videos.paths, videos.open, config.data.gap, frames=config.needs.frames, cuts=videos.breaks(), **options
     )

@@ -48,6 +48,7 @@ from midway_hub.training.runs.cached_videos import (
     cache_videos,
     decoded_sources,
     held_out_features,
+    with_flow_cache,
 )
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
@@ -158,6 +159,10 @@ class Pretraining(TrainingRun[RunConfig]):
 
         if parts.held_out is None and not 0 < config.validation.every_steps <= self.plan.run_length.steps:
             return None
+        if config.method.name == "cmp" and parts.held_out is not None:
+            from midway_hub.training.runs.cmp_validation import CmpValidation  # which imports the baselines
+
+            return CmpValidation(config, parts.method, self.directory, parts.held_out)
         return Validation(config, parts.method, self.directory, parts.held_out)
 
     def _choose_held_out(self) -> dict[str, int]:
@@ -435,7 +440,7 @@ def build_parts(
 
     # The run's own data get the visits of a step that are not replayed
     new_visits = plan.run_length.visits_per_step - plan.replayed_visits
-    new_batches = build_batches(source, config.data, new_visits, config.seed)
+    new_batches = build_batches(source, with_flow_cache(config, directory), new_visits, config.seed)
     if not plan.replayed_visits:
         return Parts(plan=plan, method=method, batches=new_batches, begun=begun, held_out=held_out)
 

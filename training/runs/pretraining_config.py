@@ -57,6 +57,9 @@ class FrameCacheSettings(Settings):
     max_frames: int | None = Field(12_000, ge=32)
     """Frames to cache at most, from all over the videos. One takes 90 kB of disk at 128 pixels."""
 
+    flow: bool = False
+    """Keep the flow that the method needs in the run directory, unless `data.flow.cache` names another folder."""
+
 
 class ValidationSettings(Settings):
     """How a run checks that it is learning: by its prediction, feature spread, transfer of motion and linear probe."""

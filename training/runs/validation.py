@@ -130,11 +130,11 @@ class Validation:
             warmup_steps = max(warmup_steps, self._config.method.shift_only_steps)
         warmed_up = step >= max(WARMUP_MULTIPLE * warmup_steps, self._config.validation.every_steps, 1)
 
+        warnings = find_failures(metrics, initial, warmed_up=warmed_up)
+        if not self._method.can_collapse:  # its spread may fall while its features improve
+            warnings.pop("collapse", None)
         description, _ = self._pairs
-        return Review(
-            summary=f"on {description}: {describe_learning(metrics, initial)}",
-            warnings=find_failures(metrics, initial, warmed_up=warmed_up),
-        )
+        return Review(summary=f"on {description}: {describe_learning(metrics, initial)}", warnings=warnings)
 
     def initial_metrics(self) -> dict[str, float]:
         """Return the metrics before training, as far as they were recorded."""
@@ -163,13 +163,17 @@ class Validation:
             ]
         return torch.cat([batch[FRAMES][:, 0] for batch in batches[:: max(1, len(batches) // count)][:count]])
 
+    @property
+    def _num_pairs(self) -> int:
+        run_length = self._method.run_length
+        return min(ENCODED_PAIRS, max(2, run_length.steps * run_length.batch_size))  # a trial stays quick
+
     @cached_property
     def _pairs(self) -> tuple[str, list[dict[str, Tensor]]]:
         """A description of the held-out pairs, and their batches."""
         config = self._config
-        run_length = self._method.run_length
         needs = _frame_needs(config)
-        count = min(ENCODED_PAIRS, max(2, run_length.steps * run_length.batch_size))  # a trial stays quick
+        count = self._num_pairs
 
         if self._footage is not None:
             source = self._footage.source if self._with_still() else MovingPairs(self._footage.source)

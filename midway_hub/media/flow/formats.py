@@ -57,7 +57,9 @@ class FlowField:
 
     def with_unknown(self, value: float) -> np.ndarray:
         """Return the flow, (H, W, 2) float32, with `value` where it is not known."""
-        return np.where(self.valid[..., None], self.flow, np.float32(value))
+        flow = self.flow.astype(np.float32)
+        flow[~self.valid.astype(bool)] = value
+        return flow
 
 
 # Whether a file can hold what its header announces, found out before memory is asked for.
