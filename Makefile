@@ -3,7 +3,7 @@ PYTHON ?= python3
 # One process per core, as far as the memory allows (tests/conftest.py); JOBS=2 sets their number. Reordering by the
 # number of tests would put the longest files last, where the other processes wait.
 JOBS ?= auto
-PYTEST_ARGS ?= -q -n $(JOBS) --dist loadfile --no-loadscope-reorder
+PYTEST_ARGS ?= -q -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 20
 # Where a test asks for more threads, they must not spin while another process has their core.
 THREADS := OMP_NUM_THREADS=1 OMP_WAIT_POLICY=PASSIVE
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.

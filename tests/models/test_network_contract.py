@@ -20,7 +20,7 @@ from midway_hub.models.storage.convert import convert_checkpoint
 pytestmark = [pytest.mark.whole, pytest.mark.filterwarnings("ignore:Training the encoder")]
 
 
-@pytest.fixture(scope="module", params=["midway_dinov2_v2", "midway_dino_s16", "midway_pico_flow_v2", "midway_vits"])
+@pytest.fixture(scope="module", params=["midway_dinov2_v3", "midway_dino_s16", "midway_pico_flow_v3", "midway_vits"])
 def name(request, tmp_path_factory):
     """A registry name; for the authors' checkpoint, the folder of a converted stand-in."""
     if request.param != "midway_vits":
