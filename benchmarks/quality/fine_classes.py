@@ -72,17 +72,19 @@ class SharedClassMeter:
 
 
 def open_test_sets(root: Path) -> dict[str, tuple[list[Path], SharedClasses]]:
-    """Return the images and the scored classes of each test set."""
+    """Return the images and the scored classes of each test set. One that lacks either is left out."""
     names = list(coco_panoptic.CLASSES)
     trained = {row["name"] for manifest in ("coco133", "coco133_things") for row in read_manifest(manifest)}
     coco = [path for split in ("train", "val") for path in sorted(root.glob(f"coco/{split}/images/*"))]
-    with (root / "ade20k/shared_classes.tsv").open(encoding="utf-8") as file:
-        rows = list(csv.DictReader(file, delimiter="\t"))
+    table = root / "ade20k/shared_classes.tsv"
+    rows = (
+        list(csv.DictReader(table.read_text(encoding="utf-8").splitlines(), delimiter="\t")) if table.is_file() else []
+    )
 
     def numbers(text: str) -> list[int]:
         return [int(number) for number in text.split(",")]
 
-    return {
+    test_sets = {
         "COCO": (
             [path for path in coco if path.stem not in trained],
             [(values, [label]) for label, (_, values) in enumerate(coco_panoptic.CLASSES.values())],
@@ -96,6 +98,9 @@ def open_test_sets(root: Path) -> dict[str, tuple[list[Path], SharedClasses]]:
             [(values, [*map(names.index, text.split())]) for values, text in CAMVID_CLASSES.items()],
         ),
     }
+    if missing := [name for name, parts in test_sets.items() if not all(parts)]:
+        print(f"left out, because {root} lacks their images or table of classes: {', '.join(missing)}")
+    return {name: parts for name, parts in test_sets.items() if name not in missing}
 
 
 @torch.no_grad()
