@@ -212,6 +212,7 @@ COMMANDS = {
     "track": "track frames/clip --grid 2 -o out/track.mp4 -m midway_pico_flow",
     "propagate": "propagate frames/clip --mask mask.png --end 2 --size 32 -o out/objects.mp4 -m midway_pico",
     "segment-motion": "segment-motion frames/clip --end 2 --size 32 -o out/moving -m midway_pico",
+    "fit-video": "fit-video frames/clip --frames 3 --size 32 --steps 2 -o out/fitted",
     "pca": "pca frames/clip/0.png -o out/pca.png --size 32 -m midway_pico",
     "perturb": f"perturb {PAIR} --at 20,20 --size 32 --draws 2 -o out/perturb.png -m midway_pico",
     "audit": "audit ./tiny --quick --scenes 40 --size 32 -o out/audit",
