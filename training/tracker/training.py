@@ -81,7 +81,7 @@ def train_tracker(
     }
     request = {"settings": asdict(settings), "data": materials.fingerprint(), IDENTITY: identity}
     if not (out / RECORD).exists():
-        refuse_existing([out / STATE, out / WEIGHTS])
+        refuse_existing([out / STATE])  # existing weights are never replaced
     claim(out / RECORD, request, error=ConfigurationChangedError, advice="restore them, or choose another --out")
     if (out / WEIGHTS).is_file():
         return out / WEIGHTS
