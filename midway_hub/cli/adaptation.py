@@ -107,7 +107,7 @@ def fit_video(
     Examples:
       midway-hub fit-video clip.mp4 -o fitted
       midway-hub track clip.mp4 --from fitted --points '120,80;300,95@30'
-      midway-hub track clip.mp4 --from fitted --grid 300 --tracks dense.npz
+      midway-hub track clip.mp4 --from fitted --grid 200 --tracks dense.npz
     """
     from midway_hub.experimental import fitting
     from midway_hub.experimental.fitting.fitted import RECORD

@@ -244,7 +244,7 @@ def write_label_image(
     if Path(out) not in keep:
         save_picture(LabelPainter(look).draw(result.frame, labels, classes), Path(out))
     if labels_out is not None and Path(labels_out) not in keep:
-        save_picture(classes.label_map(labels), Path(labels_out))
+        save_label_map(classes.label_map(labels), Path(labels_out))
     return {
         "out": str(out),
         "labels": _optional_path(labels_out),
