@@ -44,6 +44,7 @@ SHORTENED = {
     "midway-hub motion": ["--size", "112"],
     "midway-hub trajectories": ["--size", "112"],
     "midway-hub demo": ["--frames", "2"],
+    "midway-hub train": ["steps=2", "data.size=[56,98]"],
     "python -m midway_hub.training pretrain": TWO_STEPS,
     "python -m midway_hub.training flow": TWO_STEPS,
     "python -m midway_hub.training segmentation": TWO_STEPS,

@@ -35,10 +35,10 @@ from midway_hub.media.files import fitting, no_empty_folder, read_json
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.processing.validation import need_finite
 from midway_hub.training.data.clip import Clip, SampleError, choose_in_shots, make_clips, no_clip_error
+from midway_hub.training.data.contrast import needs_stretch, warn_of_narrow_range
 from midway_hub.training.data.needs import PAIR, Frames, Needs
 from midway_hub.training.data.packs.forecast import HEADERS, Forecast, check_room, free_bytes, read_headers
 from midway_hub.training.data.packs.layout import PackSettings, frames_to_keep
-from midway_hub.training.data.sources.contrast import needs_stretch, warn_of_narrow_range
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.data.views import apply_views, draw_views
 

@@ -7,11 +7,11 @@ import numpy as np
 
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.training.data.clip import TIME_TOLERANCE, find_pair_ranges, no_clip_error
+from midway_hub.training.data.contrast import needs_stretch
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.packs.layout import PackSettings, frames_to_keep
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.shots import Scan
-from midway_hub.training.data.sources.contrast import needs_stretch
 
 MIN_FRAMES_PER_VIDEO = 32  # if the limit leaves fewer, some videos are left out instead
 MAX_HELD_OUT_VIDEOS = 32  # that `choose_held_out` opens, unless they are very short

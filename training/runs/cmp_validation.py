@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import torch
@@ -18,9 +18,11 @@ from midway_hub.training.data.examples import MovingPairs, example_batches
 from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.engine.protocol import Review, Trainable
 from midway_hub.training.engine.step import preserved
-from midway_hub.training.methods.baselines.cmp import CmpNetwork, expected_flow
 from midway_hub.training.report.guided_flow import GuidedFlow, draw_guided_flow
 from midway_hub.training.runs.validation import DRAWN_PAIRS, Validation
+
+if TYPE_CHECKING:
+    from midway_hub.training.methods.baselines.cmp import CmpNetwork
 
 NETWORK_ERROR = "guided_flow/network/error"
 NEAREST_ERROR = "guided_flow/nearest_guide/error"
@@ -56,24 +58,23 @@ class CmpValidation(Validation):
         return Review(summary=f"{review.summary}; {errors}", warnings=review.warnings)
 
     def _predict(self) -> Iterator[GuidedFlow]:
-        network = cast(CmpNetwork, self._method.network)
+        network = cast("CmpNetwork", self._method.network)
         device = network.embed.weight.device
         for image, flow, valid, guides in self._examples:
-            with torch.no_grad():
-                logits = network.logits(image.to(device), flow.to(device), guides.to(device))
+            predicted = network.predict(image.to(device), flow.to(device), guides.to(device))
             yield GuidedFlow(
                 image=image[0],
                 guides=guides[0],
                 valid=valid[0],
                 target=flow[0],
-                predicted=expected_flow(logits, network.settings.largest_flow)[0].cpu(),
+                predicted=predicted[0].cpu(),
                 nearest=nearest_guide_flow(flow[0], guides[0]),
             )
 
     @cached_property
     def _examples(self) -> list[tuple[Tensor, Tensor, Tensor, Tensor]]:
         """Held-out images that have a guide, with their flow, its validity and the guides, in batches of one."""
-        network = cast(CmpNetwork, self._method.network)
+        network = cast("CmpNetwork", self._method.network)
         needs = self._config.needs
         provider = FlowAsked.by(needs, self._config.data.flow, network.embed.weight.device)
         if self._footage is None:

@@ -50,6 +50,7 @@ from midway_hub.training.runs.cached_videos import (
     held_out_features,
     with_flow_cache,
 )
+from midway_hub.training.runs.cmp_validation import CmpValidation
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
 from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score, ScoreMonitor
@@ -160,8 +161,6 @@ class Pretraining(TrainingRun[RunConfig]):
         if parts.held_out is None and not 0 < config.validation.every_steps <= self.plan.run_length.steps:
             return None
         if config.method.name == "cmp" and parts.held_out is not None:
-            from midway_hub.training.runs.cmp_validation import CmpValidation  # which imports the baselines
-
             return CmpValidation(config, parts.method, self.directory, parts.held_out)
         return Validation(config, parts.method, self.directory, parts.held_out)
 

@@ -21,8 +21,8 @@ import numpy as np
 
 from midway_hub.media.files import read_at
 from midway_hub.media.video import FrameReader
+from midway_hub.training.data.contrast import needs_stretch
 from midway_hub.training.data.packs import layout
-from midway_hub.training.data.sources.contrast import needs_stretch
 
 _TAR_BLOCK = tarfile.BLOCKSIZE  # bytes
 _TIME_BASE = Fraction(1, 90000)  # seconds per MP4 timestamp unit

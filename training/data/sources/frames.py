@@ -20,9 +20,9 @@ from midway_hub.training.data.clip import (
     find_pair_ranges,
     no_clip_error,
 )
+from midway_hub.training.data.contrast import DEEP_FORMATS, is_flat, warn_of_narrow_range
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings, TimeUnit
-from midway_hub.training.data.sources.contrast import DEEP_FORMATS, is_flat, warn_of_narrow_range
 from midway_hub.training.data.sources.videos import find_files, hash_files
 
 logger = logging.getLogger("midway_hub")

@@ -14,9 +14,9 @@ from midway_hub.media.finding import count_endings
 from midway_hub.media.sources import Source, find_sources
 from midway_hub.media.video import VideoError, available_readers, open_video
 from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
+from midway_hub.training.data.contrast import DEEP_FORMATS, STRETCH_ADVICE, is_flat, warn_of_narrow_range
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings
-from midway_hub.training.data.sources.contrast import DEEP_FORMATS, STRETCH_ADVICE, is_flat, warn_of_narrow_range
 
 logger = logging.getLogger("midway_hub")
 

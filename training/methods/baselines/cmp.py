@@ -361,6 +361,11 @@ class CmpNetwork(nn.Module):
         return _resize(at_least_float32(logits), size).unflatten(1, (2, self.settings.bins))
 
     @torch.no_grad()
+    def predict(self, image: Tensor, flow: Tensor, guides: Tensor) -> Tensor:
+        """Spread the flow of the guides to every pixel, (B, 2, H, W). The arguments are those of `logits`."""
+        return expected_flow(self.logits(image, flow, guides), self.settings.largest_flow)
+
+    @torch.no_grad()
     def sample_guides(self, flow: Tensor, valid: Tensor) -> Tensor:
         """Sample guide masks (B, H, W) on the CPU, with seeds from torch's global generator."""
         settings = self.settings
