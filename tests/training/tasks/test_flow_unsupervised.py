@@ -186,7 +186,7 @@ def test_unsupervised_run_on_videos(tmp_path):
     logged = {key for line in lines for key in line}
     assert any("photometric" in key for key in logged)
     assert any("self_supervision" in key for key in logged)
-    assert not any("epe" in key for key in logged)
+    assert not any("epe" in key for key in logged if not key.startswith("evaluation/"))  # which has ground truth
     assert list((tmp_path / "run" / "samples").iterdir())
 
 
