@@ -1,7 +1,7 @@
 # The head is small, and each frame has one global and one local view, in nano's colours. The teacher follows faster.
 base: nano/base
 description: DINO at the size of nano
-steps: 7000
+steps: 6000
 method:
   name: dino
   optimizer: muon

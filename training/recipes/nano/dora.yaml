@@ -1,7 +1,7 @@
 # Clips have two frames and two objects. The head is small, and the views are small and have nano's colours.
 base: nano/base
 description: DoRA at the size of nano
-steps: 6000
+steps: 5000
 method:
   name: dora
   optimizer: muon

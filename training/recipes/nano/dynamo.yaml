@@ -1,7 +1,7 @@
 # The DINO loss is that of nano/dino. The dynamics are narrow and shallow, and their latents are a bottleneck.
 base: nano/base
 description: DynaMo with DINO's loss at the size of nano
-steps: 4500
+steps: 4000
 method:
   name: dynamo
   optimizer: muon

@@ -2,7 +2,7 @@
 # average's mean patch token, so that the loss reaches all patches.
 base: nano/base
 description: DynaMo on windows at the size of nano
-steps: 6000
+steps: 7000
 method:
   name: dynamo_window
   optimizer: muon

@@ -1,7 +1,7 @@
 # The heads and the crops are small, and the loss is taken at every fourth pixel. DIS replaces RAFT.
 base: nano/base
 description: FlowE at the size of nano
-steps: 2500
+steps: 3000
 method:
   name: flowe
   optimizer: muon

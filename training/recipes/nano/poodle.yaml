@@ -2,7 +2,7 @@
 # RAFT.
 base: nano/base
 description: PooDLe at the size of nano
-steps: 2200
+steps: 2500
 method:
   name: poodle
   optimizer: muon

@@ -2,7 +2,7 @@
 # KoLeo and no layer-wise decay, the teacher is sharper, and the layer scale is 1: at 1e-5, the blocks stay off.
 base: nano/base
 description: T-CoRe at the size of nano
-steps: 4000
+steps: 3500
 method:
   name: tcore
   optimizer: muon
