@@ -95,7 +95,9 @@ def upright_pixels(image: Image.Image, name: str, *, background: int = BACKGROUN
     if image.mode in ("I", "F"):
         return np.array(decoded)
     try:
-        if decoded.mode in ("RGBA", "LA", "PA") or (decoded.mode == "P" and "transparency" in decoded.info):
+        if decoded.mode in ("RGBa", "La"):  # premultiplied
+            decoded = decoded.convert(decoded.mode.upper())
+        if decoded.mode in ("RGBA", "LA", "PA", "P"):  # a palette may have alpha values of its own
             decoded = decoded.convert("RGBA")
             least_alpha, most_alpha = decoded.getchannel("A").getextrema()
             if least_alpha != most_alpha:

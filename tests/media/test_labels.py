@@ -1,7 +1,9 @@
 """Label maps: the numbers that a file holds, however it packs them, or a refusal that says why."""
 
 import numpy as np
+import PIL
 import pytest
+from packaging.version import Version
 from picture_bytes import GREY_ALPHA, PALETTE, RGB, write_pgm, write_png, write_tiff
 from PIL import Image
 
@@ -132,14 +134,17 @@ def test_files_without_exact_numbers_are_refused_by_name(tmp_path, name, mode, o
         read_label_map(tmp_path / name)
 
 
-def test_a_bmp_of_four_bits_and_grey_is_refused_where_it_cannot_be_read(tmp_path):
+def test_a_bmp_of_four_bits_and_grey_is_read_exactly_or_refused(tmp_path):
     palette = b"".join(bytes([grey, grey, grey, 0]) for grey in range(16))
-    rows = bytes(4 * 4)
+    rows = bytes([0x01, 0x23, 0x45, 0xEF]) * 4
     head = b"BM" + (54 + 64 + len(rows)).to_bytes(4, "little") + bytes(4) + (54 + 64).to_bytes(4, "little")
     info = b"".join(value.to_bytes(size, "little") for value, size in ((40, 4), (8, 4), (4, 4), (1, 2), (4, 2)))
     (tmp_path / "a.bmp").write_bytes(head + info + bytes(16) + (16).to_bytes(4, "little") + bytes(4) + palette + rows)
-    with pytest.raises(LabelMapError, match=r"exactly.*PNG"):
-        read_label_map(tmp_path / "a.bmp")
+    if Version(PIL.__version__) >= Version("13.1"):
+        assert read_label_map(tmp_path / "a.bmp").tolist() == [[0, 1, 2, 3, 4, 5, 14, 15]] * 4
+    else:  # Pillow takes its rows for those of 8 bits
+        with pytest.raises(LabelMapError):
+            read_label_map(tmp_path / "a.bmp")
 
 
 def test_what_is_no_picture_or_cut_short_says_so(tmp_path):

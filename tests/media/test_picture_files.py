@@ -12,7 +12,7 @@ import pytest
 from picture_bytes import GREY, GREY_ALPHA, PALETTE, RGB, RGB_ALPHA, write_pgm, write_png, write_tiff
 from PIL import Image, ImageCms
 
-from midway_hub.media.picture_files import read_picture, upright_size
+from midway_hub.media.picture_files import read_picture, upright_pixels, upright_size
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.processing import load_frame
 from midway_hub.training.data.flow.files import read_frame, read_mask
@@ -127,9 +127,12 @@ def test_a_colour_profile_changes_nothing(tmp_path, suffix):
     np.testing.assert_array_equal(read_picture(tmp_path / f"icc.{suffix}"), read_picture(tmp_path / f"plain.{suffix}"))
 
 
-def test_colours_that_have_no_way_to_rgb_are_named():
-    with pytest.raises(ValueError, match="mode La"):
-        load_frame(Image.new("La", (6, 4)))
+@pytest.mark.parametrize("mode", ["La", "RGBa", "P"])
+def test_premultiplied_alpha_and_that_of_a_palette_are_composited(mode):
+    image = Image.new("RGBA", (6, 4), (200, 200, 200, 255))
+    image.putpixel((0, 0), (200, 200, 200, 0))
+    converted = image.convert("LA").convert(mode) if mode == "La" else image.convert(mode)
+    assert upright_pixels(converted, "frame")[0, :2].tolist() == [[128] * 3, [200] * 3]
 
 
 # -- data sets ---------------------------------------------------------------------------------------------------------

@@ -100,7 +100,7 @@ def test_three_classes(read, masks, text, caplog):
     "masks",
     [
         [blurred(COLOURS[BANDS], 2)],
-        [blurred(COLOURS[BANDS], 2).quantize()],
+        [blurred(COLOURS[BANDS], 2).quantize(method=Image.Quantize.MEDIANCUT)],
         [indexed(BANDS), indexed(ORDER[BANDS], COLOURS[ORDER])],
     ],
 )

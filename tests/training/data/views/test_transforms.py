@@ -142,7 +142,7 @@ def test_plain_view_is_resized_flipped_crop(pairs):
     plain |= {name: {"blur": 0, "solarize": 0} for name in ("global_1", "global_2", "local")}
     pair, draw = pairs[0], draws_for(pairs, ViewSettings(**SMALL.model_dump() | plain))[0]
     top, left, height, width = draw.groups["globals"].boxes[0]
-    crop = Image.fromarray(pair.first).crop((left, top, left + width, top + height))
+    crop = Image.fromarray(pair.first).crop(tuple(map(int, (left, top, left + width, top + height))))
     expected = np.asarray(crop.resize((48, 48), Image.Resampling.BICUBIC)).astype(int)[:, ::-1]
     ours = apply_views(pair, draw)["globals"][0].permute(1, 2, 0).numpy()
     assert np.abs(ours - expected).max() <= 1
