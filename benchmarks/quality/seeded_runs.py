@@ -7,11 +7,9 @@ import os
 import statistics
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from threading import Lock
-from typing import Any
 
 from rich.table import Table
 
@@ -62,12 +60,6 @@ def train_once(run_dir: Path, arguments: Sequence[str]) -> None:
             stderr=log,
             check=True,
         )
-
-
-def train_all(train: Callable[..., Any], runs: Iterable[tuple[Any, ...]], jobs: int) -> None:
-    """Call `train` with every run's arguments, so many at a time."""
-    with ThreadPoolExecutor(jobs) as pool:
-        list(pool.map(lambda run: train(*run), runs))
 
 
 def folder(out: Path, name: str, seed: int) -> Path:

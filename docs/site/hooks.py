@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = (
     *("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "docs/*.md", "docs/pictures/*"),
     *("examples/README.md", "examples/*.ipynb"),
-    *("model_cards/**/*.md", "benchmarks/subsets.md", "benchmarks/results/machines/*.md"),
+    *("model_cards/**/*.md", "benchmarks/subsets.md"),
 )
 REFERENCE = {
     "Tasks": (

@@ -297,7 +297,7 @@ def motion(
 
     Examples:
       midway-hub motion clip.mp4 -m midway_dinov2_v3
-      midway-hub motion a.png b.png -o motion.npz
+      midway-hub motion a.png b.png -m midway_dinov2_v3 -o motion.npz
     """
     from midway_hub.inference import extract_motion
     from midway_hub.inference.jobs.arrays import outputs_of

@@ -81,3 +81,14 @@ def test_files_of_the_repository_that_are_named_exist(page):
     for line in command_lines_of(page):
         for name in re.findall(r"(?<![\w/])(?:benchmarks|docs|midway_hub|tests|training)/[\w/]+\.\w+", line):
             assert (ROOT / name).exists(), name
+
+
+def test_every_benchmark_is_cited_or_used():
+    scripts = {path: path.read_text(encoding="utf-8") for path in ROOT.glob("benchmarks/*/*.py")}
+    citing = [*TEXTS, ROOT / "Makefile", ROOT / "benchmarks/gpu_day.sh", ROOT / "midway_hub/inference/reliability.py"]
+    cited = "\n".join(path.read_text(encoding="utf-8") for path in citing)
+    for path in scripts:
+        siblings = "\n".join(code for other, code in scripts.items() if other.parent == path.parent and other != path)
+        name = rf"(?:{path.parent.name}/|`){path.stem}\.py"
+        used = rf'(?m)^\s*(?:from|import) {path.stem}\b|"{path.name}'
+        assert re.search(name, cited) or re.search(used, siblings), path

@@ -1,7 +1,8 @@
 """A real Slurm with the nodes n1 and n2, for `slow` tests: the fixture `slurm`.
 
 It runs in a private network namespace, so jobs cannot download anything. Its GPUs can be requested, but torch sees
-none. CONTRIBUTING.md says what it needs.
+none. It needs root, `SCRIPT`, which is not in the repository, and Debian's packages slurmctld, slurmd, slurm-client,
+munge and iproute2.
 """
 
 import os
@@ -103,7 +104,7 @@ class Job:
 def slurm_folder(tmp_path_factory) -> Iterator[Path]:
     """Start the cluster for the tests of a file, and return its folder."""
     if not SCRIPT.exists() or not all(map(shutil.which, PROGRAMS)) or os.geteuid() != 0:
-        pytest.skip("needs root, Slurm and the script that starts it; see CONTRIBUTING.md")
+        pytest.skip("needs root, Slurm and the script that starts it; see tests/support/slurm.py")
     folder = tmp_path_factory.mktemp("slurm")
     try:
         subprocess.run([SCRIPT, "start", folder], check=True, timeout=120)

@@ -1,5 +1,5 @@
-# A small network on the simplest of scenes, for two CPU cores: what benchmarks/quality/learning.py trains and compares. A scene is
-# one textured plane that moves by up to a quarter of the frame along each axis.
+# A small network on the simplest of scenes, for two CPU cores. A scene is one textured plane that moves by up to a
+# quarter of the frame along each axis.
 description: a small network on small synthetic scenes, minutes on two CPU cores
 steps: 5000
 method:

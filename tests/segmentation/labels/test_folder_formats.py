@@ -1,11 +1,10 @@
 """Every export format gives the same classes and labels, to the library and to training."""
 
+import importlib
 import pickle
-import runpy
 
 import numpy as np
 import pytest
-from locations import ROOT
 from PIL import Image, ImageDraw
 
 from midway_hub.segmentation.examples import read_examples
@@ -13,8 +12,8 @@ from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.tasks.data import SegmentationData
 
 pytest.importorskip("cv2")
-EXPORTS = runpy.run_path(str(ROOT / "benchmarks/quality/label_exports.py"))
-FORMATS = EXPORTS["MASK_FORMATS"] | EXPORTS["POLYGON_FORMATS"]
+exports = importlib.import_module("label_exports")  # which needs OpenCV
+FORMATS = exports.MASK_FORMATS | exports.POLYGON_FORMATS
 CLASSES = ("sky", "road", "traffic sign")
 
 
@@ -30,7 +29,7 @@ def data(tmp_path_factory):
         ImageDraw.Draw(mask).ellipse((5 + 20 * number, 3, 20 + 20 * number, 16), 2)
         labels.append(np.array(mask))
     palette = [(70, 130, 180), (128, 64, 128), (220, 220, 0)]
-    return EXPORTS["LabelledSet"](sorted(folder.iterdir()), labels, CLASSES, palette)
+    return exports.LabelledSet(sorted(folder.iterdir()), labels, CLASSES, palette)
 
 
 @pytest.mark.parametrize("name", FORMATS)
@@ -44,14 +43,14 @@ def test_same_labels(tmp_path, data, name, caplog):
     ids = np.arange(256)
     ids[:3] = [CLASSES.index(each) for each in examples.classes]
     for index, expected in enumerate(data.labels):
-        assert (ids[examples.labels[index]] == expected).mean() >= (0.99 if name in EXPORTS["POLYGON_FORMATS"] else 1)
+        assert (ids[examples.labels[index]] == expected).mean() >= (0.99 if name in exports.POLYGON_FORMATS else 1)
         np.testing.assert_array_equal(dataset[index].labels, ids[examples.labels[index]])
     assert not [record for record in caplog.records if record.levelname != "INFO"]
 
 
 def test_run_takes_classes_from_export(tmp_path, data):
-    EXPORTS["yolo"](tmp_path / "first", data)
-    EXPORTS["labelme"](tmp_path / "second", data)
+    exports.yolo(tmp_path / "first", data)
+    exports.labelme(tmp_path / "second", data)
     settings = SegmentationData(source="files", dataset="folder", root=tmp_path / "first")
     assert settings.classes()[0] == CLASSES
     held_out = settings.held_out("folder", tmp_path / "second", 2)
@@ -63,6 +62,6 @@ def test_run_takes_classes_from_export(tmp_path, data):
     ("options", "value"), [({"classes": ("cat", "dog")}, "cat"), ({"encoding": "auto", "ignore": [3]}, "ignore")]
 )
 def test_options_that_do_not_fit(tmp_path, data, options, value):
-    EXPORTS["yolo"](tmp_path, data)
+    exports.yolo(tmp_path, data)
     with pytest.raises(ValueError, match=value):
         build_segmentation_dataset("folder", tmp_path, **options)

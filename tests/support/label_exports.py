@@ -1,4 +1,4 @@
-"""Writes labelled images as annotation tools export them, for `label_formats.py`.
+"""Writes labelled images as annotation tools export them.
 
 Every writer takes a folder and a `LabelledSet`. Polygons are the outer contours of a class's regions, so holes are
 lost unless another region lies in them; unlabelled regions are marked as each format allows.
