@@ -44,17 +44,17 @@ def pytest_xdist_auto_num_workers() -> int:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by marks
 def pytest_collection_modifyitems(items) -> None:
-    """Leave `keep` evenly spaced cases of a test marked `matrix` where they are, and move the others one tier on."""
+    """Leave `keep` evenly spaced cases of a test marked `matrix` where they are, and mark the others as slow."""
     matrices = defaultdict(list)
     for item in items:
-        if item.get_closest_marker("matrix"):
+        if item.get_closest_marker("matrix") and not item.get_closest_marker("slow"):
             matrices[item.function].append(item)
     for cases in matrices.values():
         keep = cases[0].get_closest_marker("matrix").kwargs["keep"]
         kept = {round(number * (len(cases) - 1) / max(keep - 1, 1)) for number in range(keep)}
         for index, case in enumerate(cases):
             if index not in kept:
-                case.add_marker("slow" if case.get_closest_marker("whole") else "whole")
+                case.add_marker("slow")
 
 
 def pytest_runtest_setup(item) -> None:

@@ -1,156 +1,110 @@
 """The flow columns of the paper's Table 1 at the size of `nano`, on real video and one core.
 
-    python benchmarks/quality/relatives_on_video.py --videos VIDEOS --data DATA
+    python benchmarks/quality/relatives_on_video.py --videos data/streets --data DATA
 
-Every method gets the encoder, videos, pairs and optimizer of that recipe. Flow is finetuned with a narrow DPT head,
-which reads Midway's dynamics, CroCo's decoder, or else new dynamics that start as those of `nano` do.
-`midway-hub train compare` scores the features of the runs in `--out`.
+It pretrains the recipes `nano/METHOD` in OUT/METHOD_SEED, unless they are there, and finetunes each with `nano/flow`.
+The head reads Midway's dynamics, CroCo's decoder, or new dynamics. New ones either start as those of `nano` do, by
+matching features, or at random, which is the paper's control.
 
-A stopped benchmark continues. Other videos or another recipe need a new `--out` and a new file of results.
-
-The row `nano_long` is that recipe, which is larger. It is finetuned and scored on frames that are as much larger as its
-own, and runs only if `--rows` names it.
+DATA is laid out as benchmarks/subsets.md says. A stopped benchmark continues. Other videos need a new `--out`.
 """
 
 import argparse
-from collections.abc import Sequence
+import json
+import statistics
+from collections import defaultdict
 from dataclasses import dataclass
-from functools import partial
 from itertools import product
 from pathlib import Path
 
-import numpy as np
 import torch
-import yaml
-from flow_finetuning import GAPS, errors_of
-from seeded_runs import Numbers, Results, train_once
+from seeded_runs import Numbers, Results, folder, train_once
 
-from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub import MidwayNetwork
 from midway_hub._utils import console
-from midway_hub.training.evaluation.flow import NetworkFlow, Resized, ZeroMotion
-from midway_hub.training.methods.base import method_class
-from midway_hub.training.recipes import read_recipe
+from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.training.data.flow import build_flow_dataset
+from midway_hub.training.evaluation.flow import NetworkFlow, Resized, ZeroMotion, evaluate_flow
 from midway_hub.training.runs.pretraining import build_parts
 from midway_hub.training.runs.pretraining_config import load_config
 
-RECIPE = "nano"
-LONG_RECIPE = "nano_long"
-ROWS = ("untrained", "midway", "midway_encoder", "dino", "croco")
-RATE_FACTORS = {"dino": 0.3, "croco": 3}  # multiples of the recipe's learning rate; each is the best of three
-FLOW_COLUMNS = (*(f"DAVIS, gap {gap}" for gap in GAPS), "pairs")
-CROP = 0.6  # side of a training crop, as a fraction of the short side of a frame
+SHORT_SIDE = 104  # pixels of a scored frame, so that objects are as large as in the training crops
+SMALL_MOTION = 4  # pixels at that size: half a patch
+COLUMNS = (f"under {SMALL_MOTION} pixels", "the others")
 WHITENING_STEPS = 10  # batches on which the projection of new dynamics is fitted
-FINETUNING = (  # overrides of `flow_dino_s16`; all weights are trained, as in the paper
-    "start.freeze_encoder=false",
-    "data.batch_size=4",
-    "task.optimization.body_scale=0.25",
-)
-COLLAGES = {"size": (1, 1), "displacement": (1 / 16, 1 / 2), "radius": (1 / 8, 7 / 16)}  # fractions of the image size
 
 
 @dataclass(frozen=True)
-class Comparison:
-    """The data, the output folder and the results so far. `data` is laid out as benchmarks/subsets.md says."""
+class Start:
+    """The network that a row finetunes.
 
-    videos: Path
-    data: Path
-    out: Path
-    flow_steps: int
-    results: Results
+    Attributes:
+        method: Its pretraining.
+        matching: Whether its encoder gets the untrained dynamics of `nano`.
+        overrides: Of `nano/flow`.
+    """
 
-    def measure(self, rows: Sequence[str], seeds: Sequence[int]) -> None:
-        """Train and score the runs that the results lack."""
-        for row, seed in product(rows, seeds):
-            self.flow(row, seed, RATE_FACTORS.get(row, 1))
+    method: str
+    matching: bool = False
+    overrides: tuple[str, ...] = ()
 
-    def print_table(self, rows: Sequence[str], seeds: Sequence[int]) -> None:
-        """Print a line for each run in the results."""
-        lines = []
-        for row, seed in product(rows, seeds):
-            if flow := self.results.get(self.flow_key(row, seed, RATE_FACTORS.get(row, 1))):
-                lines.append([row, str(seed), *(f"{flow[column]:.2f}" for column in FLOW_COLUMNS)])
-        console.table("Flow errors over those of zero flow", ["method", "seed", *FLOW_COLUMNS], lines)
 
-    def flow_key(self, row: str, seed: int, factor: float) -> str:
-        return f"{row}, seed {seed}, rate factor {factor:g}, {self.flow_steps} steps of flow"
+ROWS = {
+    "midway": Start("midway"),
+    "midway_matching": Start("midway", matching=True),
+    "midway_random": Start("midway", overrides=("start.dynamics=reinitialised",)),
+    "dino_matching": Start("dino", matching=True),
+    "croco": Start("croco", overrides=("task.head.reads=decoder",)),
+}
 
-    def flow(self, row: str, seed: int, factor: float) -> Numbers:
-        """Return a run's `FLOW_COLUMNS` from the results, or train and measure them."""
-        key = self.flow_key(row, seed, factor)
-        if (scores := self.results.get(key)) is None:
-            errors = self.flow_errors(row, seed, self.pretrained(row, seed, factor))
-            scores = dict(zip(FLOW_COLUMNS, errors.round(4).tolist(), strict=True))
-            self.results.add(key, scores)
-        return scores
 
-    def pretrained(self, row: str, seed: int, factor: float) -> Path:
-        """Train or resume a run, and return its export."""
-        method = row.removesuffix("_encoder")
-        folder = self.out / f"{method}_{seed}_{factor:g}"
-        if row == "untrained":
-            return self.with_new_dynamics(None, seed, folder / "export")
-        recipe = self.out / f"{method}_{factor:g}.yaml"
-        self.out.mkdir(parents=True, exist_ok=True)
-        settings = read_recipe(row) if row == LONG_RECIPE else recipe_of(method, factor)
-        recipe.write_text(yaml.safe_dump(settings), encoding="utf-8")
-        train_once(folder, ["pretrain", str(recipe), f"data.path={self.videos}", f"seed={seed}"])
-        return folder / "export"
+def finetune(row: str, seed: int, videos: Path, out: Path) -> Path:
+    """Pretrain and finetune a row, or resume that; returns the export."""
+    start = ROWS[row]
+    pretraining = folder(out, start.method, seed)
+    train_once(pretraining, ["pretrain", f"nano/{start.method}", f"data.path={videos}", f"seed={seed}"])
 
-    def with_new_dynamics(self, export: Path | None, seed: int, out: Path) -> Path:
-        """Save the network that `nano` starts from, with an export's encoder and a projection that whitens it."""
-        if out.is_dir():
-            return out
-        parts = build_parts(load_config(RECIPE, [f"data.path={self.videos}", f"seed={seed}"]))
-        network = parts.method.network.train()
-        if export is not None:
-            network.model.student.load_state_dict(MidwayNetwork.from_pretrained(export).encoder().state_dict())
-            network.model.copy_source_to_target()
-        for batch in parts.batches.iterate(0, WHITENING_STEPS):
-            network.teacher_tokens(network.dense_frames(parts.batches.finish(batch, torch.device("cpu"))))
-            network.update_projections()
-        parts.method.export().save_pretrained(out)
+    weights = pretraining / "export"
+    if start.matching:
+        weights = with_matching_dynamics(weights, seed, videos, folder(out, row, seed))
+    finetuning = folder(out, f"flow_{row}", seed)
+    train_once(finetuning, ["flow", "nano/flow", f"start.weights={weights}", f"seed={seed}", *start.overrides])
+    return finetuning / "export"
+
+
+def with_matching_dynamics(export: Path, seed: int, videos: Path, out: Path) -> Path:
+    """Save the network that `nano` starts from, with an export's encoder and a projection that whitens it."""
+    if out.is_dir():
         return out
-
-    def flow_errors(self, row: str, seed: int, export: Path) -> np.ndarray:
-        """Finetune an export, and return its `errors_of` over those of no motion."""
-        folder = export.parent / f"flow_{row}_{self.flow_steps}"
-        if row in ("dino", "midway_encoder"):
-            export = self.with_new_dynamics(export, seed, export.with_name("new_dynamics"))
-        config = MidwayConfig.from_pretrained(export)
-        lengths = {key: [round(config.image_size * each) for each in fractions] for key, fractions in COLLAGES.items()}
-        overrides = [
-            *(f"data.collages.{key}={pixels}" for key, pixels in lengths.items()),
-            *(*FINETUNING, f"start.weights={export}", f"seed={seed}", f"steps={self.flow_steps}"),
-            *(f"data.collages.photographs={self.data}/photos", f"data.collages.things={self.data}/coco133/train"),
-            *("data.collages.thing_classes=80", *["task.head.reads=decoder"] * (row == "croco")),
-        ]
-        train_once(folder, ["flow", "flow_dino_s16", *overrides])
-
-        net = MidwayNetwork.from_pretrained(folder / "export")
-        estimator = Resized(NetworkFlow(net, name=row), short_side(config))
-        score = partial(errors_of, pairs=self.data / "flow", davis=self.data / "davis32")
-        return np.divide(score(estimator, out=folder / "scores"), score(ZeroMotion(), out=self.out / "no_motion"))
+    parts = build_parts(load_config("nano", [f"data.path={videos}", f"seed={seed}"]))
+    network = parts.method.network.train()
+    network.model.student.load_state_dict(MidwayNetwork.from_pretrained(export).encoder().state_dict())
+    network.model.copy_source_to_target()
+    for batch in parts.batches.iterate(0, WHITENING_STEPS):
+        network.teacher_tokens(network.dense_frames(parts.batches.finish(batch, torch.device("cpu"))))
+        network.update_projections()
+    parts.method.export().save_pretrained(out)
+    return out
 
 
-def recipe_of(method: str, factor: float) -> dict:
-    """Return `nano` with another method, which keeps the settings that it knows, and with a scaled learning rate."""
-    recipe = read_recipe(RECIPE)
-    known = method_class(method).settings.model_fields
-    recipe["method"] = {key: value for key, value in recipe["method"].items() if key in known} | {"name": method}
-    recipe["method"]["base_lr"] *= factor
-    if method == "croco":
-        recipe["method"] |= {"planned": 1, "decoder": {"dim": 64, "depth": 4, "heads": 2}}  # as deep as the dynamics
-        recipe["views"] = {
-            "size": recipe["model"]["image_size"],
-            "area": recipe["views"]["dense_area"],
-            "same_box": True,
-        }
-    return recipe
+def pair_errors(estimator: FlowPeer, pairs: Path, out: Path) -> list[float]:
+    """Return the end-point error of each pair, in pixels at `SHORT_SIDE`."""
+    errors = []
+    for listing in sorted(pairs.glob("*/pairs.txt")):
+        scores = out / listing.parent.name
+        evaluate_flow(build_flow_dataset("folder", listing.parent), [estimator], out=scores, pictures=0)
+        for line in map(json.loads, (scores / "per_pair.jsonl").read_text("utf-8").splitlines()):
+            errors.append(line["epe"] * SHORT_SIDE / min(map(int, line["size"].split("x"))))
+    return errors
 
 
-def short_side(config: MidwayConfig) -> int:
-    """Return the short side in pixels at which a frame is scored, so that objects are as large as in training."""
-    return config.patch_size * round(config.grid_size / CROP)
+def score(export: Path, pairs: Path, motions: list[float]) -> Numbers:
+    """Return the geometric mean of the error over that of zero flow, `motions`, for each of `COLUMNS`."""
+    estimator = Resized(NetworkFlow(MidwayNetwork.from_pretrained(export), name="finetuned"), SHORT_SIDE)
+    ratios = defaultdict(list)
+    for error, motion in zip(pair_errors(estimator, pairs, export.with_name("scores")), motions, strict=True):
+        ratios[COLUMNS[motion >= SMALL_MOTION]].append(error / motion)
+    return {column: statistics.geometric_mean(values) for column, values in ratios.items()}
 
 
 def main() -> None:
@@ -158,20 +112,28 @@ def main() -> None:
     parser.add_argument("--videos", type=Path, required=True, help="the videos to pretrain on")
     parser.add_argument("--data", type=Path, default=Path("data"), help="the benchmark subsets")
     parser.add_argument("--out", type=Path, default=Path("runs/relatives"))
-    parser.add_argument("--rows", nargs="+", default=ROWS, choices=(*ROWS, LONG_RECIPE))
-    parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1])
-    parser.add_argument("--flow-steps", type=int, default=1000)
-    parser.add_argument("--results", type=Path, help="the file of results; default: OUT/results.json")
-    parser.add_argument("--table", action="store_true", help="print the results so far, and train nothing")
-    arguments = parser.parse_args()
+    parser.add_argument("--rows", nargs="+", default=list(ROWS), choices=ROWS)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2])
+    options = parser.parse_args()
+    pairs = options.data / "flow"
+    if not any(pairs.glob("*/pairs.txt")):
+        parser.error(f"{pairs} contains no DATASET/pairs.txt")
     torch.set_num_threads(1)
 
-    out = arguments.out.absolute()
-    results = Results(arguments.results or out / "results.json")
-    comparison = Comparison(arguments.videos, arguments.data, out, arguments.flow_steps, results)
-    if not arguments.table:
-        comparison.measure(arguments.rows, arguments.seeds)
-    comparison.print_table(arguments.rows, arguments.seeds)
+    out = options.out.absolute()
+    results = Results(out / "flow.json")
+    motions = pair_errors(ZeroMotion(), pairs, out / "zero_flow")
+    lines = []
+    for row, seed in product(options.rows, options.seeds):
+        key = f"{row}, seed {seed}"
+        if (scores := results.get(key)) is None:
+            scores = score(finetune(row, seed, options.videos, out), pairs, motions)
+            results.add(key, scores)
+        lines.append([row, str(seed), *(f"{scores[column]:.2f}" if column in scores else "" for column in COLUMNS)])
+
+    small = sum(motion < SMALL_MOTION for motion in motions)
+    header = ["start", "seed", f"{COLUMNS[0]} ({small} pairs)", f"{COLUMNS[1]} ({len(motions) - small})"]
+    console.table("Flow errors over those of zero flow", header, lines)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ OPTIONS = {
 @pytest.mark.parametrize("selection", OPTIONS)
 @pytest.mark.parametrize(
     ("name", "prefix"),
-    [("timm:test_vit@untrained", "student.module."), pytest.param("dinov2_small", "student.", marks=pytest.mark.whole)],
+    [("timm:test_vit@untrained", "student.module."), pytest.param("dinov2_small", "student.", marks=pytest.mark.slow)],
 )
 @torch.no_grad()
 def test_earlier_adapter_loads(name, prefix, selection, tmp_path):

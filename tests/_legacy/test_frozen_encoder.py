@@ -2,9 +2,7 @@
 
 import copy
 import io
-import os
 import subprocess
-import sys
 import tarfile
 
 import earlier_release
@@ -13,6 +11,7 @@ import torch
 import transformers
 from earlier_release import features, step
 from locations import ROOT
+from processes import run_python
 from torch import nn
 from torch.testing import assert_close
 
@@ -22,11 +21,18 @@ from midway_hub.models.encoders.frozen import FrozenEncoder
 pytestmark = pytest.mark.filterwarnings("ignore:(All weights|The queries|The state dict has no|midway_hub.* has moved)")
 
 CLOSE = {"atol": 2e-3, "rtol": 1e-3}
+IN_RELEASE = """
+import os, runpy, sys
+sys.path.insert(0, os.path.abspath("code"))
+import midway_hub
+assert midway_hub.__file__.startswith(sys.path[0])
+runpy.run_path(sys.argv[3], run_name="__main__")
+"""
 RELEASES = [
     pytest.param((commit, name), marks=pytest.mark.whole if in_ci else pytest.mark.slow, id=f"{commit}-{name}")
     for commit in ("0e031f6", "fa807db2")
     for name in ("midway_dinov2_v2", "midway_dino_s16", "timm:test_vit@untrained", "transformers")
-    for in_ci in [name == "midway_dinov2_v2"]
+    for in_ci in [(commit, name) == ("fa807db2", "timm:test_vit@untrained")]
 ]
 
 
@@ -48,8 +54,8 @@ def stored(request, tmp_path_factory):
         sizes = {"hidden_size": 32, "num_hidden_layers": 3, "num_attention_heads": 2, "patch_size": 14}
         transformers.Dinov2Model(transformers.Dinov2Config(**sizes, image_size=28)).save_pretrained(folder / "encoder")
         name = f"transformers:{folder / 'encoder'}"
-    environment = {**os.environ, "PYTHONPATH": str(folder / "code")}
-    subprocess.run([sys.executable, earlier_release.__file__, folder, name], env=environment, cwd=folder, check=True)
+    ran = run_python("-c", IN_RELEASE, folder, name, earlier_release.__file__, cwd=folder, bare=True)
+    assert ran.returncode == 0, ran.stderr
     return folder, MidwayNetwork.from_pretrained(name)
 
 

@@ -44,6 +44,7 @@ def test_auto_classes_know_the_model_type(saved):
     assert isinstance(AutoImageProcessor.from_pretrained(folder), MidwayImageProcessor)
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize(
     "first", ["import midway_hub, transformers", "import transformers; transformers.AutoModel; import midway_hub"]

@@ -45,7 +45,7 @@ def test_an_interruption_outside_a_command_is_one_line_and_code_130(capsys):
     assert capsys.readouterr().err == "error: interrupted\n"
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_ctrl_c_ends_a_training_command_without_a_traceback(tmp_path):
     line = "-m midway_hub.training evaluate dynamics --dataset world --worlds 9999 -m midway_pico"
     process = Python(*line.split(), cwd=tmp_path)

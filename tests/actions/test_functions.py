@@ -42,6 +42,7 @@ def files(falling, tmp_path, monkeypatch):
     write_video("both.mp4", [*falling[2], *falling[2, ::-1]], fps=4)
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize("model", ["midway_dinov2_v2", "midway_dinov2_v3", "midway_dino_s16"])
 def test_timeline_in_another_scene(model, capsys):

@@ -6,6 +6,7 @@ from html import unescape
 import numpy as np
 import pytest
 from PIL import Image
+from small_demo import shrink_demo
 
 from midway_hub.app import clips, figures, overview
 from midway_hub.app.demo import run_demo
@@ -13,18 +14,12 @@ from midway_hub.media.drawing import heat_colours, overlay_heat
 from midway_hub.media.video import open_video
 
 
-def shrink(patch):
-    patch.setattr(overview, "FRAME_SIDE", 96)
-    patch.setattr(figures, "FILM_FRAMES", 3)
-    patch.setattr(figures, "INPUT_SIDE", 64)
-
-
 @pytest.fixture(scope="module")
 def page(tmp_path_factory):
     """The demo as it runs by default where nothing can be downloaded, with fewer and smaller frames."""
     seen, out = [], tmp_path_factory.mktemp("demo")
     with pytest.MonkeyPatch.context() as patch:
-        shrink(patch)
+        shrink_demo(patch)
         patch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path_factory.mktemp("empty_cache")))
         path = run_demo(out=out, frames=2, offline=True, progress=lambda *step: seen.append(step))
     return path, seen
@@ -62,7 +57,7 @@ def code_blocks(html):
 
 @pytest.mark.whole
 def test_each_line_makes_its_picture(video, tmp_path, monkeypatch):
-    shrink(monkeypatch)
+    shrink_demo(monkeypatch)
     clip = video("it's <b>.mp4")
     html = run_demo(clip, out=tmp_path / "demo", model="midway_pico_flow_v3", frames=2, draws=1).read_text()
     assert "<b>" not in html
@@ -95,7 +90,7 @@ def test_the_page_needs_nothing_from_elsewhere_and_advises_no_option(page):
 
 @pytest.mark.whole
 def test_untrained_weights_are_labelled_as_such(tmp_path, monkeypatch):
-    shrink(monkeypatch)
+    shrink_demo(monkeypatch)
     monkeypatch.setattr(figures, "FILM_FRAMES", 1)
     monkeypatch.setattr(clips, "SAMPLE_QUERIES", [(0.5, 0.5)])
     monkeypatch.setattr(figures, "corners", lambda *frames, **options: [(0.5, 0.5)])

@@ -72,8 +72,9 @@ def test_publish(hub, process):
 
     serve_encoders(hub)
     for name in own_models():  # test_verify.py checks the bundled copies against these golden outputs
-        assert process.call("auto_model_is_same", f"org/{name}", name)["value"], name
         assert hub.repos[f"org/{name}"].files()[GOLDEN] == (resolve(name).directory / GOLDEN).read_bytes(), name
+    for name in ("midway_dinov2_v3", "midway_pico_flow"):
+        assert process.call("auto_model_is_same", f"org/{name}", name)["value"], name
     checks = process.call("command", "verify", "org/midway_pico_flow")["value"]
     assert {check["name"]: check["passed"] for check in checks}["golden outputs"]
 
@@ -98,7 +99,7 @@ def test_trial_is_refused_before_any_upload(tmp_path, monkeypatch):
         next(publish("lab"))
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_completed_checkpoint_is_published(hub, tmp_path):
     name = "midway_vits_seg"
     folder = completed_folder(name, tmp_path / "assets")

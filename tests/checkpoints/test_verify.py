@@ -33,15 +33,21 @@ def test_valid_checkpoint_passes_every_check(saved):
     )
 
 
-@pytest.mark.parametrize(
-    "name",
-    [name if name in (TOY_MODEL, FLOW_MODEL) else pytest.param(name, marks=pytest.mark.whole) for name in own_models()],
-)
+IN_USE = ("midway_dinov2_v3", "midway_dinov2_v2", "midway_dino_s16")
+
+
+def tier_of(name):
+    if name in (TOY_MODEL, FLOW_MODEL):
+        return []
+    return pytest.mark.whole if name in IN_USE else pytest.mark.slow
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=tier_of(name)) for name in own_models()])
 def test_bundled_checkpoints_pass(name):
     assert [check for check in verify(name) if not check.passed] == []
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "passes"), [(torch.float32, True), (torch.float16, False)])
 def test_tolerance_admits_exact_arithmetic_but_not_rounded_weights(monkeypatch, dtype, passes):
     net = MidwayNetwork.from_pretrained("midway_dinov2_v2").to(dtype).double()

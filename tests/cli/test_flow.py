@@ -333,7 +333,7 @@ def test_what_segment_cannot_do_is_said_and_nothing_is_written(
 # -- the demo ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_the_demo_shows_flow_and_classes_of_a_network_that_has_the_heads(tmp_path, saved_model, clip):
     from midway_hub.app.demo import run_demo
 

@@ -24,6 +24,7 @@ from midway_hub.registry import (
 OTHERS = [name for name in offline_flow_models() if name != FLOW_MODEL]
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("other", OTHERS)
 @pytest.mark.whole
 def test_a_folder_goes_on_with_the_checkpoint_that_began_it(tmp_path, other):
@@ -117,6 +118,7 @@ def test_moving_objects_use_the_flow_of_their_model(requested):
     assert run(f"{line} --flow {FLOW_MODEL}")[0]["flow_model"] == FLOW_MODEL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("former", [TOY_MODEL, "midway_pico_flow_v2"])
 def test_a_fit_continues_with_the_former_default(requested, former):
     line = "fit-video clip.mp4 --frames 3 --steps 1 --size 32"

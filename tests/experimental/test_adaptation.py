@@ -162,7 +162,7 @@ def test_what_got_worse_is_not_saved(clip, tmp_path):
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_ctrl_c_keeps_the_best_so_far(clip, spoiled, tmp_path):
     folder, _ = clip
 

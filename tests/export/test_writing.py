@@ -66,6 +66,7 @@ def test_a_file_says_what_it_cannot_take(encoders, tmp_path):
         load(tmp_path / "encoder.trt")
 
 
+@pytest.mark.slow
 def test_weights_of_8_bits_make_a_smaller_file_and_nearly_the_same_features(net, encoders, tmp_path):
     facts = export_part(net, tmp_path / "small.onnx", int8=True)
     assert (tmp_path / "small.onnx").stat().st_size < 0.75 * (encoders / "encoder.onnx").stat().st_size
@@ -140,6 +141,7 @@ def test_the_command_names_its_file_and_refuses_what_contradicts(net, tmp_path, 
     assert "part must be one of" in run_cli("export", "./tiny", "--part", "depth").output
 
 
+@pytest.mark.slow
 def test_external_encoder_is_stored_once(tmp_path):
     dynamics = {"levels": (0,), "motion_dim": 12, "midway_depth": 1, "predictor_depth": 1, "backward": False}
     net = MidwayNetwork.from_pretrained("timm:test_vit@untrained", dynamics=True, **dynamics)

@@ -25,6 +25,7 @@ TASKS = {
 }
 
 
+@pytest.mark.matrix(keep=4)
 @pytest.mark.whole
 @pytest.mark.parametrize("task", TASKS)
 def test_other_defaults(task):

@@ -99,7 +99,7 @@ def test_brief_event_under_a_shaking_camera():
 
 
 @pytest.mark.parametrize("length", [25, None])
-@pytest.mark.whole
+@pytest.mark.slow
 @pytest.mark.matrix(keep=1)
 def test_iterator_is_read_in_sections(monkeypatch, length):
     monkeypatch.setattr(moving_task, "STREAM_SECTION", 24)
@@ -146,7 +146,7 @@ def test_default_model_finds_the_goat_despite_parallax(real_data):
     assert (moving & truth).sum() / (moving | truth).sum() > 0.6
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_slowly_travelling_camera_marks_nothing():
     shot = {"start": 216, "end": 242, "every": 5, "progress": False}  # after the walker has left
     assert not mh.segment_motion(mh.sample_clip(), **shot).labels.any()

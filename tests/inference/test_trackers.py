@@ -147,7 +147,7 @@ def test_degenerate_masks(region):
     np.testing.assert_array_equal(masks[0], mask)
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_memory_is_bounded(monkeypatch):
     monkeypatch.setattr(object_track, "MEMORY_INTERVAL", 2)
     tracker = mh.ObjectTracker("midway_pico", size=64)
@@ -161,7 +161,7 @@ def test_memory_is_bounded(monkeypatch):
     assert counts[1] - counts[0] < 12
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_box_and_click_select_runners(real_data, cached_sam):
     folder = real_data("real/long/objects/jogging")
     truth = np.loadtxt(folder / "boxes.csv", delimiter=",", skiprows=1)

@@ -57,6 +57,7 @@ def test_released_checkpoint_keeps_the_digest_that_folders_record():
     assert digest == "0d6d6080a69676b724a9700eb9a84bd8270216bfccaf1d2da4e2381bf9ee018f"
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize(("model", "expected"), [(None, V3), ("midway_dinov2_v2", V2)])
 def test_tasks_run_only_the_networks_of_their_checkpoint(monkeypatch, model, expected):
@@ -94,7 +95,7 @@ def test_stored_vectors_stay_comparable(task):
     assert np.array_equal(task(clip, **SMALL), task(clip, model="midway_dinov2_v2", **SMALL))
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 @pytest.mark.parametrize(("own", "other"), [(V2.full_model, V3.full_model), (V3.full_model, V2.full_model)])
 def test_saved_heads_and_their_folders_continue_with_their_model(tmp_path, monkeypatch, own, other):
     monkeypatch.chdir(tmp_path)
@@ -112,6 +113,7 @@ def test_saved_heads_and_their_folders_continue_with_their_model(tmp_path, monke
     assert segment("-o", "other") == (other, 0)
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize("own", [V2.full_model, V3.full_model])
 def test_a_resumed_folder_loads_only_its_own_model(tmp_path, monkeypatch, own):

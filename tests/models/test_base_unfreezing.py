@@ -313,7 +313,7 @@ torch.distributed.destroy_process_group()
 """
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_fsdp_saves_and_resumes(published, tmp_path):
     for process in [Python("-c", FSDP, env=env, cwd=tmp_path) for env in torchrun_environments(2)]:
         process.wait()
@@ -324,7 +324,7 @@ def test_fsdp_saves_and_resumes(published, tmp_path):
     assert load_file(tmp_path / "unchanged/model.safetensors").keys() == stored_form(published)[1].keys()
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:All weights of the pretrained encoder")
 def test_lightning_backbone_finetuning(net, published, tmp_path):
     import pytorch_lightning as lightning

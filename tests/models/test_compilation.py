@@ -37,7 +37,7 @@ def net() -> MidwayNetwork:
 
 
 @torch.no_grad()
-@pytest.mark.whole
+@pytest.mark.slow
 def test_translated_blocks_compute_the_same_and_can_be_looked_into(net):
     graphs = []
     traced = compiled(net, backend=lambda graph, _: graphs.append(graph) or graph.forward)

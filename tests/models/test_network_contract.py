@@ -157,11 +157,13 @@ def test_compile_reaches_the_encoder(net, images, expected):
     assert graphs
 
 
+@pytest.mark.matrix(keep=2)
 def test_torch_export(net, images):
     exported = torch.export.export(net, (images,), strict=False).module()
     assert_close(exported(images).last_hidden_state, net(images).last_hidden_state, atol=1e-3, rtol=1e-3)
 
 
+@pytest.mark.matrix(keep=4)
 @pytest.mark.parametrize("blocks", [None, 2])
 def test_finetuning_survives_saving(net, images, expected, blocks, tmp_path):
     tuned = copy.deepcopy(net)

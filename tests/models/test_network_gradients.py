@@ -49,6 +49,7 @@ def assert_true_derivative(function):
     assert shift.grad.item() == pytest.approx(slopes.median().item(), rel=0.1)
 
 
+@pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("name", FLOW)
 def test_flow_has_its_true_derivative(frozen, name):
     assert_true_derivative(lambda shift: frozen(name).flow(shifted(-shift / 2), shifted(shift)).flow[:, 0].mean())

@@ -75,6 +75,7 @@ def assert_same_at_every_size(program, module, inputs):
             torch.testing.assert_close(program(*given), module(*given), rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize(
     ("what", "inputs"),
@@ -97,6 +98,7 @@ def test_export_through_python_bytecode_takes_any_size(net):
     assert_same_at_every_size(exported(module, frames(1, (64, 48)), strict=True).module(), module, 1)
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(("what", "inputs"), [(encode, 1), (infer_motion, 2), (predict_flow, 2), (predict_classes, 1)])
 @pytest.mark.whole
 @pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="this torch has no TorchScript")
@@ -108,7 +110,7 @@ def test_a_traced_network_takes_any_size(net, what, inputs):
     assert_same_at_every_size(traced, module, inputs)
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_the_network_itself_exports_and_gives_its_own_kind_of_result(net):
     sizes = {axis + 1: side for axis, side in free_sizes().items()}
     with torch.no_grad():

@@ -21,7 +21,10 @@ from midway_hub.models.states import without_published_weights
 
 pytestmark = pytest.mark.filterwarnings("ignore:Training the encoder")
 
-RECOMMENDED = [pytest.param(name, marks=pytest.mark.whole) for name in ("midway_dinov2_v2", "midway_dino_s16")]
+RECOMMENDED = [
+    pytest.param("midway_dinov2_v3", marks=pytest.mark.whole),
+    pytest.param("midway_dino_s16", marks=pytest.mark.slow),
+]
 SMALL = ["timm:test_vit@untrained", "transformers"]
 LORA = {"r": 2, "target_modules": r"(student|teacher)\..*\.fc1", "init_lora_weights": False}
 

@@ -1,11 +1,10 @@
 """The boundaries of the tree: what the model needs, what is only imported on first use, and what is public."""
 
 import ast
-import subprocess
-import sys
 
 import pytest
 from locations import ROOT
+from processes import run_python
 from releases import look_up, public_names
 from source_trees import imports_in, tree_of
 
@@ -51,7 +50,7 @@ def is_set_apart(module):
 
 @pytest.mark.whole
 def test_everyday_use_imports_nothing_that_is_set_apart(tmp_path):
-    result = subprocess.run([sys.executable, "-c", EVERYDAY_USE], cwd=tmp_path, capture_output=True, text=True)
+    result = run_python("-c", EVERYDAY_USE, cwd=tmp_path, bare=True)
     assert result.returncode == 0, result.stderr
     modules = result.stdout.splitlines()[-1].split()
     assert "midway_hub.training.methods.midway" in modules

@@ -7,7 +7,7 @@ from locations import ROOT
 from processes import run_python
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_checkout_of_git_for_windows(tmp_path):
     git = ["git", "-c", "core.symlinks=false", "-c", "core.autocrlf=true"]
     subprocess.run([*git, "checkout-index", "--all", f"--prefix={tmp_path}/"], cwd=ROOT, check=True)

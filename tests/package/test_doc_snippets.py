@@ -36,18 +36,22 @@ SHORTENED = {
     "midway-hub segment-motion": ["--size", "56"],
     "midway-hub propagate": ["--size", "112"],
     "midway-hub track": ["--size", "96"],
-    "midway-hub segment": ["--size", "96"],
+    "midway-hub segment": ["--size", "56"],
     "midway-hub classify": ["--size", "56"],
     "midway-hub embed": ["--size", "56"],
     "midway-hub features": ["--size", "56"],
-    "midway-hub index": ["--size", "112"],
-    "midway-hub motion": ["--size", "112"],
-    "midway-hub trajectories": ["--size", "112"],
+    "midway-hub index": ["--size", "56"],
+    "midway-hub motion": ["--size", "56"],
+    "midway-hub trajectories": ["--size", "56"],
     "midway-hub demo": ["--frames", "2"],
     "midway-hub train": ["steps=2", "data.size=[56,98]"],
     "python -m midway_hub.training pretrain": TWO_STEPS,
-    "python -m midway_hub.training flow": TWO_STEPS,
-    "python -m midway_hub.training segmentation": TWO_STEPS,
+    "python -m midway_hub.training flow": [*TWO_STEPS, "data.batch_size=1"],
+    "python -m midway_hub.training segmentation": [
+        *TWO_STEPS,
+        "data.batch_size=2",
+        "data.pipeline={scale: [160, 96], crop: [56, 56]}",
+    ],
 }
 """Arguments that are added to slow commands."""
 

@@ -13,7 +13,6 @@ from PIL import Image
 
 EXAMPLES = ROOT / "examples"
 NOTEBOOKS = sorted(path.stem for path in EXAMPLES.glob("*.ipynb"))
-IN_CI = "midway"
 NUMBER = r"\d+(?:\.\d+)?"
 
 
@@ -29,9 +28,8 @@ def outputs_of(notebook):
     return text, images
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=pytest.mark.whole if name == IN_CI else pytest.mark.slow) for name in NOTEBOOKS]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NOTEBOOKS)
 def test_stored_outputs_are_current(name):
     path = EXAMPLES / f"{name}.ipynb"
     stored_text, stored_images = outputs_of(json.loads(path.read_text(encoding="utf-8")))

@@ -108,7 +108,7 @@ def assert_has_the_papers_heads(folder):
     return net
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_reproduce_at_smoke_scale(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with without_plots():

@@ -84,6 +84,7 @@ def test_video_from_bytes():
     video.unlink()
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.parametrize("arguments", [["--help"], ["flow", "videos/été 日本.mp4", "-o", "é 日本.mp4", "--size", "32"]])
 def test_output_redirected_under_cp1252(arguments):
     environment = os.environ | {"PYTHONIOENCODING": "cp1252", "PYTHONUTF8": "0"}
@@ -103,7 +104,10 @@ def test_reading_without_pread(monkeypatch):
     "recipe",
     [
         "smoke data.workers=1 data.visits_per_step=1 data.world.size=[64,64] data.world.textures.tiles=4",
-        "continue_dino data.path=videos data.visits_per_step=1 views.size=64 feature_cache.max_frames=40",
+        pytest.param(
+            "continue_dino data.path=videos data.visits_per_step=1 views.size=64 feature_cache.max_frames=40",
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_pretraining_resumes(folder, monkeypatch, recipe):

@@ -10,8 +10,6 @@ import sys
 import pytest
 from locations import ROOT
 
-pytestmark = pytest.mark.whole  # every test runs whole commands or processes
-
 HOOKS = ROOT / "docs" / "site" / "hooks.py"
 REFERENCE = runpy.run_path(str(HOOKS))["REFERENCE"]
 
@@ -25,6 +23,7 @@ def site(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 def test_every_page_is_there_and_fetches_nothing(site):
     pages = [page.relative_to(ROOT).with_suffix(".html") for page in (ROOT / "docs").glob("*.md")]
     assert all((site / page).is_file() for page in pages)
@@ -33,6 +32,7 @@ def test_every_page_is_there_and_fetches_nothing(site):
         assert not fetched, page
 
 
+@pytest.mark.slow
 def test_the_reference_shows_signatures_and_examples(site):
     page = (site / "reference" / "the_network.html").read_text()
     assert 'id="midway_hub.MidwayNetwork.infer_motion"' in page
@@ -41,6 +41,7 @@ def test_the_reference_shows_signatures_and_examples(site):
     assert "MidwayNetwork.from_pretrained" in text
 
 
+@pytest.mark.slow
 def test_the_reference_has_the_tasks(site):
     tasks = (site / "reference" / "tasks.html").read_text()
     assert all(f'id="midway_hub.{name}"' in tasks for name in ("flow", "segment", "track", "embed", "motion"))
@@ -64,6 +65,7 @@ def public(name):
                 yield f"{name}.{inner}", value
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("name", [name for names in REFERENCE.values() for name in names])
 def test_what_the_reference_names_is_documented(name):
     for path, found in public(name):

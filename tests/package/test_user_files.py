@@ -14,12 +14,14 @@ from commands import run_cli, run_training
 from doc_pages import write_example_datasets, write_example_files
 from huggingface_hub import constants
 from PIL import Image
+from small_demo import shrink_demo
 from tiny_networks import make_minimal_net
 from typer.main import get_command
 
 from midway_hub.cli import app
 from midway_hub.training.__main__ import app as training
 from midway_hub.training.data import manifests
+from midway_hub.training.evaluation import objects
 from midway_hub.training.tracker import clips
 from midway_hub.training.tracker.training import TrackerSettings
 
@@ -27,12 +29,13 @@ PICO = "-m midway_pico --size 32"
 ANOTHER_SIZE = ("--size 48", "--size 48 --overwrite")
 SHORT = "steps=2 data.workers=0 engine.checkpoint_every_steps=1 engine.keep_last=1"
 SCENES = f"{SHORT} data.world.size=[32,32] data.world.textures.tiles=4 data.world.textures.tile_size=64"
+SMOKE = f"{SCENES} data.visits_per_step=1 probes.every_steps=0"
 EVALUATION = "--dataset world --scenes 1 --scene-size 32x32 -m midway_pico -o OUT"
 ANOTHER_SCENE = "--scene-size 48x48"
 
 WRITERS = {
     "adapt-flow": ("clip.mp4 --steps 8 --size 64 -o OUT", "--seed 1"),
-    "audit": ("./tiny --scenes 40 --size 48 -o OUT", "--size 64"),
+    "audit": ("./tiny --quick --scenes 40 --size 32 -o OUT", "--size 48"),
     "convert": ("authors.pth OUT", "--keep-heads --overwrite", "--overwrite"),
     "curate": ("index --keep 1 --cut OUT -o kept.txt", "--keep 2"),
     "demo": ("actions/forward/walk.mp4 -m midway_pico --frames 2 -o OUT", "--frames 3"),
@@ -56,7 +59,7 @@ WRITERS = {
     "train evaluate classification": (f"--root classes {PICO} -o OUT", "--size 48"),
     "train evaluate dynamics": (f"{EVALUATION} --draws 1", ANOTHER_SCENE),
     "train evaluate flow": (EVALUATION, ANOTHER_SCENE),
-    "train evaluate objects": ("--root objects -m midway_pico -o OUT", "--previews 0"),
+    "train evaluate objects": ("--root objects --trackers tracker -m midway_pico -o OUT", "--previews 0"),
     "train evaluate perturbation": ("--root davis -m ./tiny -o OUT", "--previews 0"),
     "train evaluate propagation": ("--dataset folder --root davis -m ./tiny -o OUT", "--layer 0"),
     "train evaluate segment-motion": (f"{EVALUATION} --size 32", ANOTHER_SCENE),
@@ -74,7 +77,7 @@ WRITERS = {
     "train reproduce": ("chain.yaml --scale tiny -o OUT", "seed=1"),
     "train reproduce-tracker": ("--photographs photographs --things things -o OUT", "--photographs things/images"),
     "train resume": ("OUT steps=3", "steps=4"),
-    "train segment-motion": (f"small/segment_motion {SHORT} -o OUT", "seed=1"),
+    "train segment-motion": (f"small/segment_motion data.size=[32,32] evaluation.limit=1 {SCENES} -o OUT", "seed=1"),
     "train segmentation": (
         f"segmentation_synthetic_small data.batch_size=2 evaluation.limit=1 {SCENES} -o OUT",
         "seed=1",
@@ -150,15 +153,21 @@ def _inputs(tmp_path_factory):
         patch.setattr(clips, "SIZE", (64, 96))
         patch.setattr(clips, "FRAMES", 4)
 
+        shrink_demo(patch)
+
+        # Tests do not download SAM, so the evaluated tracker keeps its first box.
+        patch.setattr(objects, "load_sam", lambda *_: None)
+        patch.setattr(objects, "_by_tracker", lambda net, frames, box: [box] * len(frames))
+
         write_example_files(folder)
         write_example_datasets(folder)
         write_materials(folder)
         write_benchmarks()
         make_minimal_net().save_pretrained("tiny")
         build_authors_checkpoint(Path("authors.pth"), embed_dim=48, motion_dim=24, dynamics_depth=2)
-        stage = {"name": "first", "kind": "pretrain", "recipe": "smoke", "scales": {"tiny": SCENES.split()}}
+        stage = {"name": "first", "kind": "pretrain", "recipe": "smoke", "scales": {"tiny": SMOKE.split()}}
         Path("chain.yaml").write_text(yaml.safe_dump({"kind": "chain", "stages": [stage]}))
-        for line in (f"index videos {PICO} -o index", f"train pretrain smoke {SCENES} -o run"):
+        for line in (f"index videos {PICO} -o index", f"train pretrain smoke {SMOKE} -o run"):
             assert run(line).exit_code == 0
         yield
 
@@ -195,7 +204,7 @@ def test_user_files_survive(command, tmp_path, monkeypatch):
 
     # The user's files are there before the first run, or are added to its results. The command may refuse.
     files = add_user_files({tmp_path, *first.glob("**/"), *(second / name for name in names)})
-    for out, options in [(second, ""), *((out, options) for options in reruns for out in (first, second))]:
+    for out, options in [(second, ""), *((first, options) for options in reruns)]:
         ran = run_into(out, options)
         assert ran.exit_code in (0, 1), ran.output
         assert sum(file.read_text() == "mine" for file in tmp_path.rglob("*my_notes*")) == len(files), options

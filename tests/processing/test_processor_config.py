@@ -13,6 +13,7 @@ from commands import run_cli
 from evaluation_sets import InMemory, flow_sample
 from PIL import Image
 from safetensors.torch import save_file
+from small_demo import shrink_demo
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayBackbone, MidwayImageProcessor, MidwayNetwork, registry
@@ -296,8 +297,9 @@ def test_evaluations_and_the_page_normalise_as_the_checkpoint_says(seen, net, lo
 
 
 @pytest.mark.whole
-def test_the_demo_normalises_as_the_checkpoint_says(seen, folder, black, tmp_path):
-    run_demo(black / "clip.mp4", out=tmp_path, model=str(folder), frames=2)
+def test_the_demo_normalises_as_the_checkpoint_says(seen, folder, black, tmp_path, monkeypatch):
+    shrink_demo(monkeypatch)
+    run_demo(black / "clip.mp4", out=tmp_path, model=str(folder), frames=2, draws=1)
     assert_black(seen)
 
 

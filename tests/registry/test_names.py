@@ -37,7 +37,7 @@ def name_the_next_release(folder):
     (folder / "config.json").write_text(json.dumps(config))
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_invented_release(tmp_path):
     package = shutil.copytree(ROOT / "midway_hub", tmp_path / "package/midway_hub")
     shutil.copytree((package / CURRENT.point_tracker).parent, package / "weights/tracker_next")

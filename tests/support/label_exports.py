@@ -176,7 +176,9 @@ def labelme(folder: Path, data: LabelledSet, *, masks: bool = False) -> None:
                 rows, columns = np.nonzero(labels == label)
                 box = np.array([[columns.min(), rows.min()], [columns.max(), rows.max()]])
                 png = io.BytesIO()
-                Image.fromarray(np.uint8(labels == label)).crop((*box[0].tolist(), *(box[1] + 1).tolist())).save(png, "PNG")
+                Image.fromarray(np.uint8(labels == label)).crop((*box[0].tolist(), *(box[1] + 1).tolist())).save(
+                    png, "PNG"
+                )
                 mask = base64.b64encode(png.getvalue()).decode()
                 shapes.append({"label": names[label], "points": box.tolist(), "shape_type": "mask", "mask": mask})
         else:

@@ -218,6 +218,7 @@ MOVES = [History.rename_project, History.copy_project, History.empty_cache]
 EDITS = [History.edit_in_place, History.edit_output, History.edit_table]
 
 
+@pytest.mark.matrix(keep=14)
 @pytest.mark.whole
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("command", COMMANDS)
@@ -285,6 +286,7 @@ def play_edits(command, seed, *, has_cache):
     return outcomes
 
 
+@pytest.mark.matrix(keep=7)
 @pytest.mark.whole
 @pytest.mark.parametrize("seed", range(SEEDS // 2))
 @pytest.mark.parametrize("command", COMMANDS)

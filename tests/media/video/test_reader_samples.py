@@ -95,6 +95,7 @@ def case(clip: str, *before: str):
     return pytest.param(*before, clip, marks=marks)
 
 
+@pytest.mark.matrix(keep=8)
 @pytest.mark.parametrize("clip", [case(clip) for clip in SOUND])
 def test_a_video_has_the_frames_and_times_that_ffmpeg_puts_out(sample_videos, clip):
     times, _ = decode_from_start(sample_videos, clip)

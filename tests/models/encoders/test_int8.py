@@ -23,6 +23,7 @@ def toy():
     return MidwayNetwork.from_pretrained("midway_pico", dtype="int8")
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize("name", ["midway_dinov2_v2", "midway_dino_s16"])
 def test_close_to_float32(name, frames):
@@ -109,6 +110,7 @@ def test_missing_extra(monkeypatch):
         MidwayNetwork.from_pretrained("midway_pico", dtype="int8")
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize("command", ["features", "motion", "segment", "index"])
 def test_folders_do_not_mix_precisions(command, tmp_path):

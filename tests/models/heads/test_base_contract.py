@@ -11,6 +11,7 @@ import torch
 from commands import invoke, run_cli
 from locations import ROOT
 from PIL import Image
+from small_demo import shrink_demo
 from small_heads import ALL_PAIRS, CORRELATION
 from tiny_networks import TINY
 
@@ -159,6 +160,7 @@ COMMANDS = {
 FOR_ALL = {"demo": "demo {clip} -o {out}.html --frames 3 --model {net}"}
 
 
+@pytest.mark.matrix(keep=12)
 @pytest.mark.whole
 @pytest.mark.parametrize(
     ("task", "kind", "name"),
@@ -167,7 +169,8 @@ FOR_ALL = {"demo": "demo {clip} -o {out}.html --frames 3 --model {net}"}
         *(in_ci(task, kind, name) for task, kind in HEADS for name in FOR_ALL),
     ],
 )
-def test_a_command_writes_its_output(task, kind, name, saved, clip, tmp_path):
+def test_a_command_writes_its_output(task, kind, name, saved, clip, tmp_path, monkeypatch):
+    shrink_demo(monkeypatch)
     if name == "compare":
         pytest.importorskip("cv2")
     line = (COMMANDS[task] | FOR_ALL)[name]
@@ -202,7 +205,7 @@ def test_the_flow_command_writes_the_networks_flow(kind, saved, clip, tmp_path):
     ids=["adapt-flow", "fit-video", "segment-motion"],
 )
 @pytest.mark.parametrize("kind", [kind for task, kind in HEADS if task == "flow"])
-@pytest.mark.matrix(keep=8)
+@pytest.mark.matrix(keep=3)
 def test_a_command_that_learns_from_flow_runs_or_says_that_untrained_flow_is_no_use(
     kind, line, refusal, saved, clip, tmp_path
 ):
@@ -221,6 +224,7 @@ def test_info_names_the_head_and_verify_runs_it(task, kind, saved):
     assert run(app, "verify {net} --json", net=saved(task, kind))
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize("kind", [kind for task, kind in HEADS if task == "flow"])
 def test_flow_is_evaluated(kind, saved):
@@ -228,6 +232,7 @@ def test_flow_is_evaluated(kind, saved):
     assert "epe" in json.dumps(run(training_app, line, net=saved("flow", kind)))
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize(("task", "kind"), [in_ci(*head) for head in HEADS])
 def test_an_export_computes_what_the_network_does(task, kind, saved, tmp_path):

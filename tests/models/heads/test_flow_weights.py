@@ -28,6 +28,7 @@ def pair():
     return PhotographedFlow()[0]
 
 
+@pytest.mark.matrix(keep=4)
 @pytest.mark.parametrize("level", [None, *(pytest.param(level, marks=pytest.mark.whole) for level in (0, 128, 255))])
 def test_two_equal_frames_give_no_flow(bundled, pair, level):
     frame = pair.first[:360, :480] if level is None else np.full((360, 480, 3), level, np.uint8)
@@ -44,6 +45,7 @@ def test_strong_expansion_is_followed_also_where_pixels_leave_the_frame(bundled,
     assert errors[:, :40].mean() < 0.25 * np.linalg.norm(truth[:, :40], axis=2).mean()
 
 
+@pytest.mark.matrix(keep=2)
 def test_a_road_with_shadows_moves_down_to_the_bonnet(bundled, sample_videos):
     with open_video(sample_videos / "udacity_highway_720p.mp4") as video:
         down = flow_between(bundled, list(video.get_frames([25, 26])))[:, 400:900, 1]

@@ -39,7 +39,7 @@ def test_the_encoder_sees_at_most_max_patches(size, encoded):
     assert seen == [encoded]
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_midway_dinov2_segments_real_photographs(real_data):
     net = AutoModel.from_pretrained(resolve(DEFAULT_CHECKPOINT).directory)
     assert isinstance(net, MidwayNetwork)

@@ -651,6 +651,7 @@ def killed_conversion(source: Path, out: Path, function: str, call: int, **optio
     assert os.WTERMSIG(os.waitpid(child, 0)[1]) == signal.SIGKILL
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize(
     ("function", "call"),
     [("torch.isfinite", 1), ("torch.isfinite", 300), ("os.fsync", 1), ("os.fsync", 4), ("Path.replace", LAST_REPLACE)],

@@ -369,7 +369,7 @@ def test_unexpected_source_error_propagates():
 # Worker processes
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_workers_are_persistent_and_single_threaded():
     threads = torch.get_num_threads()
     torch.set_num_threads(2)
@@ -426,7 +426,7 @@ def test_connection_error_of_the_dataset_is_not_a_dead_worker(monkeypatch, worke
         finished(make_batches(workers=workers, data={"start_method": "fork"}), 0, 1)
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(signal, "sigwaitinfo"), reason="the sender of a signal is not known here")
 def test_workers_ignore_outside_signals():
     assert_equal(finished(make_batches(), 0, 4), finished(make_batches(TerminatedSource(), workers=2), 0, 4))

@@ -123,7 +123,7 @@ def test_resume_skips_the_same_shards(batches, server, tmp_path, monkeypatch):
     assert all(json.loads(line)[3].startswith("could not be downloaded: 503") for line in lines)
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_transient_failures_expire(batches, server, tmp_path, monkeypatch):
     monkeypatch.setattr(remote, "ASK_AGAIN", 0.0)
     made = batches(cache="new")

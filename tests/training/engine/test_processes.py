@@ -106,7 +106,7 @@ def test_single_slurm_task_uses_all_gpus(monkeypatch):
     assert processes_wanted(EngineSettings(accelerator="cuda")) == 4
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 @pytest.mark.parametrize("tasks", [{"SLURM_NTASKS": "1"}, {"SLURM_NTASKS": "2", "SLURM_NTASKS_PER_NODE": "2"}])
 @pytest.mark.matrix(keep=1)
 def test_batch_script_without_srun_starts_ranks(job, tasks):

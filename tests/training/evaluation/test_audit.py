@@ -209,7 +209,7 @@ def noise(tmp_path):
     return folder
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_page_and_results_are_written(tmp_path, noise):
     out, net = tmp_path / "out", make_tiny_net(depth=2, levels=(1, 0))
     write_audit(net, out, videos=[noise], worlds=40, textures=FEW["textures"])

@@ -21,7 +21,7 @@ def test_first_frame_is_not_scored_and_absence_is_zero(tmp_path):
     assert objects_table(result).rows[0][:3] == ["half", "25.0", "25.0"]
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_results_of_the_former_default_resume(tmp_path, monkeypatch):
     tracked_by = []
 

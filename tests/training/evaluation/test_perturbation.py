@@ -53,7 +53,7 @@ def test_masks_are_optional(root, tmp_path):
     assert len(perturbation.perturbation_tables(result)[0].rows) == 3
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_bundled_dynamics_have_learned_motion(root, tmp_path):
     ran = run_training("evaluate", "perturbation", "--root", root, "-m", "midway_dino_s16", "-o", tmp_path, "--json")
     assert ran.exit_code == 0, ran.output

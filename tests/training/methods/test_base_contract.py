@@ -163,6 +163,7 @@ def test_trace_names_formula_of_every_loss(name):
     assert " -\n" not in losses.replace("  ", " "), "every loss says where its formula is"
 
 
+@pytest.mark.matrix(keep=4)
 @pytest.mark.parametrize("name", RUNS)
 def test_autocast_losses_are_finite_float32(name):
     parts = build_parts(tiny(name))

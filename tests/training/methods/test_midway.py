@@ -282,6 +282,7 @@ def test_state_dict_has_centre_without_accumulators():
     assert not any("teacher_sum" in name or "teacher_count" in name for name in names)
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize("name", ["midway", "dino", "dynamo"])
 def test_accumulation_matches_full_batch(name):

@@ -68,7 +68,7 @@ def test_unsuitable_architecture(key, value):
         make_method("projected_dynamics", {}, {**PROJECTED, key: value}, LINE)
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_learns_to_move_noise():
     """Every pair has new random features, so only moving them can beat the best blur."""
     sizes = {"levels": [0], "projection_dim": 22, "position_dim": 10, "motion_dim": 32, "num_motion_tokens": 16}

@@ -98,7 +98,8 @@ def test_nano_long_exports_two_levels():
 
 
 @pytest.mark.whole
-def test_shift_only_steps_count_as_warmup(tmp_path):
+def test_shift_only_steps_count_as_warmup(tmp_path, monkeypatch):
+    monkeypatch.setattr(Validation, "_pairs", ("footage", []))
     config = Pretraining.load("nano", ["data.path=clip.mp4"])
     validation = Validation(config, build_parts(config).method, tmp_path, None)
     metrics = {ERROR: 0.986, SPREAD: 0.978, TRANSFER: 0.344}  # of a healthy run on fixed cameras, at step 500

@@ -150,7 +150,7 @@ def test_earlier_release_reads_videos_directly():
     assert stages["coarse"].start is None
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_two_processes_go_through_a_chain_together(tmp_path):
     path, out = tmp_path / "two.yaml", tmp_path / "out"
     path.write_text(yaml.safe_dump({**CHAIN, "stages": CHAIN["stages"][:2]}))

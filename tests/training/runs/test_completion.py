@@ -85,6 +85,7 @@ def test_authors_checkpoint(tmp_path, monkeypatch):
     assert mh.propagate(FRAMES, np.tri(50, 70) > 0, model=name, size=48).labels.shape == (3, 50, 70)
 
 
+@pytest.mark.slow
 def test_own_checkpoint():
     make_tiny_net().attach_head("affine_flow_head").save_pretrained("mine")
     code, _, err = complete("mine")
@@ -104,6 +105,7 @@ def test_own_checkpoint():
     assert "sha256" in err
 
 
+@pytest.mark.slow
 def test_folder_of_the_earlier_chain_finishes_as_it_began(monkeypatch):
     make_minimal_net().save_pretrained("mine")
     with monkeypatch.context() as earlier_release:
@@ -147,6 +149,7 @@ def test_earlier_inputs_select_the_earlier_chain(argument, recipe):
     assert chain_for(read_chain("complete"), Path("out"), [argument]).recipe == recipe
 
 
+@pytest.mark.slow
 def test_stand_in_has_timms_features():
     dino = build_dino_stand_in(Path("dino.pth"), parts=("teacher",))
     convert_checkpoint(Path("dino.pth"), Path("dino"))

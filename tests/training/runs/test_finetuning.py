@@ -255,7 +255,9 @@ def test_datasets_are_listed_by_name():
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize("weights", ["midway_dino_s16", "timm:test_vit@untrained"])
+@pytest.mark.parametrize(
+    "weights", [pytest.param("midway_dino_s16", marks=pytest.mark.slow), "timm:test_vit@untrained"]
+)
 def test_unfreezing_the_last_block(weights, tmp_path):
     start = (f"start.weights={weights}", "start.freeze=false", "start.unfreeze_encoder=1")
     options = (*start, "~task.head", "task.head={name: linear, layers: [-1]}", "steps=2", *SMALL)

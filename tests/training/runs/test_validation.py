@@ -103,9 +103,25 @@ def test_too_little_footage_is_named(caplog):
 
 
 @pytest.mark.whole
-@pytest.mark.parametrize(
-    ("overrides", "fails"), [pytest.param([], False, marks=pytest.mark.slow), (["method.base_lr=19.2"], True)]
-)
+def test_collapse_is_reported(caplog):
+    run = finished(
+        smoke(
+            "start.weights=midway_pico",
+            "start.head_warmup_steps=0",
+            "method.warmup_epochs=0",
+            "method.base_lr=1000",
+            "validation.every_steps=3",
+        )
+    )
+    warnings = [incident["warning"] for incident in read_run("run").run["incidents"]]
+    header = Path("run/report.html").read_text(encoding="utf-8").partition("<h2")[0]
+    assert "FAILED" in run.learned()
+    assert warnings
+    assert all(warning in caplog.text and warning[:25] in header for warning in warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("overrides", "fails"), [([], False), (["method.base_lr=19.2"], True)])
 def test_too_high_a_learning_rate_is_reported(overrides, fails, caplog, monkeypatch):
     monkeypatch.setattr("midway_hub.training.runs.validation.ENCODED_PAIRS", 4)
     data = [f"data.path={sample_clip()}", "data.visits_per_step=1", "views={dense_size: 96, global_size: 32}"]

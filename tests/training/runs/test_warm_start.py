@@ -57,6 +57,7 @@ def told(config):
     return {line.name: str(line.value) for line in Pretraining.forecast(config).derived}
 
 
+@pytest.mark.matrix(keep=4)
 @pytest.mark.whole
 @pytest.mark.parametrize("name", sorted(set(METHODS) - {"projected_dynamics"}))  # see test_cached_videos.py
 def test_every_method_continues_from_released_weights(name):
@@ -77,7 +78,7 @@ def test_every_method_continues_from_released_weights(name):
     assert all(loss.isfinite() for loss in method.network.train()(batch).losses.values())
 
 
-@pytest.mark.matrix(keep=2)
+@pytest.mark.matrix(keep=4)
 @pytest.mark.parametrize("name", sorted(METHODS))
 def test_every_method_loads_its_own_heads(name, tmp_path):
     before = method_of(small(name, "seed=1"))
@@ -292,6 +293,7 @@ def test_replay_needs_data_and_two_visits(tmp_path):
         build_parts(smoke("replay.share=0.5", "data.visits_per_step=1"))
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize("weights", ["timm:vit_small_patch16_224.dino", "midway_dino_s16", "midway_dinov2_v2"])
 def test_midway_trains_a_published_encoder(weights):
@@ -308,7 +310,7 @@ def test_midway_trains_a_published_encoder(weights):
     assert network.model.student.pos_embed.grad.any()
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_continue_starts_from_all_of_midway_dino_s16():
     overrides = ["data.path=.", "start.weights=midway_dino_s16", "method.head={hidden: 8, prototypes: 8}"]
     method = method_of(load_config("continue", overrides))
@@ -326,6 +328,7 @@ def test_continue_starts_from_all_of_midway_dino_s16():
     assert all(parameter.grad is None for parameter in model.teacher.parameters())
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.parametrize("blocks", [0, 1])
 def test_only_the_last_blocks_are_trained(blocks, tmp_path):
     pretrain(smoke(PICO, f"start.trained_blocks={blocks}", "start.head_warmup_steps=0"), tmp_path)

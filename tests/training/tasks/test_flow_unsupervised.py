@@ -140,6 +140,7 @@ def test_recolor_is_shared_within_a_pair():
     assert all(not torch.allclose(source[each], normalised[each], atol=0.05) for each in range(3))
 
 
+@pytest.mark.matrix(keep=1)
 @pytest.mark.whole
 @pytest.mark.parametrize("head", [DPT, CORRELATION, {"kind": "raft_small", "updates": 2}])
 def test_every_head_learns_without_labels(tmp_path, head):

@@ -1,4 +1,4 @@
-# The encoder and the data of nano, which the other recipes of this folder share. Each of them names its own method,
+# The encoder and the data of nano, which the methods of this folder share. Each of them names its own method,
 # with nano's optimizer and initialisation, and has as many steps as fit into the time of nano/midway.
 description: the encoder and data shared by the nano recipes; not meant to be run
 steps: 2500

@@ -69,6 +69,7 @@ def take_part(rank, port, folder, count, options):
     dist.destroy_process_group()
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.whole
 @pytest.mark.parametrize(
     ("count", "options"),

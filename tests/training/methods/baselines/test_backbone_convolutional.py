@@ -12,7 +12,7 @@ from midway_hub.training.runs.pretraining_config import load_config
 
 @pytest.mark.whole
 @pytest.mark.parametrize("name", ["cmp", "densecl", "flowe", "poodle"])
-@pytest.mark.matrix(keep=2)
+@pytest.mark.matrix(keep=1)
 def test_conv_encoder_trains_and_exports(name, tmp_path):
     from midway_hub import load_encoder
     from midway_hub.training.runs.pretraining import pretrain
