@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Draws the documentation's pictures from the sample clip, with the default models unless one is named.
-#   docs/pictures/make.sh                 all but `nano`, which needs a run
+#   docs/pictures/make.sh                 all but `nano` and `methods`, which need runs
 #   docs/pictures/make.sh flow tracks     only these
 # It needs `midway-hub`: from `make demo`, or on the PATH.
 set -euo pipefail
@@ -169,6 +169,39 @@ panels = [
 stacked([strip(panels[:2]), strip(panels[2:])]).save("moving.png")
 PY
   keep moving.png
+}
+
+# The README's chart. COMPARISON is the output of the command of docs/baselines.md with --json, as an absolute path.
+draw_methods() {
+  python - "${COMPARISON:?set it to a file with the output of compare --json}" "$here/methods.png" <<'PY'
+import json
+import sys
+from pathlib import Path
+
+from matplotlib.figure import Figure
+
+NAMES = {
+    **{"midway": "Midway", "dino": "DINO", "dynamo": "DynaMo", "dynamo_window": "DynaMo on windows", "croco": "CroCo"},
+    **{"tdv": "TDV", "tcore": "T-CoRe", "dora": "DoRA", "densecl": "DenseCL", "flowe": "FlowE", "poodle": "PooDLe"},
+    "cmp": "CMP",
+}
+SCORES = {"probe": "Linear probe on CamVid (mIoU)", "masks": "Mask propagation on DAVIS (J)"}
+
+*runs, start, filters = json.loads(Path(sys.argv[1]).read_text())["rows"]
+labels = {NAMES[row["settings"]["method.name"]]: row for row in runs} | {"fixed filters": filters, "untrained": start}
+rows = dict(sorted(labels.items(), key=lambda item: item[1]["probe"]))
+colours = ["0.7" if row["reference"] else "C0" for row in rows.values()]
+
+figure = Figure(figsize=(8, 0.6 + 0.27 * len(rows)), layout="constrained")
+for axes, (key, title) in zip(figure.subplots(1, 2, sharey=True), SCORES.items()):
+    bars = axes.barh(list(rows), [row[key] for row in rows.values()], color=colours)
+    axes.bar_label(bars, fmt="%.1f", padding=3)
+    axes.set_title(title, loc="left", fontsize=10)
+    axes.set_xticks([])
+    axes.margins(x=0.12)
+    axes.spines[["top", "right", "bottom"]].set_visible(False)
+figure.savefig(sys.argv[2], dpi=110)
+PY
 }
 
 # The README's animation: segmentation, flow and tracks side by side.

@@ -35,7 +35,7 @@ ANOTHER_SCENE = "--scene-size 48x48"
 
 WRITERS = {
     "adapt-flow": ("clip.mp4 --steps 8 --size 64 -o OUT", "--seed 1"),
-    "audit": ("./tiny --quick --scenes 40 --size 32 -o OUT", "--size 48"),
+    "audit": ("./tiny --quick --scenes 40 --size 48 -o OUT", "--size 64"),
     "convert": ("authors.pth OUT", "--keep-heads --overwrite", "--overwrite"),
     "curate": ("index --keep 1 --cut OUT -o kept.txt", "--keep 2"),
     "demo": ("actions/forward/walk.mp4 -m midway_pico --frames 2 -o OUT", "--frames 3"),

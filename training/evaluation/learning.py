@@ -22,7 +22,6 @@ COPYING_ERROR = 0.95  # a predictor whose relative error is above this counts as
 IMPROVED_ERROR = 0.99  # a prediction counts as improved below this fraction of its initial error
 BLURRING_TRANSFER = 0.9  # latents whose transfer error is above this count as carrying no motion
 SHIFTS = ((1, 0), (-1, 0), (0, 1), (0, -1))  # patches, across and down
-COLLAPSED_SPREAD = 0.6  # features count as collapsed below this fraction of their initial spread
 
 Tokens = Mapping[int, Tensor]
 
@@ -149,16 +148,23 @@ def shows_learning(metrics: Mapping[str, float], initial: Mapping[str, float]) -
     )
 
 
-def find_failures(metrics: Mapping[str, float], initial: Mapping[str, float], *, warmed_up: bool) -> dict[str, str]:
+def find_failures(
+    metrics: Mapping[str, float],
+    initial: Mapping[str, float],
+    *,
+    warmed_up: bool,
+    collapsed_spread: float = Method.collapsed_spread,
+) -> dict[str, str]:
     """Return a warning for each way in which a run fails to learn, by its kind: `collapse`, `copying` or `blurring`.
 
     Args:
         metrics: The present result of `measure_learning`.
         initial: Its result before training; it may be empty.
         warmed_up: Whether the run is so far past its warm-up that the predictor should beat copying.
+        collapsed_spread: That of the run's `Method`.
     """
     warnings = {}
-    if SPREAD in initial and metrics[SPREAD] < COLLAPSED_SPREAD * initial[SPREAD]:
+    if SPREAD in initial and metrics[SPREAD] < collapsed_spread * initial[SPREAD]:
         warnings["collapse"] = (
             f"the features are collapsing: their spread has fallen from {initial[SPREAD]:.3f} to "
             f"{metrics[SPREAD]:.3f}. Start again with a lower method.base_lr or a higher method.teacher_momentum"

@@ -55,7 +55,8 @@ class Method(Trainable):
         unit: The name of a sample in logs, such as "pairs".
         dynamics: Whether it trains dynamics.
         trains_conv_encoder: Whether it can train a convolutional encoder.
-        can_collapse: Whether constant features would lower its loss, as they do if features are its targets.
+        collapsed_spread: Its features count as collapsed below this fraction of their initial spread. It is 0 if
+            constant features would not lower its loss.
         shares_batch_norm: Whether BatchNorm is synchronised across processes.
         formulas: The function behind each loss, by name prefix, for the `trace` command.
         numbers: The hyperparameters of this instance, an object of the class `settings`.
@@ -75,7 +76,7 @@ class Method(Trainable):
     unit: ClassVar[str] = "pairs"
     dynamics: ClassVar[bool] = False
     trains_conv_encoder: ClassVar[bool] = False
-    can_collapse: ClassVar[bool] = True
+    collapsed_spread: ClassVar[float] = 0.6
     shares_batch_norm: ClassVar[bool] = True
     formulas: ClassVar[Mapping[str, Callable[..., Any]]] = {}
     numbers: optimization.MethodSettings

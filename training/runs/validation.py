@@ -130,9 +130,7 @@ class Validation:
             warmup_steps = max(warmup_steps, self._config.method.shift_only_steps)
         warmed_up = step >= max(WARMUP_MULTIPLE * warmup_steps, self._config.validation.every_steps, 1)
 
-        warnings = find_failures(metrics, initial, warmed_up=warmed_up)
-        if not self._method.can_collapse:  # its spread may fall while its features improve
-            warnings.pop("collapse", None)
+        warnings = find_failures(metrics, initial, warmed_up=warmed_up, collapsed_spread=self._method.collapsed_spread)
         description, _ = self._pairs
         return Review(summary=f"on {description}: {describe_learning(metrics, initial)}", warnings=warnings)
 

@@ -7,6 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from commands import run_cli
+from doc_pages import DOCS, blocks_of, commands_of
+from PIL import Image
 from safetensors.torch import load_file
 from task_values import frames
 from training_runs import finish
@@ -148,3 +151,30 @@ def test_what_counts_as_learned(before, after, transfer, expected):
 def test_motion_is_learned_from_random_weights():
     train("run", f"data.path={sample_clip()}", "frame_cache.fps=null", "steps=800")
     assert read_run("run").series[f"held_out/{TRANSFER}"][-1] < 0.5
+
+
+@pytest.mark.whole
+def test_manual_reaches_all_four_outputs():
+    build_parts(Pretraining.load("nano/midway", ["data.path=."])).method.export().save_pretrained("runs/a/export")
+    write_video("clip.mp4", frames(138, 140), fps=5)
+    image = Image.fromarray(frames(138, 139)[0])
+    image.save("street.jpg")
+    labels = np.resize(np.arange(12, dtype=np.uint8), (image.height, image.width))  # 11 is CamVid's void
+    for split in ("train", "val"):
+        for folder, picture in (("images", image), ("labels", Image.fromarray(labels))):
+            Path("data/camvid", split, folder).mkdir(parents=True)
+            picture.save(Path("data/camvid", split, folder, "a.png"))
+
+    (block,) = (block for block in blocks_of(DOCS / "training.md") if block.heading == "All four outputs")
+    short = ["steps=2", "data.batch_size=2", "data.world.textures.tiles=4", "evaluation.limit=1"]
+    for _, *words in commands_of(block.code):
+        ran = run_cli(*words, *(short if words[0] == "train" else []))
+        assert ran.exit_code == 0, ran.output
+
+    pretrained, full = (MidwayNetwork.from_pretrained(f"./runs/{name}/export") for name in ("a", "full"))
+    a, b = torch.randn(2, 1, 3, 64, 96)
+    torch.testing.assert_close(full.encode(a).last, pretrained.encode(a).last)
+    assert full.infer_motion(a, b).latents[-1].shape == (1, 16, 50)
+    assert full.flow(a, b).flow.shape == (1, 2, 64, 96)
+    assert full.segment(a).classes[-3:] == ("car", "pedestrian", "bicyclist")
+    assert sum(parameter.numel() for head in full.heads.values() for parameter in head.parameters()) < 200_000

@@ -55,14 +55,26 @@ def test_methods_share_encoder_and_optimizer(name):
         assert block.attn.qkv.bias[0] == nano.method.initial.locality
 
 
-@pytest.mark.parametrize(("name", "warnings"), [("dino", ["collapse"]), ("croco", []), ("cmp", [])])
-def test_spread_warns_only_where_features_can_collapse(name, warnings, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("name", "spread", "warnings"),
+    [
+        ("dino", 0.374, ["collapse"]),
+        ("flowe", 0.1, ["collapse"]),
+        # Runs with these spreads had gained on their start
+        ("flowe", 0.332, []),
+        ("poodle", 0.336, []),
+        ("tdv", 0.434, []),
+        ("croco", 0.589, []),
+        ("cmp", 0.374, []),
+    ],
+)
+def test_collapse_depends_on_the_method(name, spread, warnings, tmp_path, monkeypatch):
     config = load_config(f"nano/{name}", ["data.path=."])
     method, _ = make_trainable(config, make_plan(config, items=1, world_size=1))
     validation = Validation(config, method, tmp_path, None)
     monkeypatch.setattr(Validation, "_pairs", ("footage", []))
     validation.review(0, {SPREAD: 0.771})
-    assert [*validation.review(600, {SPREAD: 0.374}).warnings] == warnings
+    assert [*validation.review(600, {SPREAD: spread}).warnings] == warnings
 
 
 @pytest.mark.whole

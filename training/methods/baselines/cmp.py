@@ -456,7 +456,7 @@ class Cmp(BackboneMethod):
     settings = CmpSettings
     views = CmpViews
     oddities = CmpCompat
-    can_collapse = False
+    collapsed_spread = 0.0
     formulas: ClassVar = {"bins": bin_loss}
     numbers: CmpSettings
     compat: CmpCompat

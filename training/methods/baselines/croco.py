@@ -221,7 +221,7 @@ class Croco(HubMethod):
     name = "croco"
     settings = CrocoSettings
     views = CrocoViews
-    can_collapse = False
+    collapsed_spread = 0.0
     formulas: ClassVar = {"completion": completion_loss}
     numbers: CrocoSettings
     network: CrocoNetwork

@@ -335,6 +335,7 @@ class Flowe(BackboneMethod):
     """FlowE: dense BYOL between pixels that are matched by optical flow."""
 
     name = "flowe"
+    collapsed_spread = 0.25  # healthy runs lose half of their spread
     settings = FloweSettings
     views = FlowAlignedViews
     oddities = FlowAlignedCompat

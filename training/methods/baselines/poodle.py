@@ -349,6 +349,7 @@ class Poodle(BackboneMethod):
     """PooDLe: dense and pooled BYOL between regions that are matched by optical flow."""
 
     name = "poodle"
+    collapsed_spread = 0.25  # healthy runs lose half of their spread
     settings = PoodleSettings
     views = FlowAlignedViews
     oddities = FlowAlignedCompat

@@ -199,6 +199,7 @@ class Tdv(HubMethod):
     """TDV: adds motion features to a frame's features to predict those of the next frame."""
 
     name = "tdv"
+    collapsed_spread = 0.25  # healthy runs lose half of their spread
     settings = TdvSettings
     views = TdvViews
     formulas: ClassVar = {"features": feature_loss, "prototypes": prototype_loss}
