@@ -24,7 +24,7 @@ from midway_hub.training.data.sources.videos import find_videos
 from midway_hub.training.engine.processes import choose_accelerator, choose_precision, processes_wanted
 from midway_hub.training.report.doctor import Diagnosis, Examination, RunPlan, diagnose, examine, summarise
 from midway_hub.training.report.trace import trace_step
-from midway_hub.training.runs.cached_videos import cache_sample, feature_writer
+from midway_hub.training.runs.cached_videos import cache_sample, feature_writer, with_flow_cache
 from midway_hub.training.runs.pretraining import build_parts, make_trainable, open_source
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
 
@@ -79,17 +79,19 @@ def examine_run(config: RunConfig, *, run_dir: Path, seconds: float, progress: C
 
     # Measure; comparing readers and packing apply only to a run that reads video files at every step
     reads_videos = data.source == "videos" and not run_plan.cached
+    flow = data.flow
     with ExitStack() as stack:
         if run_plan.cached:
             progress("caching a sample of the videos")
             folder = Path(stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True)))
             source = cache_sample(config, make_trainable(config, plan)[0], folder, device)
+            flow = with_flow_cache(config, folder).flow
         examination = examine(
             source,
             lambda: make_trainable(config, plan)[0],
             run_plan,
             needs=needs,
-            flow=FlowAsked.by(needs, data.flow),
+            flow=FlowAsked.by(needs, flow),
             pairs_per_visit=data.pairs_per_visit,
             device=device,
             run_dir=run_dir,

@@ -249,5 +249,20 @@ def test_doctor_reads_a_cache(recipe, overrides, monkeypatch):
 
 
 @pytest.mark.whole
+def test_doctor_computes_flow_once_as_the_run_does(monkeypatch):
+    pairs = []
+
+    def estimate(self, first, second):
+        pairs.extend(first)
+        return torch.zeros(len(first), 2, *first.shape[2:])
+
+    monkeypatch.setattr("midway_hub.training.data.flow_provider.providers.PeerFlow._estimate", estimate)
+    write_video("data/a.mp4", pan(10), fps=5)
+    config = configure("data.visits_per_step=2", recipe="nano/cmp")
+    examine_run(config, run_dir=RUN, seconds=0.01, progress=lambda _: None)
+    assert len(pairs) == 1
+
+
+@pytest.mark.whole
 def test_init_needs_no_footage():
     assert initialise("nano", Path("untrained")).config.embed_dim == 96
