@@ -1,7 +1,8 @@
-# The decoder is narrow and has two blocks. Both frames have the same crop, so that they overlap.
+# The decoder is one narrow block. Both frames have the same small crop, so that they overlap. They are further apart
+# than in nano, so that copying is harder.
 base: nano/base
 description: CroCo at the size of nano
-steps: 4500
+steps: 8500
 method:
   name: croco
   optimizer: muon
@@ -9,7 +10,9 @@ method:
   warmup_epochs: 1
   weight_decay: 0.02
   betas: [0.9, 0.95]
-  base_lr: 4.8e-2             # x 16/256 = 3e-3
+  base_lr: 3.2e-2             # x 16/256 = 2e-3
   planned: 1
-  decoder: {dim: 64, depth: 2, heads: 2}
-views: {size: 64, area: [0.18, 0.5], same_box: true}
+  decoder: {dim: 64, depth: 1, heads: 2}
+data:
+  gap: {seconds: [0.4, 1.4]}
+views: {size: 32, area: [0.1, 0.4], same_box: true}

@@ -14,7 +14,7 @@ method:
   drop_path: 0.0
   freeze_last_layer_epochs: 0
   head: {hidden: 128, bottleneck: 32, prototypes: 256}
-  base_lr: 1.6e-2             # x 16/256 = 1e-3
+  base_lr: 9.6e-3             # x 16/256 = 6e-4
   min_lr: 1.0e-5
 views:
   initial_area: [0.05, 0.2]

@@ -1,8 +1,8 @@
 # Windows have three frames, which are cropped. The transformers have one narrow block each. The target is the moving
-# average's mean patch token, so that the loss reaches all patches.
+# average's mean patch token, so that the loss reaches all patches. The covariance weighs 25 times more.
 base: nano/base
 description: DynaMo on windows at the size of nano
-steps: 7000
+steps: 6500
 method:
   name: dynamo_window
   optimizer: muon
@@ -10,7 +10,8 @@ method:
   warmup_epochs: 1
   weight_decay: 0.02
   betas: [0.9, 0.95]
-  base_lr: 1.0e-3
+  base_lr: 2.0e-3
+  covariance_weight: 1
   target: ema
   token: pooled
   latent_dim: 8

@@ -2,7 +2,7 @@
 # whole frames of 32 pixels would show no detail.
 base: nano/base
 description: TDV at the size of nano
-steps: 8000
+steps: 7500
 method:
   name: tdv
   optimizer: muon
@@ -10,7 +10,7 @@ method:
   warmup_epochs: 1
   weight_decay: 0.02
   betas: [0.9, 0.95]
-  base_lr: 1.0e-3
+  base_lr: 5.0e-4
   planned: 1
   motion: {depth: 1, heads: 3, lr_scale: 1}
   head: {hidden: 128, bottleneck: 32, prototypes: 256}
