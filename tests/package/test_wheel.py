@@ -12,12 +12,15 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from authors_checkpoint import build_authors_checkpoint
 from doc_pages import python_blocks
+from hub_server import running_hub
 from locations import ROOT
 from PIL import Image
 
 from midway_hub import open_video, sample_clip
 from midway_hub._utils.plugins import REPOSITORY
+from midway_hub.registry.catalog import ENTRIES
 from midway_hub.training.data.manifests.fingerprints import fingerprint, timeline
 from midway_hub.training.recipes import list_recipes
 
@@ -90,7 +93,7 @@ def test_importing_the_installed_package_stays_light(installed, tmp_path):
 
 
 @pytest.mark.parametrize("source", ["wheel", "git"])
-def test_installed_package_runs_the_readme(source, wheel, tmp_path):
+def test_installed_package_runs_the_readme(source, wheel, tmp_path, monkeypatch):
     site = tmp_path / "site"
     requirement = wheel if source == "wheel" else f"git+{ROOT.as_uri()}"
     install = [sys.executable, "-m", "pip", "install", "--no-deps", "--no-build-isolation", "--target", site]
@@ -99,9 +102,19 @@ def test_installed_package_runs_the_readme(source, wheel, tmp_path):
     # torch.hub takes its entry points from a repository, and the package from where it is installed
     (tmp_path / "repository").mkdir()
     shutil.copy(ROOT / "hubconf.py", tmp_path / "repository")
-    code = "\n".join(python_blocks(ROOT / "README.md"))
-    code = code.replace(f'"{REPOSITORY}", "midway_dinov2_v3"', '"repository", "midway_dinov2_v3", source="local"')
-    assert run(site, tmp_path, f"{code}\nprint(mh.__file__)", offline=False).splitlines()[-1].startswith(str(site))
+    papers_model, *others = python_blocks(ROOT / "README.md")
+    code = "\n".join([*others, "print(mh.__file__)"])
+    assert run(site, tmp_path, code, offline=False).splitlines()[-1].startswith(str(site))
+
+    build_authors_checkpoint(tmp_path / "stand_in.pth")
+    entry = ENTRIES["midway_vits_bdd100k"]
+    code = papers_model.replace(f'"{REPOSITORY}", "midway_vits"', '"repository", "midway_vits", source="local"')
+    with running_hub() as hub:
+        hub.put(entry.repo_id, {entry.filename: (tmp_path / "stand_in.pth").read_bytes()})
+        monkeypatch.setenv("HF_ENDPOINT", hub.url)
+        monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))
+        printed = run(site, tmp_path, f"{code}\nprint(*net.infer_motion(a, b).latents[-1].shape)", offline=False)
+    assert printed == "1 10 192"
 
 
 REGENERATE = """
