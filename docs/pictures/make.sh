@@ -194,7 +194,9 @@ colours = ["0.7" if row["reference"] else "C0" for row in rows.values()]
 
 figure = Figure(figsize=(8, 0.6 + 0.27 * len(rows)), layout="constrained")
 for axes, (key, title) in zip(figure.subplots(1, 2, sharey=True), SCORES.items()):
-    bars = axes.barh(list(rows), [row[key] for row in rows.values()], color=colours)
+    # The whiskers span the two seeds
+    spans = [max(entry[key] for entry in row["entries"]) - row[key] for row in rows.values()]
+    bars = axes.barh(list(rows), [row[key] for row in rows.values()], xerr=spans, color=colours)
     axes.bar_label(bars, fmt="%.1f", padding=3)
     axes.set_title(title, loc="left", fontsize=10)
     axes.set_xticks([])

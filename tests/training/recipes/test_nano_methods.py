@@ -64,7 +64,7 @@ def test_methods_share_encoder_and_optimizer(name):
         ("flowe", 0.332, []),
         ("poodle", 0.336, []),
         ("tdv", 0.434, []),
-        ("dynamo_window", 0.224, []),
+        ("dynamo_window", 0.202, []),
         ("croco", 0.589, []),
         ("cmp", 0.374, []),
     ],

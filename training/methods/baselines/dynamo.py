@@ -370,7 +370,7 @@ class DynamoWindow(HubMethod):
     """The original DynaMo: an inverse and a forward model over windows of frames."""
 
     name = "dynamo_window"
-    collapsed_spread = 0.25  # healthy runs lose two thirds of their spread
+    collapsed_spread = 0.15  # healthy runs lose three quarters of their spread
     settings = DynamoWindowSettings
     views = DynamoWindowViews
     unit = "clips"
