@@ -5,7 +5,9 @@ PYTHON ?= python3
 JOBS ?= auto
 PYTEST_ARGS ?= -q -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 20
 # Where a test asks for more threads, they must not spin while another process has their core.
-THREADS := OMP_NUM_THREADS=1 OMP_WAIT_POLICY=PASSIVE
+TEST_ENV := OMP_NUM_THREADS=1 OMP_WAIT_POLICY=PASSIVE
+# With glibc, huge pages avoid many of the page faults that loading networks causes.
+TEST_ENV += GLIBC_TUNABLES=glibc.malloc.hugetlb=1
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.
 LEAVE_OUT ?= slow or whole
 # Each leans on another dependency: timm, transformers, onnx, typer, submitit, datasets, huggingface_hub, fabric.
@@ -49,17 +51,17 @@ demo: $(DEMO)  ## what the network makes of the sample clip: midway-demo/index.h
 	$(BIN)/midway-hub demo --out midway-demo
 
 test: lint  ## lint, types, and every test that is done in a moment
-	$(THREADS) $(BIN)/python -m pytest -m 'not ($(LEAVE_OUT))' $(PYTEST_ARGS)
+	$(TEST_ENV) $(BIN)/python -m pytest -m 'not ($(LEAVE_OUT))' $(PYTEST_ARGS)
 
 test-all: lint  ## everything
-	$(THREADS) $(BIN)/python -m pytest $(PYTEST_ARGS)
+	$(TEST_ENV) $(BIN)/python -m pytest $(PYTEST_ARGS)
 
 test-lowest:  ## a part of the tests with the oldest dependencies that pyproject.toml admits, in .venv-lowest
 	test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check uv
 	$(LOWEST)/bin/uv pip install --quiet --python $(LOWEST) --resolution lowest-direct \
 	  -e '.[train,flow,parquet,slurm,tensorboard,export,remote]' 'pytest>=8'
-	$(THREADS) $(LOWEST)/bin/python -m pytest -q -m 'not (slow or whole)' $(LOWEST_TESTS)
+	$(TEST_ENV) $(LOWEST)/bin/python -m pytest -q -m 'not (slow or whole)' $(LOWEST_TESTS)
 
 bench: $(READY)  ## speed beside peers, into benchmarks/results/machines; AGAINST=REV adds an earlier build
 	$(BIN)/python benchmarks/speed/everything.py $(if $(AGAINST),--against $(AGAINST))

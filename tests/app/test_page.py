@@ -3,40 +3,55 @@
 from types import SimpleNamespace
 
 import pytest
+from app_frames import SIZE, make_frames
 
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Models, PageOptions
+from midway_hub.media.video.writer import write_video
 from midway_hub.registry import FLOW_MODEL, TOY_MODEL
 
 pytestmark = pytest.mark.whole
 
 
-@pytest.fixture
-def app(tmp_path, video, monkeypatch):
-    monkeypatch.setenv("GRADIO_ANALYTICS_ENABLED", "False")
-    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path / "transfers"))
-    gr = pytest.importorskip("gradio")
-    from midway_hub.app import page
+@pytest.fixture(scope="module")
+def built_page(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("page")
+    write_video(folder / "sample.mp4", make_frames(10, SIZE), fps=10)
+    (folder / "kept").mkdir()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GRADIO_ANALYTICS_ENABLED", "False")
+        patch.setenv("GRADIO_TEMP_DIR", str(folder / "transfers"))
+        pytest.importorskip("gradio")
+        from midway_hub.app import page
 
-    monkeypatch.setattr(page, "sample_clip", lambda: video("sample.mp4"))
-    monkeypatch.setattr(page, "open_sample", lambda path: VideoClip(path, "sample"))
-    (tmp_path / "kept").mkdir()
-    models = Models("cpu", offline=True)
-    blocks, sessions = page.build_page(PageOptions(), models, models.load_default(FLOW_MODEL), tmp_path / "kept")
+        patch.setattr(page, "sample_clip", lambda: folder / "sample.mp4")
+        patch.setattr(page, "open_sample", lambda path: VideoClip(path, "sample"))
+        models = Models("cpu", offline=True)
+        blocks, sessions = page.build_page(PageOptions(), models, models.load_default(FLOW_MODEL), folder / "kept")
+        yield blocks, sessions
+        sessions.close_all()
+
+
+@pytest.fixture
+def app(built_page, request):
+    """The page as a new user sees it."""
+    import gradio as gr
+
+    blocks, sessions = built_page
+    user = request.node.name
 
     def trigger(element, *values):
-        """Call the handler of an element as the user "first", and return its outputs by element."""
+        """Call the handler of an element as that user, and return its outputs by element."""
         (event,) = (
             event
             for event in blocks.fns.values()
             if any(getattr(blocks.blocks.get(target), "elem_id", None) == element for target, _ in event.targets)
         )
-        outputs = event.fn(*values, gr.Request(session_hash="first"))
+        outputs = event.fn(*values, gr.Request(session_hash=user))
         return {component.elem_id: output for component, output in zip(event.outputs, outputs, strict=True)}
 
     tabs = [block.id for block in blocks.blocks.values() if isinstance(block, gr.Tab)]
-    yield SimpleNamespace(tabs=tabs, sessions=sessions, trigger=trigger)
-    sessions.close_all()
+    return SimpleNamespace(tabs=tabs, sessions=sessions, user=user, trigger=trigger)
 
 
 def test_page_has_every_tab_and_a_ready_overview(app):
@@ -48,22 +63,22 @@ def test_page_has_every_tab_and_a_ready_overview(app):
 def test_upload_replaces_only_its_users_clip(app, video):
     shown = app.trigger("mw-upload", [video("mine.mp4", count=6)])
     assert "mine.mp4" in shown["mw-film"]
-    assert [len(app.sessions.of(user).clip) for user in ("first", "second")] == [6, 10]
+    assert [len(app.sessions.of(user).clip) for user in (app.user, "another")] == [6, 10]
 
     app.trigger("mw-bundled")
-    assert app.sessions.of("first").clip is app.sessions.bundled
+    assert app.sessions.of(app.user).clip is app.sessions.bundled
 
 
 def test_broken_upload_is_named_and_keeps_the_clip(app, tmp_path):
     (tmp_path / "broken.mp4").write_bytes(b"not a video")
     assert "broken.mp4" in app.trigger("mw-upload", [tmp_path / "broken.mp4"])["mw-trouble"]
-    assert app.sessions.of("first").clip is app.sessions.bundled
+    assert app.sessions.of(app.user).clip is app.sessions.bundled
 
 
 def test_only_listed_models_are_loaded(app, minimal_net, tmp_path):
     minimal_net.save_pretrained(tmp_path / "unlisted")
     assert "unlisted" in app.trigger("mw-load", str(tmp_path / "unlisted"))["mw-about"]
-    assert app.sessions.of("first").model.name == FLOW_MODEL
+    assert app.sessions.of(app.user).model.name == FLOW_MODEL
 
     app.trigger("mw-model", TOY_MODEL)
-    assert app.sessions.of("first").model.name == TOY_MODEL
+    assert app.sessions.of(app.user).model.name == TOY_MODEL

@@ -8,7 +8,7 @@ import pytest
 import torch
 from processes import run_python
 from safetensors.torch import load_file, save_file
-from tiny_networks import make_deep_net, make_tiny_net
+from tiny_networks import make_minimal_net, make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.checkpoints.verify import GOLDEN, named_input, save_golden, verify
@@ -17,7 +17,7 @@ from midway_hub.registry import FLOW_MODEL, TOY_MODEL, own_models
 
 @pytest.fixture
 def saved(tmp_path):
-    net = make_tiny_net()
+    net = make_minimal_net()
     net.save_pretrained(tmp_path)
     save_golden(net, tmp_path)
     return tmp_path
@@ -117,7 +117,7 @@ def test_missing_golden_outputs_are_skipped(saved):
 
 def test_other_networks_golden_outputs_fail(saved, tmp_path):
     other = tmp_path / "other"
-    make_deep_net(levels=(9, 4)).save_pretrained(other)
+    make_tiny_net().save_pretrained(other)
     shutil.copy(saved / GOLDEN, other)
     checks = {check.name: check for check in verify(other)}
     assert "a different network" in checks["golden outputs"].detail

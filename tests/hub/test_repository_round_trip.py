@@ -53,36 +53,24 @@ def test_push_includes_card_and_processor(hub, published):
     assert json.loads(files["preprocessor_config.json"])["image_processor_type"] == "MidwayImageProcessor"
 
 
-def test_all_loaders_give_the_same_features(hub, published, tmp_path):
-    ran = run(
-        hub,
-        tmp_path / "loader",
-        """
-        import torch, midway_hub
-        from transformers import AutoBackbone, AutoImageProcessor, AutoModel
-        ones = torch.ones(1, 3, 32, 32)
-        with torch.no_grad():
-            print(float(midway_hub.MidwayNetwork.from_pretrained("me/net").encode(ones).last.double().sum()))
-            print(float(AutoModel.from_pretrained("me/net").encode(ones).last.double().sum()))
-            print(float(AutoBackbone.from_pretrained("me/net").eval()(ones).feature_maps[0].double().sum()))
-        print(type(AutoImageProcessor.from_pretrained("me/net")).__name__)
-        """,
-    )
-    assert ran.returncode == 0, ran.stderr
-    assert ran.stdout.split() == [published] * 3 + ["MidwayImageProcessor"]
-
-
-def test_offline_reload_reports_the_commit(hub, published, tmp_path):
+def test_all_loaders_give_the_same_features_online_and_offline(hub, published, tmp_path):
     code = """
-        from midway_hub import MidwayNetwork
-        report = MidwayNetwork.from_pretrained("me/net").load_report
-        print(report.source, report.commit)
-    """
-    online = run(hub, tmp_path / "home", code)
-    offline = run(hub, tmp_path / "home", code, HF_HUB_OFFLINE="1")
-    assert online.returncode == offline.returncode == 0, offline.stderr
-    assert online.stdout == offline.stdout
-    assert hub.repos["me/net"].refs["main"] in offline.stdout
+        import os, torch, midway_hub
+        from transformers import AutoBackbone, AutoImageProcessor, AutoModel
+        # transformers' AutoBackbone always asks the Hub whether a repository exists.
+        backbone = midway_hub.MidwayBackbone if os.getenv("HF_HUB_OFFLINE") else AutoBackbone
+        ones = torch.ones(1, 3, 32, 32)
+        net = midway_hub.MidwayNetwork.from_pretrained("me/net")
+        with torch.no_grad():
+            print(float(net.encode(ones).last.double().sum()))
+            print(float(AutoModel.from_pretrained("me/net").encode(ones).last.double().sum()))
+            print(float(backbone.from_pretrained("me/net").eval()(ones).feature_maps[0].double().sum()))
+        print(type(AutoImageProcessor.from_pretrained("me/net")).__name__)
+        print(net.load_report.commit, net.load_report.source)
+        """
+    online, offline = (run(hub, tmp_path, code, **variables) for variables in ({}, {"HF_HUB_OFFLINE": "1"}))
+    assert online.stdout.split()[:5] == [*[published] * 3, "MidwayImageProcessor", hub.repos["me/net"].refs["main"]]
+    assert offline.stdout == online.stdout, offline.stderr
 
 
 @pytest.mark.slow

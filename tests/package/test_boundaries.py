@@ -30,7 +30,8 @@ mh.propagate(clip, mask, size=56)
 for task in (mh.segment, mh.track, mh.segment_motion, mh.embed, mh.motion, mh.embed_clip):
     task(clip, size=56)
 
-app(["pretrain", "smoke", "steps=1", "data.workers=0", "data.world.textures.tiles=4"], standalone_mode=False)
+scenes = "data.world={size: [32, 32], textures: {tiles: 4, tile_size: 64}}"
+app(["pretrain", "smoke", "steps=1", "data.workers=0", "data.visits_per_step=1", scenes], standalone_mode=False)
 print(*sys.modules)
 """
 

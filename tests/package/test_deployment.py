@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from authors_checkpoint import build_authors_checkpoint
+from processes import run_python
 from task_values import frames
 
 import midway_hub as mh
@@ -53,17 +54,17 @@ def test_encoder_that_cannot_be_included_is_named(tmp_path):
 
 
 @pytest.mark.whole
-def test_unwritable_cache_downloads_and_converts(hub, tmp_path):
+def test_unwritable_cache_downloads_and_converts(hub, tmp_path, monkeypatch):
     entry = get_entry("midway_vits")
     build_authors_checkpoint(tmp_path / "file.pth", embed_dim=48, motion_dim=24, dynamics_depth=2)
     commit = hub.put(entry.repo_id, {entry.filename: (tmp_path / "file.pth").read_bytes()})
     (tmp_path / "locked").touch()  # no folder can be made in a file, even by root
     code = "import midway_hub as mh; print(mh.MidwayNetwork.from_pretrained('midway_vits').load_report.commit)"
     caches = {name: str(tmp_path / "locked" / name) for name in ("HF_HUB_CACHE", "HF_ASSETS_CACHE")}
-    environment = {**os.environ, **caches, "HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "locked")}
+    environment = {**caches, "HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "locked")}
     environment["HF_TOKEN_PATH"] = str(tmp_path / "locked/token")
-    environment.pop("HF_HUB_DISABLE_IMPLICIT_TOKEN", None)
-    ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True)
+    monkeypatch.delenv("HF_HUB_DISABLE_IMPLICIT_TOKEN", raising=False)
+    ran = run_python("-c", code, env=environment, bare=True)
     assert ran.stdout.strip() == commit, ran.stderr
     assert ran.stderr.count(caches["HF_HUB_CACHE"]) == 1
 

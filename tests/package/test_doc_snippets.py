@@ -42,15 +42,16 @@ SHORTENED = {
     "midway-hub features": ["--size", "56"],
     "midway-hub index": ["--size", "56"],
     "midway-hub motion": ["--size", "56"],
+    "midway-hub pca": ["--size", "56"],
     "midway-hub trajectories": ["--size", "56"],
-    "midway-hub demo": ["--frames", "2"],
+    "midway-hub demo": ["--frames", "2", "--model", "midway_pico_flow_v3"],  # test_demo.py runs the default model
     "midway-hub train": ["steps=2", "data.size=[56,98]"],
     "python -m midway_hub.training pretrain": TWO_STEPS,
     "python -m midway_hub.training flow": [*TWO_STEPS, "data.batch_size=1"],
     "python -m midway_hub.training segmentation": [
         *TWO_STEPS,
         "data.batch_size=2",
-        "data.pipeline={scale: [160, 96], crop: [56, 56]}",
+        "data.pipeline={scale: [96, 96], crop: [56, 56]}",
     ],
 }
 """Arguments that are added to slow commands."""

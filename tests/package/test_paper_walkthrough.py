@@ -22,7 +22,8 @@ SMALL = {
     "pack": "-s processes=1",
     "pretrain": f"{RUN} data.visits_per_step=2 data.pairs_per_visit=1 model.embed_dim=48 model.depth=2 "
     "model.levels=[0] model.motion_dim=24 model.midway_depth=1 model.predictor_depth=1 method.head.hidden=32 "
-    "method.head.prototypes=64 views.global_size=32 views.local_size=16 views.dense_size=32",
+    "method.head.prototypes=64 views.global_size=32 views.local_size=16 views.dense_size=32 "
+    "data.world.textures.tiles=4",
     "segmentation": f"{RUN} data.batch_size=2 data.pipeline.scale=[64,32] data.pipeline.crop=[32,32]",
     "evaluate segmentation": "--scale 64x32 --slide 32x16",
     "flow": f"{RUN} data.batch_size=2 data.crop=[32,32] task.head.layer_dims=[4,4,4,4] task.head.feature_dim=4",

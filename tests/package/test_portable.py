@@ -12,6 +12,7 @@ import pytest
 import torch
 from authors_checkpoint import build_authors_checkpoint
 from commands import run_cli, run_training
+from training_runs import SHALLOW
 from video_clips import write_clip
 
 import midway_hub as mh
@@ -103,7 +104,8 @@ def test_reading_without_pread(monkeypatch):
 @pytest.mark.parametrize(
     "recipe",
     [
-        "smoke data.workers=1 data.visits_per_step=1 data.world.size=[64,64] data.world.textures.tiles=4",
+        "smoke data.workers=1 data.visits_per_step=1 data.world.size=[64,64] data.world.textures.tiles=4 "
+        + " ".join(SHALLOW),
         pytest.param(
             "continue_dino data.path=videos data.visits_per_step=1 views.size=64 feature_cache.max_frames=40",
             marks=pytest.mark.slow,

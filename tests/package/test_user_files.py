@@ -16,6 +16,7 @@ from huggingface_hub import constants
 from PIL import Image
 from small_demo import shrink_demo
 from tiny_networks import make_minimal_net
+from training_runs import SHALLOW
 from typer.main import get_command
 
 from midway_hub.cli import app
@@ -25,11 +26,13 @@ from midway_hub.training.evaluation import objects
 from midway_hub.training.tracker import clips
 from midway_hub.training.tracker.training import TrackerSettings
 
-PICO = "-m midway_pico --size 32"
+PICO = "-m midway_pico --size 32"  # for commands that need heads
+TINY = "-m ./tiny --size 32"
 ANOTHER_SIZE = ("--size 48", "--size 48 --overwrite")
 SHORT = "steps=2 data.workers=0 engine.checkpoint_every_steps=1 engine.keep_last=1"
 SCENES = f"{SHORT} data.world.size=[32,32] data.world.textures.tiles=4 data.world.textures.tile_size=64"
-SMOKE = f"{SCENES} data.visits_per_step=1 probes.every_steps=0"
+SMOKE = f"{SCENES} {' '.join(SHALLOW)} data.visits_per_step=1 probes.every_steps=0"
+FINETUNING = f"start.weights=./tiny data.batch_size=2 evaluation.limit=1 {SCENES} -o OUT"
 EVALUATION = "--dataset world --scenes 1 --scene-size 32x32 -m midway_pico -o OUT"
 ANOTHER_SCENE = "--scene-size 48x48"
 
@@ -39,13 +42,13 @@ WRITERS = {
     "convert": ("authors.pth OUT", "--keep-heads --overwrite", "--overwrite"),
     "curate": ("index --keep 1 --cut OUT -o kept.txt", "--keep 2"),
     "demo": ("actions/forward/walk.mp4 -m midway_pico --frames 2 -o OUT", "--frames 3"),
-    "embed": (f"actions {PICO} -o OUT/table.parquet", *ANOTHER_SIZE),
-    "embed-clip": (f"actions {PICO} -o OUT/table.parquet", *ANOTHER_SIZE),
-    "features": (f"actions {PICO} -o OUT", *ANOTHER_SIZE),
+    "embed": (f"actions {TINY} -o OUT/table.parquet", *ANOTHER_SIZE),
+    "embed-clip": (f"actions {TINY} -o OUT/table.parquet", *ANOTHER_SIZE),
+    "features": (f"actions {TINY} -o OUT", *ANOTHER_SIZE),
     "fit-video": ("clip.mp4 --frames 3 --size 32 --steps 2 -o OUT", "--steps 3"),
     "flow": (f"actions {PICO} -o OUT", "--format npy", *ANOTHER_SIZE),
-    "index": (f"videos {PICO} -o OUT", *ANOTHER_SIZE),
-    "motion": (f"actions {PICO} -o OUT", *ANOTHER_SIZE),
+    "index": (f"videos {TINY} -o OUT", *ANOTHER_SIZE),
+    "motion": (f"actions {TINY} -o OUT", *ANOTHER_SIZE),
     "propagate": (f"clip.mp4 --mask mask.png --end 2 {PICO} -o OUT", "--size 48"),
     "segment": (f"actions {PICO} -o OUT/previews --labels OUT/labels", *ANOTHER_SIZE),
     "segment-motion": (f"clip.mp4 --end 2 {PICO} -o OUT", "--size 48"),
@@ -55,18 +58,18 @@ WRITERS = {
         "data.cache.partial_short_side=96",
         "steps=3",
     ),
-    "train evaluate actions": ("--root splits -m ./tiny -o OUT", "-m midway_pico"),
-    "train evaluate classification": (f"--root classes {PICO} -o OUT", "--size 48"),
+    "train evaluate actions": ("--root splits -m ./tiny -o OUT", "--baselines dis"),
+    "train evaluate classification": (f"--root classes {TINY} -o OUT", "--size 48"),
     "train evaluate dynamics": (f"{EVALUATION} --draws 1", ANOTHER_SCENE),
     "train evaluate flow": (EVALUATION, ANOTHER_SCENE),
     "train evaluate objects": ("--root objects --trackers tracker -m midway_pico -o OUT", "--previews 0"),
     "train evaluate perturbation": ("--root davis -m ./tiny -o OUT", "--previews 0"),
-    "train evaluate propagation": ("--dataset folder --root davis -m ./tiny -o OUT", "--layer 0"),
+    "train evaluate propagation": ("--dataset folder --root davis -m ./tiny -s size=48x64 -o OUT", "--layer 0"),
     "train evaluate segment-motion": (f"{EVALUATION} --size 32", ANOTHER_SCENE),
     "train evaluate segmentation": (EVALUATION, ANOTHER_SCENE),
     "train evaluate tapvid": (f"{EVALUATION} --trackers still --clip-frames 3", ANOTHER_SCENE),
     "train export": ("run OUT", "--dtype float16"),
-    "train flow": (f"flow_synthetic_small data.batch_size=2 evaluation.limit=1 {SCENES} -o OUT", "seed=1"),
+    "train flow": (f"flow_synthetic_small {FINETUNING}", "seed=1"),
     "train init": ("pico_untrained OUT", ""),
     "train pack": ("actions -s processes=1 -o OUT", "-s short_side=32"),
     "train prepare-data": ("complete --coco coco -o OUT", ""),
@@ -78,10 +81,7 @@ WRITERS = {
     "train reproduce-tracker": ("--photographs photographs --things things -o OUT", "--photographs things/images"),
     "train resume": ("OUT steps=3", "steps=4"),
     "train segment-motion": (f"small/segment_motion data.size=[32,32] evaluation.limit=1 {SCENES} -o OUT", "seed=1"),
-    "train segmentation": (
-        f"segmentation_synthetic_small data.batch_size=2 evaluation.limit=1 {SCENES} -o OUT",
-        "seed=1",
-    ),
+    "train segmentation": (f"segmentation_synthetic_small {FINETUNING}", "seed=1"),
 }
 """The arguments of each command that writes a folder, and the further options of its reruns."""
 
@@ -123,8 +123,8 @@ def write_benchmarks():
         for number in range(9):
             Image.open(file).save(f"davis/{folder}/480p/walk/{number}.{suffix}")
     track = {
-        "width": 160,
-        "height": 96,
+        "width": 128,
+        "height": 128,
         "points": [[(30 + 4 * time, 40) for time in range(9)]],
         "occluded": [[False] * 9],
     }
@@ -135,7 +135,7 @@ def write_benchmarks():
     for name in ("coco_stuff", "coco_things", "coco_held_out", "coco133", "coco133_things", "coco133_held_out"):
         Path(f"{name}.tsv").write_text(f"name\tsource\tlicence\n{name}\tcoco\tCC-BY-2.0\n")
         shutil.copy("street.jpg", f"coco/images/train2017/{name}.jpg")
-        Image.fromarray(156 * np.tri(96, 160, dtype=np.uint8)).save(f"coco/annotations/train2017/{name}.png")
+        Image.fromarray(156 * np.tri(128, dtype=np.uint8)).save(f"coco/annotations/train2017/{name}.png")
 
 
 @pytest.fixture(scope="module")
@@ -167,7 +167,7 @@ def _inputs(tmp_path_factory):
         build_authors_checkpoint(Path("authors.pth"), embed_dim=48, motion_dim=24, dynamics_depth=2)
         stage = {"name": "first", "kind": "pretrain", "recipe": "smoke", "scales": {"tiny": SMOKE.split()}}
         Path("chain.yaml").write_text(yaml.safe_dump({"kind": "chain", "stages": [stage]}))
-        for line in (f"index videos {PICO} -o index", f"train pretrain smoke {SMOKE} -o run"):
+        for line in (f"index videos {TINY} -o index", f"train pretrain smoke {SMOKE} -o run"):
             assert run(line).exit_code == 0
         yield
 

@@ -23,6 +23,9 @@ SMALL = (
 )
 """Overrides that make a finetuning run on synthetic scenes take a moment."""
 
+SHALLOW = ("model.depth=2", "model.levels=[0]", "model.midway_depth=1", "model.predictor_depth=1")
+"""Overrides for the fewest blocks with all parts. A run of a few steps mostly builds, saves and loads its network."""
+
 
 def without_plots():
     """Return a context in which reports have no plots, which take as long as the rest of a tiny run."""

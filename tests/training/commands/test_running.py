@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 import torch
 from safetensors.torch import load_file
-from training_runs import command
+from training_runs import SHALLOW, command
 
 from midway_hub import MidwayNetwork
 from midway_hub.training.commands.running import START_HERE
@@ -18,7 +18,7 @@ from midway_hub.training.runs.run import KINDS, kind
 
 SCENES = ("data.world.size=[64,64]", "data.world.textures.tiles=4", "data.world.textures.tile_size=64")
 PROBED = ("probes.every_steps=4", "probes.worlds=4")
-QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "data.workers=0", *SCENES)
+QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "data.workers=0", *SCENES, *SHALLOW)
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +39,7 @@ def run_dir(tmp_path_factory):
 def test_pretraining_leaves_weights_that_load(run_dir):
     net = MidwayNetwork.from_pretrained(run_dir / "export")
     frame = torch.randn(1, 3, 64, 64)
-    assert net.infer_motion(frame, frame).levels == (4, 2, 1)
+    assert net.infer_motion(frame, frame).levels == (0,)
 
 
 @pytest.mark.whole

@@ -131,7 +131,7 @@ def _unfrozen(name):
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_every_setting_is_read(name, monkeypatch):
+def test_every_setting_is_read_and_traced_losses_have_formulas(name, monkeypatch):
     read = defaultdict(set)
     original = Settings.__getattribute__
 
@@ -142,11 +142,11 @@ def test_every_setting_is_read(name, monkeypatch):
     config = tiny(name)
     monkeypatch.setattr(Settings, "__getattribute__", recording)
     steps(config, 1)
-    trace_run(config)
+    trace = trace_run(config)
     if "milestones" in METHODS[name].settings.model_fields:
         steps(tiny(name, "method.milestones=[]"), 1)
     if name == "midway":  # only projected dynamics are augmented
-        steps(tiny(name, "model.projection_dim=10", "model.position_dim=6"), 1)
+        steps(tiny(name, "model.projection_dim=10", "model.position_dim=6", "model.midway_depth=2"), 1)
     monkeypatch.undo()
     method = METHODS[name]
     for section in (method.settings, method.views, method.oddities):
@@ -154,12 +154,8 @@ def test_every_setting_is_read(name, monkeypatch):
         loop = {"lr_counts_repeats", "epochs_advance_by_repeats", "same_seed_on_every_rank"}  # read by the plan alone
         assert set(section.model_fields) - seen - loop - {"name"} == set(), section.__name__
 
-
-@pytest.mark.parametrize("name", RUNS)
-def test_trace_names_formula_of_every_loss(name):
-    text = trace_run(tiny(name))
-    assert "Losses (their sum is minimised)" in text
-    losses = text.split("Losses")[1].split("Diagnostics")[0]
+    assert "Losses (their sum is minimised)" in trace
+    losses = trace.split("Losses")[1].split("Diagnostics")[0]
     assert " -\n" not in losses.replace("  ", " "), "every loss says where its formula is"
 
 

@@ -9,13 +9,14 @@ import torch
 from commands import run_training
 from doc_pages import DOCS, python_blocks
 from safetensors.torch import load_file
+from training_runs import SHALLOW
 
 from midway_hub._utils.plugins import VARIABLE, load_plugins
 from midway_hub.media.files import hash_file
 from midway_hub.training.methods import extra_losses, register_loss
 from midway_hub.training.methods.losses import prediction_loss
 
-SHORT = ("steps=2", "data.workers=0", "data.world={size: [32, 32], textures: {tiles: 4, tile_size: 64}}")
+SHORT = ("steps=2", "data.workers=0", *SHALLOW, "data.world={size: [32, 32], textures: {tiles: 4, tile_size: 64}}")
 
 
 @pytest.fixture(autouse=True)
@@ -60,7 +61,7 @@ def test_step_has_the_tensors_of_the_prediction_loss():
     train("run", "method.extra_losses.again=0.5")
     lines = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
     metrics = next(line for line in lines if "extra_again" in line)
-    assert metrics["extra_again"] == pytest.approx(0.5 * metrics["dynamics_1"])
+    assert metrics["extra_again"] == pytest.approx(0.5 * metrics["dynamics_0"])
 
 
 def test_unknown_loss_is_refused_before_training():

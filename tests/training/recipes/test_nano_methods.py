@@ -60,6 +60,7 @@ def test_methods_share_encoder_and_optimizer(name):
     [
         ("dino", 0.374, ["collapse"]),
         ("flowe", 0.1, ["collapse"]),
+        ("dynamo_window", 0.1, ["collapse"]),
         # Runs with these spreads had gained on their start
         ("flowe", 0.332, []),
         ("poodle", 0.336, []),

@@ -14,7 +14,7 @@ import yaml
 from locations import ROOT
 from PIL import Image
 from processes import run_python
-from training_runs import command
+from training_runs import SHALLOW, command
 from video_clips import write_clip
 
 from midway_hub import MidwayConfig, MidwayNetwork
@@ -184,7 +184,7 @@ WITH_DATA = {
             "name": "first",
             "kind": "pretrain",
             "recipe": "smoke",
-            "overrides": ["data.source=videos", "data.gap={frames: [1, 2]}", VIEWS, "probes.every_steps=0"],
+            "overrides": ["data.source=videos", "data.gap={frames: [1, 2]}", VIEWS, *SHALLOW, "probes.every_steps=0"],
             "inputs": {"clips": "data.path"},
         },
         {

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from training_runs import SMALL, command
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
@@ -20,7 +20,7 @@ FLOW = ("task.head={layer_dims: [8, 8, 8, 8], feature_dim: 8, last_dim: 8}",)
 @pytest.fixture(scope="module")
 def pretrained(tmp_path_factory):
     folder = tmp_path_factory.mktemp("pretrained") / "net"
-    make_tiny_net().save_pretrained(folder)
+    make_minimal_net().save_pretrained(folder)
     return folder
 
 
@@ -90,7 +90,7 @@ def test_segmentation_on_frozen_flow_network(flow_run, tmp_path):
 def otherwise_normalised(tmp_path_factory):
     """A checkpoint whose frames are normalised by numbers of its own."""
     folder = tmp_path_factory.mktemp("otherwise") / "net"
-    net = make_tiny_net()
+    net = make_minimal_net()
     net.image_processor = MidwayImageProcessor(image_mean=(0.5, 0.4, 0.3), image_std=(0.5, 0.25, 0.1))
     net.save_pretrained(folder)
     return folder

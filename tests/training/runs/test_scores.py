@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from labelled_scenes import write_labelled
 from tiny_networks import make_minimal_net
-from training_runs import SMALL, command, last_weights
+from training_runs import SHALLOW, SMALL, command, last_weights
 
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.report.record import PROBE_MIOU, read_run
@@ -17,7 +17,8 @@ from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.scores import Score, ScoreMonitor
 from midway_hub.training.runs.validation import LabelProbe
 
-QUICK = ("steps=3", "data.workers=0", "data.visits_per_step=2", "data.world.textures.tiles=4", "probes.size=32")
+SCENES = "data.world={size: [48, 64], textures: {tiles: 4, tile_size: 64}}"
+QUICK = ("steps=3", "data.workers=0", "data.visits_per_step=2", "data.pairs_per_visit=1", SCENES, "probes.size=32")
 IMAGES = ("probes.images=scenes/train/images", "probes.labels=scenes/train/labels")
 MIOU = Score("miou", "mIoU", min_gain=2, threshold=10)
 ERROR = Score("error", "error", min_gain=None, threshold=1)
@@ -30,7 +31,7 @@ def _labels(tmp_path, monkeypatch):
 
 
 def finished(*overrides, folder="run"):
-    run = Pretraining(Pretraining.load("small/dino", [*QUICK, *overrides]), Path(folder))
+    run = Pretraining(Pretraining.load("small/dino", [*QUICK, *SHALLOW, *overrides]), Path(folder))
     run.run()
     return run
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
+from training_runs import SHALLOW
 from video_clips import write_clip
 
 from midway_hub import sample_clip
@@ -30,7 +31,7 @@ def _videos(tmp_path, monkeypatch):
 
 
 def smoke(*overrides):
-    return load_config("smoke", [*QUICK, "data.visits_per_step=1", "steps=3", *overrides])
+    return load_config("smoke", [*QUICK, *SHALLOW, "data.visits_per_step=1", "steps=3", *overrides])
 
 
 def finished(config, folder="run"):
@@ -104,15 +105,9 @@ def test_too_little_footage_is_named(caplog):
 
 @pytest.mark.whole
 def test_collapse_is_reported(caplog):
-    run = finished(
-        smoke(
-            "start.weights=midway_pico",
-            "start.head_warmup_steps=0",
-            "method.warmup_epochs=0",
-            "method.base_lr=1000",
-            "validation.every_steps=3",
-        )
-    )
+    start = ("start.weights=midway_pico", "start.head_warmup_steps=0")
+    training = ("steps=3", "data.visits_per_step=1", "method.warmup_epochs=0", "method.base_lr=1000")
+    run = finished(load_config("smoke", [*QUICK, *start, *training, "validation.every_steps=3"]))
     warnings = [incident["warning"] for incident in read_run("run").run["incidents"]]
     header = Path("run/report.html").read_text(encoding="utf-8").partition("<h2")[0]
     assert "FAILED" in run.learned()

@@ -8,7 +8,8 @@ import torch
 import torch.nn.functional as F
 from authors_checkpoint import build_authors_checkpoint
 from safetensors.torch import load_file, save_file
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net, make_tiny_net
+from training_runs import SHALLOW
 
 from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
 from midway_hub.hub.weight_files import HEADS
@@ -16,7 +17,6 @@ from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.states import without_published_weights
 from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.registry import bundled_folder, get_entry
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.methods import METHODS
@@ -174,7 +174,8 @@ def test_head_warmup_and_layer_decay():
 
 @pytest.mark.whole
 def test_resume_does_not_need_initial_weights(tmp_path):
-    weights = shutil.copytree(bundled_folder(get_entry("midway_pico")), tmp_path / "weights")
+    weights = tmp_path / "weights"
+    make_minimal_net().save_pretrained(weights)
     config = smoke(f"start.weights={weights}", "engine.keep_last=9", "start.head_warmup_steps=1")
     pretrain(config, tmp_path / "run")
     checkpoints = tmp_path / "run" / "checkpoints"
@@ -193,14 +194,14 @@ def test_resume_does_not_need_initial_weights(tmp_path):
     assert "starts from" in (tmp_path / "run" / "report.html").read_text()
     card = (tmp_path / "run" / "export" / "README.md").read_text()
     assert record.run["start"]["sha256"] in card
-    assert "all 42 tensors loaded from the checkpoint" in card
+    assert "all 30 tensors loaded from the checkpoint" in card
     with pytest.raises(ConfigurationChangedError, match=r"start\.weights"):
         pretrain(smoke(PICO, "engine.keep_last=9", "start.head_warmup_steps=1"), tmp_path / "run")
 
 
 @pytest.mark.whole
 def test_export_saves_heads_separately(tmp_path):
-    pretrain(smoke("steps=1"), tmp_path / "run")
+    pretrain(smoke("steps=1", *SHALLOW), tmp_path / "run")
     export = tmp_path / "run" / "export"
     heads = load_file(export / HEADS)
     assert {name.split(".")[0] for name in heads} == {"student_head", "teacher_head", "centre"}

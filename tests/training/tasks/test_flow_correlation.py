@@ -38,7 +38,7 @@ def batch(seed=0):
 
 @pytest.fixture
 def saved(tmp_path):
-    make_tiny_net().save_pretrained(tmp_path / "net")
+    make_tiny_net(levels=(1, 0), predictor_depth=1).save_pretrained(tmp_path / "net")
     return str(tmp_path / "net")
 
 
