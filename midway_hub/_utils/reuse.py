@@ -59,16 +59,20 @@ def network_identity(net: nn.Module) -> dict[str, Any]:
     Any module has `weights` and `adapters`. A `MidwayNetwork` also has `config`, `normalisation` and `precision`.
     """
     # Imported here, so that processes that only check files start without torch
-    from midway_hub.checkpoints.verify import weights_digest
+    from midway_hub.checkpoints.verify import state_digest
     from midway_hub.models.network import MidwayNetwork
     from midway_hub.models.states import stored_form
 
-    identity: dict[str, Any] = {"weights": weights_digest(net)[:HASH_DIGITS], "adapters": _active_adapters(net)}
     if isinstance(net, MidwayNetwork):
-        identity["config"] = config_identity(stored_form(net)[0])
-        identity["normalisation"] = net.image_processor.normalisation.to_dict()
-        identity["precision"] = net.precision
-    return identity
+        config, state = stored_form(net)
+        settings = {
+            "config": config_identity(config),
+            "normalisation": net.image_processor.normalisation.to_dict(),
+            "precision": net.precision,
+        }
+    else:
+        state, settings = net.state_dict(), {}
+    return {"weights": state_digest(state)[:HASH_DIGITS], "adapters": _active_adapters(net), **settings}
 
 
 def config_identity(config: MidwayConfig) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 import hashlib
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -219,9 +219,13 @@ def weights_digest(module: nn.Module, about: str = "") -> str:
 
     Of a network, it covers the weights that `save_pretrained` writes, so not those of an unchanged published encoder.
     """
-    state = stored_form(module)[1] if isinstance(module, MidwayNetwork) else module.state_dict()
+    return state_digest(stored_form(module)[1] if isinstance(module, MidwayNetwork) else module.state_dict(), about)
+
+
+def state_digest(state: Mapping[str, Tensor], about: str = "") -> str:
+    """Return the `weights_digest` of a state dict."""
     digest = hashlib.sha256(about.encode())
     for name, value in sorted(state.items()):
         digest.update(f"{name} {tuple(value.shape)} {value.dtype}".encode())
-        digest.update(value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().tobytes())
+        digest.update(value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().data)
     return digest.hexdigest()

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from midway_hub._utils.reuse import without_identity
-from midway_hub.checkpoints.verify import weights_digest
+from midway_hub.checkpoints.verify import state_digest
 from midway_hub.media.clip import Reading
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.states import stored_form
@@ -18,13 +18,13 @@ from midway_hub.models.states import stored_form
 
 def network_digest(net: MidwayNetwork) -> str:
     """Return the sha256 of a network's weights in memory, and of the settings that their shapes do not show."""
-    config, _ = stored_form(net)
+    config, state = stored_form(net)
     settings = [config.num_heads, config.midway_heads, config.backward_heads, config.predictor_heads]
     if net.has_flow_head and net.flow_head.config_in_digest:
         settings.append(config.flow_head)
     if config.encoder:  # whose weights are not the network's own
         settings.append(config.encoder["sha256"])
-    return weights_digest(net, json.dumps(settings))
+    return state_digest(state, json.dumps(settings))
 
 
 def network_request(net: MidwayNetwork) -> dict[str, str]:
