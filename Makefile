@@ -8,6 +8,8 @@ PYTEST_ARGS ?= -q -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 
 TEST_ENV := OMP_NUM_THREADS=1 OMP_WAIT_POLICY=PASSIVE
 # With glibc, huge pages avoid many of the page faults that loading networks causes.
 TEST_ENV += GLIBC_TUNABLES=glibc.malloc.hugetlb=1
+# Without cached bytecode, each of the many processes that tests start would compile torch and the package again.
+TEST_ENV += PYTHONDONTWRITEBYTECODE=
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.
 LEAVE_OUT ?= slow or whole
 # Each leans on another dependency: timm, transformers, onnx, typer, submitit, datasets, huggingface_hub, fabric.
@@ -32,10 +34,13 @@ MKDOCS = NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 .PHONY: demo test test-all test-lowest bench docs lint wheel clean
 .PHONY: configure check-release dist test-dist test-authors publish-checkpoints publish-package publish-site
 
-# What midway_hub itself needs; then what its developers need besides, of which little is ever imported.
+define CREATE_VENV
+$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), f"Python 3.11 or newer is needed, this is {sys.version}"'
+test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+endef
+
 $(DEMO): pyproject.toml
-	$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), f"Python 3.11 or newer is needed, this is {sys.version}"'
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(CREATE_VENV)
 	$(INSTALL) -e .
 	touch $@
 
@@ -43,9 +48,11 @@ $(TRAIN): $(DEMO)
 	$(INSTALL) --no-compile -e '.[train]'
 	touch $@
 
-$(READY): $(DEMO)
+# The tests import little of what is installed, and Python compiles that on first use.
+$(READY): pyproject.toml
+	$(CREATE_VENV)
 	$(INSTALL) --no-compile -e '.[dev]'
-	touch $@
+	touch $(DEMO) $(TRAIN) $@
 
 demo: $(DEMO)  ## what the network makes of the sample clip: midway-demo/index.html
 	$(BIN)/midway-hub demo --out midway-demo
