@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.checkpoints.verify import verify
@@ -32,7 +32,7 @@ def test_trained_dynamics_pass():
 
 
 def test_random_weights_fail(tmp_path):
-    make_tiny_net().save_pretrained(tmp_path)
+    make_minimal_net().save_pretrained(tmp_path)
     assert results(tmp_path) == [True, False, False]
 
 

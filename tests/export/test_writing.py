@@ -34,21 +34,27 @@ def frame(height, width, seed=0):
 
 
 @pytest.fixture(scope="module")
-def encoders(net, tmp_path_factory):
+def one_block():
+    """An encoder that is quick to export; the other tests export two blocks."""
+    return make_tiny_net(depth=1, dynamics=False)
+
+
+@pytest.fixture(scope="module")
+def encoders(one_block, tmp_path_factory):
     folder = tmp_path_factory.mktemp("encoders")
     for ending in ENDINGS:
-        export_part(net, folder / f"encoder.{ending}", source="tiny")
+        export_part(one_block, folder / f"encoder.{ending}", source="tiny")
     return folder
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_frames_of_any_size_give_the_features_of_the_network(net, encoders, ending):
+def test_frames_of_any_size_give_the_features_of_the_network(one_block, encoders, ending):
     part = load(encoders / f"encoder.{ending}")
     assert (part.about.part, part.about.source) == ("encoder", "tiny")
     for size in ((80, 97), (131, 208)):
         found = part(frame(*size))
         with torch.no_grad():
-            wanted = net.encode(net.image_processor(frame(*size))["pixel_values"])
+            wanted = one_block.encode(one_block.image_processor(frame(*size))["pixel_values"])
         torch.testing.assert_close(torch.from_numpy(found["last"]), wanted.last, rtol=1e-3, atol=1e-3)
         torch.testing.assert_close(torch.from_numpy(found["cls"]), wanted.cls, rtol=1e-3, atol=1e-3)
     assert part(np.stack([frame(80, 96)] * 3))["last"].shape == (3, 48, 5, 6)
@@ -67,13 +73,12 @@ def test_a_file_says_what_it_cannot_take(encoders, tmp_path):
 
 
 @pytest.mark.slow
-def test_weights_of_8_bits_make_a_smaller_file_and_nearly_the_same_features(net, encoders, tmp_path):
+def test_weights_of_8_bits_make_a_smaller_file_and_nearly_the_same_features(net, tmp_path):
+    export_part(net, tmp_path / "whole.onnx")
     facts = export_part(net, tmp_path / "small.onnx", int8=True)
-    assert (tmp_path / "small.onnx").stat().st_size < 0.75 * (encoders / "encoder.onnx").stat().st_size
+    assert (tmp_path / "small.onnx").stat().st_size < 0.75 * (tmp_path / "whole.onnx").stat().st_size
     assert 1e-6 < facts["differs_from_torch_by"] < 0.05
-    small, whole = (
-        load(path)(frame(131, 208))["last"] for path in (tmp_path / "small.onnx", encoders / "encoder.onnx")
-    )
+    small, whole = (load(tmp_path / name)(frame(131, 208))["last"] for name in ("small.onnx", "whole.onnx"))
     assert np.abs(small - whole).max() < 0.05 * np.abs(whole).max()
     with pytest.raises(ValueError, match=r"int8 .* ONNX, got .*openvino"):
         export_part(net, tmp_path / "small.xml", int8=True)
@@ -94,10 +99,10 @@ for ending in ("onnx", "xml"):
     assert ran.stdout.splitlines() == ["(1, 48, 5, 6)"] * 2, ran.stderr
 
 
-def test_a_file_that_would_compute_something_else_leaves_nothing_behind(net, tmp_path, monkeypatch):
+def test_a_file_that_would_compute_something_else_leaves_nothing_behind(one_block, tmp_path, monkeypatch):
     monkeypatch.setattr(export, "_difference", lambda *_: 0.5)
     with pytest.raises(ValueError, match=r"openvino export.*not match.*0\.5"):
-        export_part(net, tmp_path / "encoder.xml", size=(80, 96))
+        export_part(one_block, tmp_path / "encoder.xml", size=(80, 96))
     assert not list(tmp_path.iterdir())
 
 

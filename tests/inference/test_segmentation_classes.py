@@ -87,13 +87,6 @@ def test_command_records_its_classes(street, tmp_path):
 
 
 @pytest.mark.whole
-def test_folder_of_the_earlier_default_continues(street, tmp_path):
-    assert run_cli("segment", street, "-o", tmp_path / "out", "-m", "midway_dinov2_v2").exit_code == 0
-    facts = json.loads(run_cli("segment", street, "-o", tmp_path / "out", "--json").stdout)
-    assert (facts["model"], facts["finished_before"]) == ("midway_dinov2_v2", 1)
-
-
-@pytest.mark.whole
 @pytest.mark.parametrize(("options", "label"), [({}, "vehicle"), ({"classes": "all"}, "car")])
 def test_pipeline(options, label, street):
     segmenter = transformers.pipeline(

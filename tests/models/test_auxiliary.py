@@ -125,5 +125,5 @@ def test_a_resumed_folder_loads_only_its_own_model(tmp_path, monkeypatch, own):
     monkeypatch.setattr(
         MidwayNetwork, "from_pretrained", lambda name, **rest: loaded.append(name) or load(name, **rest)
     )
-    assert run_cli("segment", "a.png", "-o", "out").exit_code == 0
-    assert loaded == [own]
+    facts = json.loads(run_cli("segment", "a.png", "-o", "out", "--json").stdout)
+    assert (facts["model"], facts["finished_before"], loaded) == (own, 1, [own])

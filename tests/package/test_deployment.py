@@ -1,8 +1,6 @@
 """The package on other machines: without a network, with a read-only cache, and in worker processes."""
 
 import os
-import subprocess
-import sys
 
 import numpy as np
 import pytest
@@ -98,5 +96,5 @@ if __name__ == "__main__":
 @pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.slow)])
 def test_tasks_run_in_workers_after_a_call(method, tmp_path):
     (tmp_path / "workers.py").write_text(WORKERS)
-    ran = subprocess.run([sys.executable, tmp_path / "workers.py", method], capture_output=True, text=True)
+    ran = run_python(tmp_path / "workers.py", method)
     assert ran.stdout.strip() == "[True, True]", ran.stderr

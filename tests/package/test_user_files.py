@@ -33,7 +33,7 @@ SHORT = "steps=2 data.workers=0 engine.checkpoint_every_steps=1 engine.keep_last
 SCENES = f"{SHORT} data.world.size=[32,32] data.world.textures.tiles=4 data.world.textures.tile_size=64"
 SMOKE = f"{SCENES} {' '.join(SHALLOW)} data.visits_per_step=1 probes.every_steps=0"
 FINETUNING = f"start.weights=./tiny data.batch_size=2 evaluation.limit=1 {SCENES} -o OUT"
-EVALUATION = "--dataset world --scenes 1 --scene-size 32x32 -m midway_pico -o OUT"
+EVALUATION = "--dataset world --scenes 1 --scene-size 32x32 -s textures.tiles=2 -m midway_pico -o OUT"
 ANOTHER_SCENE = "--scene-size 48x48"
 
 WRITERS = {

@@ -221,7 +221,7 @@ EVALUATIONS = {
     "flow": "flow -m midway_pico_fast",
     "dynamics": "dynamics -m midway_pico --draws 1",
 }
-EVALUATE_ON = "--dataset world --worlds 1 --world-size 32x32 --pictures 0 --device cuda"
+EVALUATE_ON = "--dataset world --worlds 1 --world-size 32x32 -s textures.tiles=2 --pictures 0 --device cuda"
 STEPS = {
     **{name: (f"small/{name}", f"{SCENES} {PAIRS} {OWN_SETTINGS.get(name, NETWORK)}") for name in sorted(METHODS)},
     "paper": ("paper/bdd_vits", PAPER),
@@ -253,7 +253,9 @@ SCENARIOS = {
     "pretrain and resume": pretrain_and_resume,
     "nano": nano,
     "finetune flow": partial(finetune, "flow", "small/flow"),
-    "finetune segmentation": partial(finetune, "segmentation", "segmentation_synthetic_small"),
+    "finetune segmentation": partial(
+        finetune, "segmentation", "segmentation_synthetic_small start.model.patch_size=16"
+    ),
 }
 SLOW_SCENARIOS = {f"nano/{name}": partial(nano, f"nano/{name}", "") for name in METHODS}  # run only by name
 SEEN = None  # what the simulated device has recorded

@@ -5,7 +5,6 @@ To record the checked-out release in tests/data/releases/COMMIT:
     PYTHONPATH=tests/support .venv/bin/python tests/support/releases.py COMMIT
 """
 
-import ast
 import gzip
 import inspect
 import json
@@ -65,7 +64,7 @@ def public_names():
     """Return the dotted names in the `__all__` of every public module, and those that the documentation imports."""
     names = set()
     for path in [*(ROOT / "midway_hub").rglob("*.py"), *(ROOT / "training").rglob("*.py")]:
-        if any(ast.unparse(node).startswith("__all__ =") for node in ast.parse(path.read_bytes()).body):
+        if re.search(rb"(?m)^__all__ =", path.read_bytes()):
             parts = path.relative_to(ROOT).with_suffix("").parts
             module = ".".join(["midway_hub", *(part for part in parts if part not in ("midway_hub", "__init__"))])
             if "._" not in module:

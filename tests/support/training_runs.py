@@ -13,6 +13,7 @@ from processes import Python, torchrun_environments
 SMALL = (
     "data.world.size=[32,48]",
     "data.world.textures.tiles=4",
+    "data.world.textures.tile_size=64",
     "data.batch_size=4",
     "data.workers=0",
     "engine.accelerator=cpu",

@@ -229,7 +229,7 @@ def test_info_names_the_head_and_verify_runs_it(task, kind, saved):
 @pytest.mark.parametrize("kind", [kind for task, kind in HEADS if task == "flow"])
 def test_flow_is_evaluated(kind, saved):
     line = "evaluate flow --dataset world --model {net} --worlds 1 --world-size 64x64 --device cpu --json"
-    assert "epe" in json.dumps(run(training_app, line, net=saved("flow", kind)))
+    assert "epe" in json.dumps(run(training_app, f"{line} -s textures.tiles=2", net=saved("flow", kind)))
 
 
 @pytest.mark.matrix(keep=1)

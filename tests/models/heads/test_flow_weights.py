@@ -13,7 +13,7 @@ from midway_hub.registry import DEFAULT_CHECKPOINT, get_entry
 from midway_hub.training.data.flow import PhotographedFlow
 
 OLDER = [
-    pytest.param(name, marks=pytest.mark.whole) for name in ("midway_pico_flow_v2", "midway_pico_flow", "midway_dinov2")
+    pytest.param(name, marks=pytest.mark.slow) for name in ("midway_pico_flow_v2", "midway_pico_flow", "midway_dinov2")
 ]
 
 

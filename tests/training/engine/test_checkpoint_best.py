@@ -9,7 +9,7 @@ import pytest
 import safetensors.torch
 import torch
 from engine_job import Job, run
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from torch import nn
 
 from midway_hub import MidwayNetwork
@@ -174,7 +174,7 @@ def test_metrics_are_averaged_over_datasets():
 @pytest.fixture(scope="module")
 def flow_run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("best")
-    make_tiny_net().save_pretrained(folder / "net")
+    make_minimal_net().save_pretrained(folder / "net")
     options = [
         *(f"start.weights={folder / 'net'}", "steps=4", "data.world.size=[32,48]", "data.world.textures.tiles=4"),
         *("data.batch_size=4", "data.workers=0", "engine.accelerator=cpu", "engine.devices=1", "engine.log_every=1"),

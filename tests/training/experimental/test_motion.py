@@ -18,6 +18,7 @@ SMALL = (
     "data.size=[32,48]",
     "data.world.size=[32,48]",
     "data.world.textures.tiles=4",
+    "data.world.textures.tile_size=64",
     "data.pairs_per_visit=1",
     "data.visits_per_step=2",
     "data.workers=0",
@@ -79,9 +80,8 @@ def test_real_frames_need_a_flow_provider(pretrained, tmp_path):
         shifted = np.roll(picture, 2 * number, axis=1)
         Image.fromarray(shifted).save(tmp_path / "clips" / "one" / f"{number:05}.png")
     options = ("data.source=frames", f"data.path={tmp_path / 'clips'}", "data.flow.provider=dis", "steps=1")
-    settings = (option for option in SMALL if ".world" not in option)
     where = (f"start.weights={pretrained}", "--run-dir", tmp_path / "run")
-    code, _, err = command("segment_motion", "small/segment_motion", *options, *settings, *where)
+    code, _, err = command("segment_motion", "small/segment_motion", *options, *SMALL, *where)
     assert code == 0, err
     options = (*options[:2], "steps=1", f"start.weights={pretrained}", *SMALL[:1], "--run-dir", tmp_path / "other")
     code, _, err = command("segment_motion", "small/segment_motion", *options)

@@ -64,7 +64,8 @@ def test_every_method_has_small_recipe():
 @pytest.fixture(scope="module", params=NAMES)
 def finished(request, tmp_path_factory):
     """The configuration and the folder of a run of four steps, for each method."""
-    config = tiny(request.param, "method.warmup_epochs=0", "engine.checkpoint_every_steps=2", "engine.keep_last=4")
+    checkpoints = ("engine.checkpoint_every_steps=2", "engine.keep_last=4")
+    config = tiny(request.param, "method.warmup_epochs=0", *_unfrozen(request.param), *checkpoints)
     folder = tmp_path_factory.mktemp(request.param) / "run"
     pretrain(config, folder)
     return config, folder
@@ -103,10 +104,13 @@ def says(net, images):
     return net.infer_motion(images[:1], images[1:]).predicted[-1]
 
 
-@pytest.mark.parametrize("name", RUNS)
 @pytest.mark.whole
-def test_parameters_and_ema_modules_are_updated(name):
-    method, before, after = steps(tiny(name, "steps=8", "method.warmup_epochs=0", *_unfrozen(name)), 3)
+def test_parameters_and_ema_modules_are_updated(finished):
+    config, folder = finished
+    method = build_parts(config).method
+    before = {key: value.clone() for key, value in method.network.state_dict().items()}
+    method.network.load_state_dict(last_weights(folder))
+    after = method.network.state_dict()
     still = [
         key for key, p in method.network.named_parameters() if p.requires_grad and torch.equal(before[key], after[key])
     ]

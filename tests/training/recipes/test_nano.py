@@ -166,7 +166,7 @@ def test_manual_reaches_all_four_outputs():
             picture.save(Path("data/camvid", split, folder, "a.png"))
 
     (block,) = (block for block in blocks_of(DOCS / "training.md") if block.heading == "All four outputs")
-    short = ["steps=2", "data.batch_size=2", "data.world.textures.tiles=4", "evaluation.limit=1"]
+    short = ["steps=2", "data.batch_size=2", "data.world.textures={tiles: 4, tile_size: 64}", "evaluation.limit=1"]
     for _, *words in commands_of(block.code):
         ran = run_cli(*words, *(short if words[0] == "train" else []))
         assert ran.exit_code == 0, ran.output

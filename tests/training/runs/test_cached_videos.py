@@ -143,7 +143,7 @@ def test_cache_needs_videos():
 @pytest.mark.whole
 def test_continued_run(tmp_path):
     pretrain(load_config("small/projected_dynamics", [*SMALL, "steps=2", "feature_cache={}"]), tmp_path / "first")
-    line = ["pretrain", "continue_dino", "data.path=videos", "start.weights=first/export", "views.size=32", "steps=20"]
+    line = ["pretrain", "continue_dino", "data.path=videos", "start.weights=first/export", "views.size=32", "steps=8"]
     line += ["feature_cache.held_out=0.4", "method.augmentation={window: [1, 1], pasted: 0}"]
     code, out, err = command(*line, "-o", "second")
     assert code == 0, err

@@ -332,10 +332,12 @@ def test_continue_starts_from_all_of_midway_dino_s16():
 @pytest.mark.matrix(keep=1)
 @pytest.mark.parametrize("blocks", [0, 1])
 def test_only_the_last_blocks_are_trained(blocks, tmp_path):
-    pretrain(smoke(PICO, f"start.trained_blocks={blocks}", "start.head_warmup_steps=0"), tmp_path)
-    initial = MidwayNetwork.from_pretrained("midway_pico")
+    initial = make_minimal_net()
+    initial.save_pretrained(tmp_path / "start")
+    start = (f"start.weights={tmp_path / 'start'}", f"start.trained_blocks={blocks}", "start.head_warmup_steps=0")
+    pretrain(smoke(*start), tmp_path / "run")
     before = initial.state_dict()
-    after = MidwayNetwork.from_pretrained(tmp_path / "export").state_dict()
+    after = MidwayNetwork.from_pretrained(tmp_path / "run/export").state_dict()
     changed = {name for name in after if name.startswith("student.") and not torch.equal(before[name], after[name])}
     trained = (f"student.blocks.{initial.config.depth - 1}.", "student.norm.") if blocks else ()
     assert changed == {name for name in after if name.startswith(trained)}

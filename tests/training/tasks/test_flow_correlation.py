@@ -218,7 +218,7 @@ def test_invalid_head_setting_is_explained(override, message):
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("correlation")
-    make_tiny_net().save_pretrained(folder / "net")
+    make_tiny_net(levels=(1, 0), predictor_depth=1).save_pretrained(folder / "net")
     options = (
         f"start.weights={folder / 'net'}",
         "evaluation.every_steps=2",

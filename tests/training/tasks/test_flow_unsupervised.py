@@ -170,12 +170,11 @@ def test_unsupervised_run_on_videos(tmp_path):
     options = ("data.source=videos", f"data.path={sample_clip()}", "data.crop=[32,48]", "data.epoch_examples=8")
     unsupervised = ("task.supervision=unsupervised", "task.unsupervised.self_supervision_from=0")
     head = "task.head=" + json.dumps(CORRELATION)
-    small = [option for option in SMALL if not option.startswith("data.world")]
     code, _, err = command(
         "flow",
         "small/flow_unsupervised",
         "steps=3",
-        *small,
+        *SMALL,
         *options,
         *unsupervised,
         head,

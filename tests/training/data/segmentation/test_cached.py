@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import yaml
 from PIL import Image
-from tiny_networks import make_tiny_net
+from tiny_networks import make_minimal_net
 from training_runs import command
 
 from midway_hub import MidwayNetwork
@@ -32,7 +32,7 @@ def write(images, labels, background):
 
 @pytest.mark.whole
 def test_chain_encodes_each_view_once(tmp_path, monkeypatch):
-    make_tiny_net().save_pretrained(tmp_path / "start")
+    make_minimal_net().save_pretrained(tmp_path / "start")
     write(tmp_path / "coco/images/train2017", tmp_path / "coco/annotations/train2017", SKY)
     write(tmp_path / "things/images", tmp_path / "things/labels", 255)
     overrides = [
