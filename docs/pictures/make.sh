@@ -194,8 +194,11 @@ colours = ["0.7" if row["reference"] else "C0" for row in rows.values()]
 
 figure = Figure(figsize=(8, 0.6 + 0.27 * len(rows)), layout="constrained")
 for axes, (key, title) in zip(figure.subplots(1, 2, sharey=True), SCORES.items()):
-    # The whiskers span the two seeds
-    spans = [max(entry[key] for entry in row["entries"]) - row[key] for row in rows.values()]
+    # The whiskers reach from the worst seed to the best
+    spans = [
+        [abs(extreme(entry[key] for entry in row["entries"]) - row[key]) for row in rows.values()]
+        for extreme in (min, max)
+    ]
     bars = axes.barh(list(rows), [row[key] for row in rows.values()], xerr=spans, color=colours)
     axes.bar_label(bars, fmt="%.1f", padding=3)
     axes.set_title(title, loc="left", fontsize=10)
