@@ -31,15 +31,21 @@ def falling():
     return clips
 
 
-@pytest.fixture(autouse=True)
-def files(falling, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", tmp_path / "cache")
+@pytest.fixture(scope="module")
+def videos(falling, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("videos")
     for name, step in (("down", 1), ("=up", -1)):
-        Path("train", name).mkdir(parents=True)
+        (folder / "train" / name).mkdir(parents=True)
         for number in range(2):
-            write_video(f"train/{name}/{number}.mp4", falling[number, ::step], fps=4)
-    write_video("both.mp4", [*falling[2], *falling[2, ::-1]], fps=4)
+            write_video(folder / f"train/{name}/{number}.mp4", falling[number, ::step], fps=4)
+    write_video(folder / "both.mp4", [*falling[2], *falling[2, ::-1]], fps=4)
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def files(videos, tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(videos, tmp_path, dirs_exist_ok=True))
+    monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", tmp_path / "cache")
 
 
 @pytest.mark.matrix(keep=1)

@@ -100,6 +100,7 @@ def test_preprocessing_settings_round_trip(hub, tmp_path):
         assert ran.stdout.splitlines() == ["(0.5, 0.4, 0.3)"] * 4, ran.stderr
 
 
+@pytest.mark.slow
 def test_missing_processor_defaults_to_imagenet(hub, published, tmp_path):
     head = hub.repos["me/net"]
     del head.commits[head.refs["main"]]["preprocessor_config.json"]

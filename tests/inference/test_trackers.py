@@ -10,7 +10,7 @@ from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking import object_track
 
 FRAMES, LABELS = disc_frames([{1: (30 + 4 * n, 30), 2: (120 - 3 * n, 65)} for n in range(4)])
-MODELS = ["midway_pico", pytest.param(None, marks=pytest.mark.whole)]
+MODELS = [pytest.param("midway_pico", marks=pytest.mark.slow), pytest.param(None, marks=pytest.mark.whole)]
 
 
 def follow(frames, mask, model):

@@ -24,7 +24,7 @@ from midway_hub.training.methods import METHODS
 
 WALKTHROUGHS = {"extending.md", "training.md", "finetuning.md", "data.md"}
 """Pages whose blocks build on each other. On all others, each block must run by itself."""
-SLOW = {"training.md", "data.md", "evaluation.md"}
+SLOW = {"training.md", "finetuning.md", "data.md", "evaluation.md"}
 
 README_SNIPPETS = [block for block in blocks_of(ROOT / "README.md") if block.runs]
 ONNX_SNIPPET = blocks_of(DOCS / "deployment.md")[1]  # tests/export/test_parts.py exports its file, and runs it

@@ -21,6 +21,7 @@ from disc_clips import disc_frames
 from PIL import Image
 from pretend_gpu import counted, pretend_gpu
 from safetensors.torch import load_file
+from small_scenes import FEW_TILES
 from tiny_networks import make_tiny_net
 from training_runs import without_plots
 
@@ -36,6 +37,7 @@ from midway_hub.training.__main__ import app as training_commands
 from midway_hub.training.engine.numerics import preserved_numerics
 from midway_hub.training.engine.processes import make_fabric
 from midway_hub.training.engine.step import Feed, OptimizerStep
+from midway_hub.training.evaluation.audit.page import write_audit
 from midway_hub.training.methods import METHODS
 from midway_hub.training.recipes import kind_of
 from midway_hub.training.runs.run import kind
@@ -100,6 +102,11 @@ def analysis():
         assert motion_path(torch.rand(3, 2, 4).cuda()).points.shape == (3, 2)
     assert midway_hub.features("clip.mp4", model=net, size=32).plot().size == (112, 64)
     assert midway_hub.perturb("clip.mp4", at=(20, 20), model=net, size=32, draws=1).peaks.shape == (1, 2)
+
+
+def audit():
+    net = MidwayNetwork.from_pretrained("./tiny", device="cuda")
+    write_audit(net, Path("out/audit"), videos=[sample_clip()], worlds=40, size=32, textures=FEW_TILES)
 
 
 def tracker_waits(task, **options):
@@ -215,7 +222,6 @@ COMMANDS = {
     "fit-video": "fit-video frames/clip --frames 3 --size 32 --steps 2 -o out/fitted",
     "pca": "pca frames/clip/0.png -o out/pca.png --size 32 -m midway_pico",
     "perturb": f"perturb {PAIR} --at 20,20 --size 32 --draws 2 -o out/perturb.png -m midway_pico",
-    "audit": "audit ./tiny --quick --scenes 40 --size 32 -o out/audit",
 }
 EVALUATIONS = {
     "flow": "flow -m midway_pico_fast",
@@ -240,6 +246,7 @@ SCENARIOS = {
     **{f"waits of {name}": partial(task_waits, name, options) for name, options in BATCHED_TASKS.items()},
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
+    "audit": audit,
     "waits of track": partial(tracker_waits, "track", model="midway_pico_flow_v3", features="midway_pico", keyframes=2),
     "waits of propagate": partial(tracker_waits, "propagate", model="midway_pico"),
     "counting": counting,

@@ -50,11 +50,6 @@ def documented_head():
         yield
 
 
-def in_ci(task, kind, *more):
-    """A case of a test that takes long for every head: CI runs it for one head of each task."""
-    return pytest.param(task, kind, *more, marks=[] if kind in (DOCUMENTED, "linear") else [pytest.mark.slow])
-
-
 def keywords(task, kind):
     return {KIND_KEYS[task]: kind, **SMALL.get(kind, {})}
 
@@ -160,13 +155,13 @@ COMMANDS = {
 FOR_ALL = {"demo": "demo {clip} -o {out}.html --frames 3 --model {net}"}
 
 
-@pytest.mark.matrix(keep=12)
+@pytest.mark.matrix(keep=10)
 @pytest.mark.whole
 @pytest.mark.parametrize(
     ("task", "kind", "name"),
     [
         *((task, kind, name) for task, kind in HEADS for name in COMMANDS[task]),
-        *(in_ci(task, kind, name) for task, kind in HEADS for name in FOR_ALL),
+        *(pytest.param(task, kind, name, marks=pytest.mark.slow) for task, kind in HEADS for name in FOR_ALL),
     ],
 )
 def test_a_command_writes_its_output(task, kind, name, saved, clip, tmp_path, monkeypatch):
@@ -232,9 +227,8 @@ def test_flow_is_evaluated(kind, saved):
     assert "epe" in json.dumps(run(training_app, f"{line} -s textures.tiles=2", net=saved("flow", kind)))
 
 
-@pytest.mark.matrix(keep=1)
-@pytest.mark.whole
-@pytest.mark.parametrize(("task", "kind"), [in_ci(*head) for head in HEADS])
+@pytest.mark.slow
+@pytest.mark.parametrize(("task", "kind"), HEADS)
 def test_an_export_computes_what_the_network_does(task, kind, saved, tmp_path):
     line = "export {net} --part {task} --size 80x96 -o {out} --json"
     run(app, line, net=saved(task, kind), task=task, out=tmp_path / "head.pt2")

@@ -59,7 +59,7 @@ def test_run_exports_segmenter_and_card(run):
     assert len(list((run / "samples").iterdir())) == 3
 
 
-@pytest.mark.whole
+@pytest.mark.slow
 def test_run_from_segmenter_keeps_its_decoder(run, tmp_path):
     options = (f"start.weights={run / 'export'}", "steps=2", "task.decoder.queries=7", "start.freeze=true", *SMALL[:-4])
     code, _, err = command("segment_motion", "small/segment_motion", *options, "--run-dir", tmp_path / "run")

@@ -27,10 +27,17 @@ from midway_hub.training.runs.validation import Validation
 QUICK = ("data.visits_per_step=2", "method.shift_only_steps=1", "steps=3", "engine.checkpoint_every_steps=2")
 
 
+@pytest.fixture(scope="module")
+def clip(tmp_path_factory):
+    path = tmp_path_factory.mktemp("video") / "clip.mp4"
+    write_video(path, frames(138, 186), fps=5)
+    return path
+
+
 @pytest.fixture(autouse=True)
-def _video(tmp_path, monkeypatch):
+def _video(clip, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    write_video("clip.mp4", frames(138, 186), fps=5)
+    shutil.copy(clip, tmp_path)
 
 
 def train(folder, *overrides):
