@@ -26,7 +26,7 @@ def name(request, tmp_path_factory):
     if request.param != "midway_vits":
         return request.param
     folder = tmp_path_factory.mktemp("authors")
-    build_dino_stand_in(folder / "stand_in.pth", dynamics_depth=1)
+    build_dino_stand_in(folder / "stand_in.pth", dynamics_depth=2)
     convert_checkpoint(folder / "stand_in.pth", folder / "converted")
     return str(folder / "converted")
 
@@ -121,7 +121,7 @@ def test_backbone(name, images, expected, tmp_path):
 
 def test_torch_hub_without_weights(name, net, frames, images, expected):
     entry, options = (
-        (name, {}) if name in mh.list_models() else ("midway_vits", {"midway_depth": 1, "predictor_depth": 1})
+        (name, {}) if name in mh.list_models() else ("midway_vits", {"midway_depth": 2, "predictor_depth": 2})
     )
     untrained = torch.hub.load(str(ROOT), entry, source="local", pretrained=False, **options).eval()
     assert untrained.heads.keys() == net.heads.keys()

@@ -14,7 +14,6 @@ TINY_RUN = (
     "model.levels=[1]",
     "model.motion_dim=16",
     "model.midway_depth=1",
-    "model.predictor_depth=1",
     "data.workers=0",
     "data.visits_per_step=2",
     "data.pairs_per_visit=2",
@@ -30,7 +29,7 @@ TINY_ENCODER = ("model.embed_dim=48", "model.depth=3", "model.num_heads=4")
 OWN_OVERRIDES = {
     "densecl": (*TINY_ENCODER, "method.queue=64"),
     "latent_dynamics": (),  # this and the next train no encoder
-    "projected_dynamics": ("model.projection_dim=6", "model.midway_depth=2", "model.predictor_depth=2"),
+    "projected_dynamics": ("model.projection_dim=6", "model.midway_depth=2"),
 }
 
 
