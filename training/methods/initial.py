@@ -7,7 +7,7 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor, nn
 
-from midway_hub import MidwayNetwork
+from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.dynamics.attention import Dynamics, DynamicsLevel
 from midway_hub.models.layers.blocks import GatingUnit
 from midway_hub.training.configuration.settings import Settings
@@ -18,7 +18,8 @@ POSITION_AMPLITUDE = 2.0  # encodes a patch's position
 FRAME_AMPLITUDE = 3.0  # positive for source tokens, negative for target tokens
 MOTION_AMPLITUDE = 16.0  # marks the motion tokens
 
-DYNAMICS_KEYS = ("matching_std", "gate", "local_attention", "steering_std")  # what `InitialSettings` adds
+DYNAMICS_KEYS = ("matching_std", "gate", "local_attention", "steering_std", "independent_encoder")
+"""The keys that `InitialSettings` adds."""
 
 
 class EncoderInitial(Settings):
@@ -82,12 +83,19 @@ class InitialSettings(EncoderInitial):
     They move it in no particular direction, but give the midway path a gradient from the first step. 0: small weights.
     """
 
+    independent_encoder: bool = Field(False, json_schema_extra={"revised": [False, True]})
+    """Draw the encoder and DINO's head as the method `dino` does with the same seed. An ablation needs this, because
+    otherwise any change to the layers of the dynamics also gives another encoder.
+    """
+
 
 @torch.no_grad()
 def initialise_encoder(network: MidwayNetwork, settings: EncoderInitial) -> None:
     """Initialise the student's patch and position embeddings in place, and copy the student to the teacher."""
     if network.config.encoder is not None:  # a published encoder keeps its weights
         return
+    if isinstance(settings, InitialSettings) and settings.independent_encoder:
+        _redraw_without_dynamics(network)
     if settings.patch_embedding == "convolution":
         network.student.patch_embed.proj.reset_parameters()
     if settings.encoder_std is not None:
@@ -108,6 +116,13 @@ def initialise_encoder(network: MidwayNetwork, settings: EncoderInitial) -> None
         network.student.pos_embed[0, -len(positions) :] = positions  # patches only; CLS keeps its embedding
 
     network.copy_source_to_target()
+
+
+def _redraw_without_dynamics(network: MidwayNetwork) -> None:
+    """Start again from torch's seed, and give the student the weights of a network that has no dynamics."""
+    torch.default_generator.manual_seed(torch.initial_seed())
+    encoder_only = MidwayNetwork(MidwayConfig.from_dict({**network.config.to_dict(), "dynamics": False}))
+    network.student.load_state_dict(encoder_only.student.state_dict())
 
 
 @torch.no_grad()

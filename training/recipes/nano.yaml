@@ -16,7 +16,7 @@ method:
   drop_path: 0.0
   freeze_last_layer_epochs: 0
   head: {hidden: 128, bottleneck: 32, prototypes: 256}
-  initial: {encoder_std: 0.08, locality: 2, local_attention: true, steering_std: 0.15}
+  initial: {encoder_std: 0.08, locality: 2, local_attention: true, steering_std: 0.15, independent_encoder: true}
   projection_momentum: 0.98
   shift_only_steps: 300
   dynamics_every: 2

@@ -14,6 +14,8 @@ from midway_hub.training.methods.initial import (
     initialise_encoder,
     sinusoids,
 )
+from midway_hub.training.recipes import read_recipe
+from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.pretraining_config import load_config
 
 SMALL_HEAD = {"name": "midway", "head": {"hidden": 16, "bottleneck": 8, "prototypes": 16}}
@@ -156,3 +158,25 @@ def test_gate_setting_controls_initial_value():
         initialise_dynamics(net, InitialSettings(gate=gate))
         gates[gate] = net.dynamics.levels["1"].gates[0](torch.randn(1, 4, 32)).mean().item()
     assert gates == pytest.approx({4.0: 0.982, -2.0: 0.119}, abs=0.02)
+
+
+def start_of(recipe, *overrides):
+    """The weights that a run starts from, without those of the dynamics."""
+    network = Pretraining.rebuild(load_config(recipe, ["data.path=x", *overrides]).to_dict()).network
+    return {key: value for key, value in network.state_dict().items() if "student" in key or "teacher" in key}
+
+
+@pytest.mark.parametrize("override", ["seed=0", "model.gating=false", "model.midway_depth=3", "model.levels=[1,0]"])
+def test_nano_midway_starts_as_nano_dino(override):
+    torch.testing.assert_close(start_of("nano/midway", override), start_of("nano/dino"), rtol=0, atol=0)
+
+
+def test_independent_encoder_follows_the_seed():
+    key = "model.student.blocks.0.attn.qkv.weight"
+    assert not torch.equal(start_of("nano/midway")[key], start_of("nano/midway", "seed=1")[key])
+
+
+@pytest.mark.parametrize("recipe", ["synthetic_pico", "paper/bdd_vits", "paper/bdd_vitb", "paper/wt_venice_vits"])
+def test_released_recipes_keep_their_draw(recipe):
+    assert "independent_encoder" not in read_recipe(recipe)["method"].get("initial", {})
+    assert not InitialSettings().independent_encoder

@@ -4,3 +4,5 @@
 base: paper/bdd_vits
 description: "ablation, BDD100K, 100 epochs: Midway with all its components (paper Table 3, row 6)"
 epochs: 100
+method:
+  initial: {independent_encoder: true}    # so that all rows start from the same encoder
