@@ -5,7 +5,7 @@ import csv
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import product
+from itertools import pairwise, product
 from pathlib import Path
 
 from midway_hub._utils.warnings import warn_user
@@ -40,7 +40,12 @@ _COLUMN_HEADERS = {  # in order of precedence
     "blue": ("b", "blue"),
     "colour": ("color", "colour", "hex", "rgb"),
 }
-_VALUE_TITLE = re.compile(r"(class|label|pixel|mask|gr[ae]y|train)?(id|idx|index|value|val|code|number|no|level)?s?")
+_MORE_VALUE_HEADERS = (  # after those above, from left to right, and only over numbers
+    *map("".join, product(("", "class", "label", "pixel", "mask", "train"), ("value", "id", "index", "idx", "code"))),
+    *map("".join, product(("grey", "gray"), ("", "value", "level"))),
+    *("class", "label", "class number", "label number"),
+)
+_GROUP_HEADERS = ("supercategory", "superclass", "group", "parent")
 _CHANNELS = ("red", "green", "blue")
 _COLOUR_LINES = (
     re.compile(r"(?P<name>.*?)[\s,;:]*#(?P<hex>[0-9a-fA-F]{6})"),  # road #804080
@@ -206,16 +211,18 @@ def _folded(title: str) -> str:
     return re.sub(r"[\s_.-]", "", title.lower())
 
 
+def _find_columns(titles: Sequence[str], headers: Sequence[str]) -> list[int]:
+    """Return the positions of the headers that are among the titles, in the order of the headers."""
+    folded = [*map(_folded, titles)]
+    return [folded.index(header) for header in map(_folded, headers) if header in folded]
+
+
 def _find_header(lines: dict[int, str]) -> _Header | None:
     """Find the first line that has the header of the names, and another known one."""
     for (number, line), delimiter in product(lines.items(), ",;\t"):
         titles = _cells(line.rstrip(delimiter), delimiter)
-        folded = [*map(_folded, titles)]
-        columns = {
-            key: folded.index(matches[0])
-            for key, headers in _COLUMN_HEADERS.items()
-            if (matches := [header for header in map(_folded, headers) if header in folded])
-        }
+        matches = {key: _find_columns(titles, headers) for key, headers in _COLUMN_HEADERS.items()}
+        columns = {key: positions[0] for key, positions in matches.items() if positions}
         if "name" in columns and len(columns) > 1:
             return _Header(number=number, delimiter=delimiter, titles=titles, columns=columns)
     return None
@@ -235,47 +242,66 @@ def _rows_below(header: _Header, lines: dict[int, str]) -> dict[int, list[str]]:
     return rows
 
 
-def _choose_columns(header: _Header, rows: Sequence[list[str]]) -> dict[str, int]:
-    """Complete the known headers by what the columns contain. Most tables begin with the value and the name."""
-    columns = dict(header.columns)
-    titles = [*map(_folded, header.titles)]
-    contents = [[row[column] for row in rows] for column in range(len(titles))]
-    numeric = [column for column, cells in enumerate(contents) if any(map(str.isdecimal, cells))]
-    unused = [column for column in range(len(titles)) if column not in columns.values()]
-    has_second_name = 1 in unused and len(set(contents[1]) - {""}) == len(rows) and 1 not in numeric
+def _name_column(header: _Header, contents: Sequence[Sequence[str]]) -> int:
+    """Return the column of the names: by its header, or the second if that header stands above groups or numbers."""
+    has_numbers = [all(map(str.isdecimal, cells)) for cells in contents]
+    has_names = [len(set(cells) - {""}) == len(cells) and not has_numbers[each] for each, cells in enumerate(contents)]
+    column = header.columns["name"]
+    title = _folded(header.titles[column])
+    if "name" in title or (has_names[column] and title != "category"):
+        return column
 
-    # `class` and `label` may stand above the values.
-    if "value" not in columns and columns["name"] == 0 and has_second_name and all(map(str.isdecimal, contents[0])):
-        return columns | {"value": 0, "name": 1}
-
-    # Values under an unknown header. `category id` may number groups of classes, and an untitled column the rows.
-    candidates = [column for column in unused if column in numeric]
-    titled = [column for column in candidates if titles[column] and _VALUE_TITLE.fullmatch(titles[column])]
-    if "value" not in columns and (titled or 0 in candidates):
-        columns["value"] = 0 if 0 in candidates and (titles[0] or not titled) else titled[0]
-    elif 0 in titled and titles[columns["value"]] == "categoryid" and "category" not in titles[columns["name"]]:
-        columns["value"] = 0
-
-    # Names under an unknown header, before a column of their groups
-    if columns.get("value") == 0 and has_second_name and not re.search("super|group|parent", titles[1]):
-        has_groups = "category" in titles[columns["name"]] or len(set(contents[columns["name"]])) < len(rows)
-        if has_groups or ("name" not in titles[columns["name"]] and re.search("name|title|object", titles[1])):
-            columns["name"] = 1
-    return columns
+    begins_with_value = has_numbers[0] and header.columns.get("value", 0) == 0
+    taken = [*header.columns.values(), *_find_columns(header.titles, _GROUP_HEADERS)]
+    return 1 if begins_with_value and has_names[1] and 1 not in taken else column
 
 
-def _warn_of_ignored(path: Path, titles: Sequence[str], first: LabelClass) -> None:
-    if titles:
-        warn_user(
-            f"The columns {list(titles)} of {path} are ignored, and its first class is {first.name!r} with the value "
-            f"{first.value}. If that is wrong, use the headers value, name and color."
+def _value_column(path: Path, header: _Header, contents: Sequence[Sequence[str]], name: int) -> int | None:
+    """Return the column of the values: by its header, or else the first if it has ascending numbers."""
+    titles = header.titles
+    listed = _find_columns(titles, _COLUMN_HEADERS["value"])
+    for column in sorted(_find_columns(titles, _MORE_VALUE_HEADERS)):
+        if column != name and any(map(str.isdecimal, contents[column])):
+            listed.append(column)
+
+    first = contents[0]
+    if not listed:
+        if 0 in (header.columns | {"name": name}).values() or not all(map(str.isdecimal, first)):
+            return None
+        ascends = all(int(above) < int(below) for above, below in pairwise(first))
+        return 0 if ascends or _is_header(titles[0]) else None
+
+    column = listed[0]
+    title = _folded(titles[column])
+    if title == "categoryid" and 0 in listed and "category" not in _folded(titles[name]):  # it numbers groups
+        return 0
+    begins_with_value = 0 in listed and _is_header(titles[0]) and name == 1
+    if begins_with_value and first != contents[column] and title != "pixelvalue":
+        raise ValueError(
+            f"The columns {titles[0]!r} and {titles[column]!r} of {path} have different numbers, and either may be "
+            "the pixel value. Give the one that the masks contain the header 'pixel value'."
         )
+    return column
+
+
+def _warn_of_columns(path: Path, values: str, names: str, ignored: Sequence[str]) -> None:
+    others = f", and the columns {list(ignored)} are ignored" if ignored else ""
+    warn_user(
+        f"In {path}, the pixel values are {values} and the names are {names}{others}. If that is wrong, use the "
+        "headers 'pixel value', 'name' and 'color'."
+    )
 
 
 def _parse_columns(path: Path, lines: dict[int, str], header: _Header) -> list[LabelClass]:
     """Parse the rows below a header. Without a column of values, they count from 0."""
     rows = _rows_below(header, lines)
-    columns = _choose_columns(header, [*rows.values()])
+    if not rows:
+        raise ValueError(f"{path} lists no classes below its header {lines[header.number]!r}.")
+    contents = list(zip(*rows.values(), strict=False))
+    columns = header.columns | {"name": _name_column(header, contents)}
+    if (value_column := _value_column(path, header, contents, columns["name"])) is not None:
+        columns["value"] = value_column
+
     classes: list[LabelClass] = []
     for number, cells in rows.items():
         line = lines[number]
@@ -288,12 +314,16 @@ def _parse_columns(path: Path, lines: dict[int, str], header: _Header) -> list[L
                 "a pixel value or a colour from 0 to 255."
             )
         classes.append(LabelClass(int(value), row["name"], colour))
-    if not classes:
-        raise ValueError(f"{path} lists no classes below its header {lines[header.number]!r}.")
 
+    # Say how the table was read, unless the headers leave no doubt
     has_colours = any(each.colour for each in classes)
     used = [column for key, column in columns.items() if has_colours or key in ("value", "name")]
-    _warn_of_ignored(path, [title for column, title in enumerate(header.titles) if column not in used], classes[0])
+    ignored = [title for column, title in enumerate(header.titles) if column not in used]
+    listed = _find_columns(header.titles, _COLUMN_HEADERS["value"] + _MORE_VALUE_HEADERS)
+    is_by_position = value_column not in listed and any(each.value != row for row, each in enumerate(classes))
+    if ignored or is_by_position:
+        values = "the rows' numbers from 0" if value_column is None else f"the column {header.titles[value_column]!r}"
+        _warn_of_columns(path, values, f"the column {header.titles[columns['name']]!r}", ignored)
     return classes
 
 
@@ -334,7 +364,8 @@ def _parse_table(path: Path, lines: dict[int, str]) -> list[LabelClass]:
             header = re.findall(r"[^,;\t]+", line)
     if not classes:
         raise ValueError(f"{path} lists no classes. Expected a pixel value and a name per line: '1, road'.")
-    _warn_of_ignored(path, header[2:], classes[0])
+    if len(header) > 2:
+        _warn_of_columns(path, f"the column {header[0]!r}", f"the column {header[1]!r}", header[2:])
     return classes
 
 

@@ -1,5 +1,7 @@
 """Class files are read as tools and people write them."""
 
+import random
+
 import pytest
 
 from midway_hub.segmentation.labels.class_files import read_class_file, read_classes
@@ -92,7 +94,6 @@ def test_a_malformed_row_below_headers_is_named(tmp_path, row):
     ("text", "ignored"),
     [
         ("idx,name,r,g,b\n1,road,1,2,3\n4,car,0,0,9", None),
-        ("Wert;Class;Color\n1;road;#804080\n4;car;#00008e", None),
         ("name,r,g,b,Grey Level\nroad,1,2,3,1\ncar,0,0,9,4", None),
         ("label,name,color\n1,road,#804080\n4,car,#00008e", None),
         ("class,meaning,color\n1,road,#804080\n4,car,#00008e", None),
@@ -111,3 +112,76 @@ def test_columns_are_used_or_named(tmp_path, recwarn, text, ignored):
     assert [(each.value, each.name) for each in read_class_file(tmp_path / "_classes.csv")] == [(1, "road"), (4, "car")]
     messages = [str(each.message) for each in recwarn if each.category is UserWarning]
     assert [str([ignored]) in message for message in messages] == [True] * (ignored is not None)
+
+
+def read_table(tmp_path, text):
+    (tmp_path / "_classes.csv").write_text(text)
+    return [(each.value, each.name) for each in read_class_file(tmp_path / "_classes.csv")]
+
+
+@pytest.mark.filterwarnings("ignore:In .* the pixel values:UserWarning")
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ("7,road\n4,car", (7, 4)),
+        ("Wert,Name\n7,road\n4,car", (7, 4)),
+        ("idx,term,class\n7,road,flat\n4,car,vehicle", (7, 4)),
+        ("id,name,train_id\n7,road,0\n4,car,1", (7, 4)),
+        ("value,name,id\n7,road,0\n4,car,1", (7, 4)),
+        ("identifier,name,color\n7,road,#804080\n4,car,#00008e", (7, 4)),
+        ("train_id,name,id\n0,road,7\n1,car,4", (7, 4)),
+        ("name,id\nroad,7\ncar,4", (7, 4)),
+        (",id,name\n0,7,road\n1,4,car", (7, 4)),
+        ("index,id,name\n0,7,road\n1,4,car", (7, 4)),
+        ("id,name,pixel value\n0,road,7\n1,car,4", (7, 4)),
+        ("id,group,name\n7,flat,road\n4,vehicle,car", (7, 4)),
+        ("category_id,note,category_name\n7,flat,road\n4,fast,car", (7, 4)),
+        ("r,g,b,name\n1,2,3,road\n4,5,6,car", (0, 1)),
+        ("name,r,g,b,code\nroad,1,2,3,RD\ncar,0,0,9,CR", (0, 1)),
+        ("name,r,g,b,pixels\nroad,1,2,3,5040\ncar,0,0,9,5600", (0, 1)),
+        ("name,color,masks,level,number\nroad,#804080,3,1,5\ncar,#00008e,9,2,6", (0, 1)),
+        ("priority,name,color\n2,road,#804080\n1,car,#00008e", (0, 1)),
+        ("idx,name,r,g,b\n7,road,1,2,3\n4,car,0,0,9", (7, 4)),
+        ("name,color,label_value\nroad,#804080,7\ncar,#00008e,4", (7, 4)),
+        ("name,label,color\nroad,7,#804080\ncar,4,#00008e", (7, 4)),
+        ("class,meaning,color\n7,road,#804080\n4,car,#00008e", (7, 4)),
+        ("id,term,class\n7,road,street\n4,car,street", (7, 4)),
+    ],
+)
+def test_tables_of_earlier_releases(tmp_path, text, values):
+    assert read_table(tmp_path, text) == list(zip(values, ("road", "car"), strict=True))
+
+
+def test_values_by_position_are_named(tmp_path):
+    with pytest.warns(UserWarning, match="Wert"):
+        assert read_table(tmp_path, "Wert;Class;Color\n1;road;#804080\n4;car;#00008e") == [(1, "road"), (4, "car")]
+
+
+@pytest.mark.parametrize(("first", "other"), [("id", "value"), ("index", "id"), ("idx", "class_id")])
+def test_two_columns_of_values_must_agree(tmp_path, first, other):
+    with pytest.raises(ValueError, match=f"'{first}'.*'{other}'"):
+        read_table(tmp_path, f"{first},name,{other}\n0,road,7\n1,car,4")
+    with pytest.warns(UserWarning, match=first):
+        assert read_table(tmp_path, f"{first},name,{other}\n7,road,7\n4,car,4") == [(7, "road"), (4, "car")]
+
+
+def test_extra_columns_in_any_order_change_nothing(tmp_path):
+    generator = random.Random(0)
+    names = ["other", "sky", "road"]
+    for _ in range(200):
+        values = generator.sample(range(20), 3)
+        columns = {generator.choice(["name", "Class", "label", "class_name"]): names, "color": ["#4682b4"] * 3}
+        if generator.random() < 0.5:
+            columns[generator.choice(["id", "Pixel Value", "value", "index", "class_id"])] = values
+        else:
+            values = [0, 1, 2]
+        for title in generator.sample(["pixels", "priority", "count", "level", "number", "masks", "area"], 2):
+            columns[title] = generator.choice([[3, 2, 1], [5600, 5040, 5041], [0, 1, 2]])
+        columns[generator.choice(["note", "supercategory", "description"])] = ["a", "b", "c"]
+
+        titles = generator.sample(list(columns), len(columns))
+        rows = [titles, *zip(*(columns[title] for title in titles), strict=True)]
+        delimiter = generator.choice(",;\t")
+        text = "\n".join(delimiter.join(map(str, row)) for row in rows)
+        with pytest.warns(UserWarning, match="_classes.csv"):
+            assert read_table(tmp_path, text) == list(zip(values, names, strict=True)), text
