@@ -30,6 +30,7 @@ from midway_hub.segmentation.labels.mask_files import (
     WHITE,
     Histogram,
     MaskSummary,
+    has_adjacent_bands,
     merge_histograms,
     pack,
     read_mask,
@@ -139,6 +140,15 @@ def _is_coloured(masks: list[MaskSummary], listed: ClassFile) -> bool:
         return True
 
     indexed = [mask for mask in masks if mask.palette is not None]
+    if _is_quantised(indexed, listed):
+        logger.warning(
+            "%s seems to have soft edges, so the masks are read by colour and not by index. If every index is a class, "
+            "list them all in %s.",
+            indexed[0].path,
+            CLASS_FILE,
+        )
+        return True
+
     colours = {pack(each.colour) for each in listed.classes if each.colour is not None}
     if colours:
         if _matches_colours(masks, listed, colours):
@@ -161,6 +171,21 @@ def _is_coloured(masks: list[MaskSummary], listed: ClassFile) -> bool:
         logger.warning("%s, so the masks are read by colour and not by index.", conflict)
         return True
     return not listed.classes and any(mask.histogram.is_soft() for mask in indexed)
+
+
+def _is_quantised(indexed: list[MaskSummary], listed: ClassFile) -> bool:
+    """Return whether indexed masks have indices for the blends of soft edges, which no class file explains."""
+    indices = {index for mask in indexed for index in mask.histogram.pixels}
+    if indices <= {IGNORE, *(each.value for each in listed.classes)}:
+        return False
+    if not merge_histograms(indexed, MaskSummary.colour).has_blends():
+        return False
+
+    # Thin classes may have such colours too, but they lie on regions and not on each other
+    summary = max(indexed, key=lambda mask: len(mask.histogram.pixels))
+    is_thin = np.array([summary.histogram.is_narrow(index) for index in range(WHITE + 1)])
+    values = read_mask(summary.path).values
+    return has_adjacent_bands(np.where(is_thin[values], values.astype(np.int32) + 1, 0))
 
 
 def _matches_colours(masks: list[MaskSummary], listed: ClassFile, colours: set[int]) -> bool:
@@ -245,7 +270,7 @@ def _read_colours(histogram: Histogram, painted: Sequence[int], listed: ClassFil
 
 def _near_colours(histogram: Histogram, colours: Sequence[int]) -> dict[int, int]:
     """Map the colours of soft masks that look like one of `colours` to it. A thin soft stroke is seldom pure."""
-    if not histogram.is_soft():
+    if not (histogram.is_soft() or histogram.has_blends()):
         return {}
     values = [value for value in histogram.pixels if value != TRANSPARENT]
     points = np.array([*map(unpack, values)], dtype=np.int16)

@@ -26,6 +26,9 @@ WHITE_16_BIT = 65535
 MIN_PIXELS = 16  # rarer values are stray pixels
 MIN_INTERIOR = 0.3  # share of a value's pixels that begin a uniform 2x2 block, if it fills regions
 TOLERANCE = 16  # levels of 255 within which two colours look the same
+MIN_BLEND_SHARE = 0.25  # of the colours of a quantised soft mask, which lie between those of its regions
+MAX_BAND_INTERIOR = 0.85  # as `MIN_INTERIOR`, in a band that is up to 6 pixels wide
+MIN_INNER_STEPS = 0.3  # share of a soft mask's changes of value that do not touch the background
 MAX_CANDIDATES = 1024  # most frequent values that are examined
 
 
@@ -55,25 +58,40 @@ class Histogram:
         """Return whether a value fills regions, unlike the values of soft edges."""
         return self.pixels[value] >= MIN_PIXELS and self.interior[value] >= MIN_INTERIOR * self.pixels[value]
 
+    def is_narrow(self, value: int) -> bool:
+        """Return whether a value may be one of the bands into which quantising divides a soft edge."""
+        return not self.is_solid(value) or self.interior[value] < MAX_BAND_INTERIOR * self.pixels[value]
+
     def is_soft(self) -> bool:
-        """Return whether most values are those of soft edges."""
+        """Return whether there are many values, and most are those of soft edges."""
         return len(self.pixels) > TOLERANCE and 2 * sum(map(self.is_solid, self.pixels)) < len(self.pixels)
+
+    def has_blends(self) -> bool:
+        """Return whether many colours are thin and lie between those of regions, as after quantising soft edges."""
+        points = {value: np.array(unpack(value), dtype=float) for value in self.pixels if value != TRANSPARENT}
+        regions = [point for value, point in points.items() if self.is_solid(value)]
+        if not 2 <= len(regions) <= TOLERANCE or len(points) > MAX_CANDIDATES:  # many regions have any colour between
+            return False
+        distinct = [point for point in points.values() if np.abs(point - regions).max(1).min() >= TOLERANCE]
+        return sum(_is_blend(point, regions) for point in distinct) >= max(2, MIN_BLEND_SHARE * len(points))
 
     def painted(self, *, coloured: bool) -> list[int]:
         """Return the values that were painted on purpose, in order: not stray pixels, nor blends of two others."""
         candidates = [value for value, count in self.pixels.most_common(MAX_CANDIDATES) if count >= MIN_PIXELS]
         candidates.sort(key=lambda value: not self.is_solid(value))
         soft = self.is_soft()
+        quantised = coloured and not soft and self.has_blends()
 
         painted: dict[int, np.ndarray] = {}
         for value in candidates:
             if value == TRANSPARENT or len(painted) > WHITE:
                 continue
             point = np.array(unpack(value) if coloured else [value], dtype=float)
-            if not self.is_solid(value):
+            if not self.is_solid(value) or (quantised and self.is_narrow(value)):
                 is_edge = _is_blend(point, list(painted.values()))
             else:  # a wide blur ends in flat bands of almost the region's colour
-                is_edge = soft and any(np.abs(point - other).max() < TOLERANCE for other in painted.values())
+                is_near = any(np.abs(point - other).max() < TOLERANCE for other in painted.values())
+                is_edge = is_near and (soft or quantised)
             if not is_edge:
                 painted[value] = point
         return sorted(painted)
@@ -143,6 +161,13 @@ def histogram_of(values: np.ndarray) -> Histogram:
     corner = values[:-1, :-1]
     uniform = (corner == values[1:, :-1]) & (corner == values[:-1, 1:]) & (corner == values[1:, 1:])
     return Histogram(pixels=_count(values), interior=_count(corner[uniform]))
+
+
+def has_adjacent_bands(values: np.ndarray) -> bool:
+    """Return whether values (H, W) often change from one to another, not to 0. Thin objects touch only background."""
+    neighbours = ((values[1:], values[:-1]), (values[:, 1:], values[:, :-1]))
+    lower = np.concatenate([np.minimum(first, second)[first != second] for first, second in neighbours])
+    return int(np.count_nonzero(lower)) > MIN_INNER_STEPS * len(lower)
 
 
 def merge_histograms(masks: list[MaskSummary], key: Callable[[MaskSummary, int], int]) -> Histogram:

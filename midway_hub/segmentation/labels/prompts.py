@@ -23,6 +23,7 @@ from midway_hub.segmentation.labels.mask_files import (
     TRANSPARENT,
     WHITE,
     Mask,
+    has_adjacent_bands,
     histogram_of,
     mask_of_array,
     mask_of_colours,
@@ -38,7 +39,6 @@ MAX_SMALL_ID = 64  # beside values up to this, 255 means "ignore"; beside a few 
 MAX_GREY_LEVELS = 16  # in a mask with one grey per object
 MIN_VISIBLE_GREY = 32
 MIN_EDGE_VALUES = 3  # that soft edges have
-MIN_INNER_STEPS = 0.3  # share of a soft mask's changes of value that do not touch the background
 MIN_PAINTED_SHARE = 0.5  # of the pixels of a colour mask that have the pure colours; a photograph has fewer
 CHANNELS = (1, 3, 4)
 BINARY_OPTION = "propagate's binary_masks=True (--binary-masks)"
@@ -396,9 +396,7 @@ def _is_soft(mask: Mask) -> bool:
     num_thin = sum(not histogram.is_solid(value) for value in histogram.pixels)
     if num_thin < max(MIN_EDGE_VALUES, len(histogram.pixels) / 2) or values.max() < MIN_VISIBLE_GREY:
         return False
-    neighbours = ((values[1:], values[:-1]), (values[:, 1:], values[:, :-1]))
-    lower = np.concatenate([np.minimum(first, second)[first != second] for first, second in neighbours])
-    return int(np.count_nonzero(lower)) > MIN_INNER_STEPS * len(lower)
+    return has_adjacent_bands(values)
 
 
 def _is_photograph(mask: Mask) -> bool:

@@ -110,6 +110,33 @@ def test_unnamed_colours(read, masks):
     assert all(np.array_equal(each[ROWS], BANDS[ROWS]) for each in labels)
 
 
+QUANTISERS = {
+    "default": lambda image: image.quantize(),
+    "8 colours": lambda image: image.quantize(8),
+    "16 colours": lambda image: image.quantize(16),
+    "octree": lambda image: image.quantize(method=Image.Quantize.FASTOCTREE),
+    "adaptive": lambda image: image.convert("P", palette=Image.Palette.ADAPTIVE, colors=16),
+    "back in RGB": lambda image: image.quantize().convert("RGB"),
+}
+
+
+@pytest.mark.parametrize("quantise", QUANTISERS.values(), ids=QUANTISERS)
+@pytest.mark.parametrize("radius", [0.6, 1, 2])
+@pytest.mark.parametrize("text", [None, NAMED_COLOURS], ids=["unnamed", "named"])
+def test_quantised_soft_colours(read, quantise, radius, text):
+    classes, (labels,) = read([quantise(blurred(COLOURS[BANDS], radius))], text)
+    assert len(classes) == 3
+    np.testing.assert_array_equal(labels[ROWS], BANDS[ROWS])
+
+
+def test_thin_classes_on_a_colour_ramp_stay_indices(read, caplog):
+    labels = 4 * OBJECT
+    labels[[40, 50, 60]] = np.uint8([[1], [2], [3]])
+    ramp = np.uint8(np.outer(range(5), (60, 30, 0)))
+    np.testing.assert_array_equal(read([indexed(labels, ramp)])[1][0], labels)
+    assert not caplog.records
+
+
 @pytest.mark.parametrize("dtype", ["uint16", "int32", "float32"])
 def test_deep_tiff(read, dtype):
     np.testing.assert_array_equal(read([BANDS.astype(dtype)], suffix=".tif")[1][0], BANDS)
@@ -174,6 +201,7 @@ def test_ambiguity_warns(read, masks, text, value, caplog):
     ("masks", "text", "value"),
     [
         ([indexed(BANDS), indexed(ORDER[BANDS], COLOURS[ORDER])], "a\nb\nc", "#4682b4"),
+        ([blurred(COLOURS[BANDS], 2).quantize()], "a\nb\nc", "classes.txt"),
         ([BANDS, COLOURS[BANDS]], None, "0.png"),
         ([np.random.default_rng(0).integers(256, size=(96, 64, 3), dtype=np.uint8)], None, "labels"),
     ],
