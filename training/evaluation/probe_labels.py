@@ -13,13 +13,15 @@ import numpy as np
 from midway_hub.media.splits import SPLITS
 from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import open_label_folder
-from midway_hub.segmentation.labels.class_files import CLASS_FILE, Colour
+from midway_hub.segmentation.labels.class_files import CLASS_FILE, UNLABELLED, Colour
 
 MAX_IMAGES = 128  # per split, so that a large dataset costs no more time and memory
 MAX_SCORED_PIXELS = 25_000_000  # of all validation images
 MIN_SCORED_IMAGES = 8  # however large they are
 TRAIN_SHARE = 2 / 3  # of images that come without a split
 VOID_NAMES = ("void", "unlabelled", "unlabeled", "ignore")
+
+_SPLIT_NAME = re.compile(rf"(?P<split>{'|'.join(SPLITS)})(?P<suffix>[\d_-].*)?")
 
 T = TypeVar("T")
 
@@ -68,8 +70,13 @@ def open_probe_labels(root: Path) -> ProbeLabels:
         f"{root}, split {rule}: fitted to {len(train)} of {len(all_train)} images, and scored on {len(val)} of "
         f"{len(all_val)}"
     )
+    if left_out := len(parents) - len(all_train) - len(all_val):
+        description += f"; {left_out} of all {len(parents)} images are in neither split"
     if folder.classes[:1] == ("class 0",):
-        description += f". Every value but {IGNORE} counts as a class; if one is void, list the others in {CLASS_FILE}"
+        description += (
+            f". Every value but {IGNORE} counts as a class; if one is void, name each value from 0 on a line of "
+            f"{CLASS_FILE}, and call that one {UNLABELLED}"
+        )
     return ProbeLabels(
         train=train,
         val=val,
@@ -131,14 +138,13 @@ def evenly_spaced(items: Sequence[T], limit: int) -> list[T]:
 
 def _split_by_name(folders: Sequence[Path]) -> tuple[list[int], list[int], str] | None:
     """Split images by the names of their folders, as `split_by_video` does; None if a split is missing."""
+    parts = [[part.lower() for part in folder.parts] for folder in folders]
+    splits = _find_split_names(parts)
 
     def find(split: str) -> list[int]:
-        names = "|".join(name for name, meaning in SPLITS.items() if meaning == split)
-        for pattern in (names, rf"({names})[\d_-].*"):  # `train2017` counts only if there is no `train`
-            matches = re.compile(pattern, re.IGNORECASE).fullmatch
-            if indices := [index for index, folder in enumerate(folders) if any(map(matches, folder.parts))]:
-                return indices
-        return []
+        names = {name for name, meaning in splits.items() if meaning == split}
+        names = names & SPLITS.keys() or names  # `train2017` counts only if there is no `train`
+        return [index for index, each in enumerate(parts) if names.intersection(each)]
 
     for split in ("val", "test"):
         val = find(split)
@@ -146,3 +152,21 @@ def _split_by_name(folders: Sequence[Path]) -> tuple[list[int], list[int], str] 
         if train and val:
             return train, val, f"into train and {split}"
     return None
+
+
+def _find_split_names(paths: Sequence[Sequence[str]]) -> dict[str, str]:
+    """Map those parts of some paths that name a split to it.
+
+    A name such as `train_station` may be that of a video. It names a split only if another split has the same suffix,
+    apart from numbers, or if all paths begin with such names.
+    """
+    matches = {name: match for path in paths for name in path if (match := _SPLIT_NAME.fullmatch(name))}
+    splits = {name: SPLITS[match["split"]] for name, match in matches.items()}
+    suffixes = {name: re.sub(r"[\d_-]", "", match["suffix"] or "") for name, match in matches.items()}
+    outermost = {next((name for name in path if name in splits), None) for path in paths}
+
+    def is_split(name: str) -> bool:
+        has_partner = any(suffixes[other] == suffixes[name] and splits[other] != splits[name] for other in splits)
+        return name in SPLITS or has_partner or (name in outermost and None not in outermost)
+
+    return {name: split for name, split in splits.items() if is_split(name)}

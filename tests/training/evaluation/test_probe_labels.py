@@ -16,6 +16,12 @@ from midway_hub.training.evaluation.probe_labels import open_probe_labels
         ({"train2017": 1, "val2017": 2}, (1, 2), "train and val"),
         ({"train": 1, "test": 2}, (1, 2), "train and test"),
         ({"a": 1, "b": 2, "c": 4}, (3, 4), "by video"),
+        ({"beach": 1, "test_track": 2, "train_station": 4}, (3, 4), "by video"),
+        ({"beach": 1, "train": 2, "val-d-isere": 4}, (3, 4), "by video"),
+        ({"train/a": 1, "train/val_gardena": 2, "test/b": 1}, (3, 1), "train and test"),
+        ({"train_big": 2, "val_small": 1}, (2, 1), "train and val"),
+        ({"train_set": 2, "val_set": 1, "extra": 4}, (2, 1), "4 of all 7"),
+        ({"beach": 4, "test": 1, "train": 2}, (2, 1), "4 of all 7"),
         ({"": 6}, (4, 2), "by order"),
         ({"train": 2}, (1, 1), "by order"),
     ],
@@ -38,6 +44,19 @@ def test_void_is_ignored(tmp_path, last):
     (tmp_path / "classes.txt").write_text(f"red\ngreen\n{last}")
     _, labels = open_probe_labels(write_labelled(tmp_path, {"train": 1, "val": 1})).val[0]()
     assert np.unique(labels).tolist() == [0, 1, 255]
+
+
+@pytest.mark.parametrize("void", [0, 1, 2])
+def test_advice_on_void_keeps_the_names(tmp_path, void):
+    plain = open_probe_labels(write_labelled(tmp_path, {"train": 1, "val": 1}))
+    assert "_unlabelled_" in plain.description
+
+    names = ["red", "green", "blue"]
+    names[void] = "_unlabelled_"
+    (tmp_path / "classes.txt").write_text("\n".join(names))
+    named = open_probe_labels(tmp_path)
+    name_of = dict(enumerate(named.classes)) | {255: "_unlabelled_"}
+    assert [name_of[label] for label in named.val[0]()[1][0]] == [names[value] for value in plain.val[0]()[1][0]]
 
 
 @pytest.mark.parametrize("fault", ["one image", "one class", "other size", "damaged"])
