@@ -17,6 +17,8 @@ CUT_RATIO = 1.4  # at a cut, the image changes this many times as much as around
 CUT_MARGIN = 4.0  # and by this many grey levels more
 LOCAL_CUT_RATIO = 4.0  # the same if the background stays, as between a robot's episodes
 CUT_NEIGHBOURS = 3  # frames on either side that show how much change is usual, at least
+MIN_STEP_CHANGE = 24  # as `MIN_CHANGE`, between repeated frames; more than a key frame of a still scene changes
+MIN_STEP_CORRELATION = 0.4  # of two images of one scene; the slides of a slide show have less
 
 
 class Scan(NamedTuple):
@@ -33,9 +35,9 @@ class Scan(NamedTuple):
     is_moving: np.ndarray
 
 
-def shows_motion(first: np.ndarray, second: np.ndarray) -> bool:
+def shows_motion(first: np.ndarray, second: np.ndarray, min_change: int = MIN_CHANGE) -> bool:
     """Return whether two frames (H, W, 3) uint8 differ by more than noise."""
-    changed = np.abs(first.astype(np.int16) - second) >= MIN_CHANGE
+    changed = np.abs(first.astype(np.int16) - second) >= min_change
     return bool((changed[..., 0] | changed[..., 1] | changed[..., 2]).mean() >= MIN_MOVING_SHARE)
 
 
@@ -49,6 +51,7 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
     numbers = []
     changes = []
     moving_pairs = []
+    clear_changes = []
     neighbours = CUT_NEIGHBOURS
     recent: deque[_Frame] = deque()
     for row, (number, time, pixels) in enumerate(frames):
@@ -61,14 +64,24 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
         for distance in {1, len(recent)} if recent else ():
             if shows_motion(recent[-distance].pixels, frame.pixels):
                 moving_pairs.append((row - distance, row))
+        if recent and _is_clear_change(recent[-1], frame):
+            clear_changes.append(row)
         change = np.abs(frame.coarse - recent[-1].coarse) if recent else np.array(np.nan)
         changes.append((change.mean(), np.median(change)))
         numbers.append(number)
         neighbours = max(neighbours, len(recent))
         recent.append(frame)
 
-    is_cut = _find_cuts(np.reshape(changes, (-1, 2)), neighbours)
-    is_jump = is_cut | _find_lone_changes(moving_pairs, len(numbers), 2 * neighbours)
+    differences = np.reshape(changes, (-1, 2))
+    changed = np.zeros(len(numbers), bool)
+    changed[[last for first, last in moving_pairs if last == first + 1]] = True
+    is_cut = _find_cuts(differences, neighbours)
+    is_jump = is_cut | _find_lone_changes(changed, 2 * neighbours)
+
+    # Where frames are repeated, every new one stands out from its neighbours, so compare the new ones with each other
+    steps = _find_steps(changed, clear_changes)
+    is_jump[steps] = is_cut[steps] = is_cut[steps] & _find_cuts(differences[steps], CUT_NEIGHBOURS)
+
     is_moving = np.zeros(len(numbers), bool)
     for first, last in moving_pairs:
         if not is_jump[first + 1 : last + 1].any():
@@ -82,12 +95,26 @@ class _Frame(NamedTuple):
     coarse: np.ndarray
 
 
-def _find_lone_changes(moving_pairs: list[tuple[int, int]], count: int, radius: int) -> np.ndarray:
+def _is_clear_change(first: _Frame, second: _Frame) -> bool:
+    """Return whether two frames show the same scene, and differ by more than compression explains."""
+    if not shows_motion(first.pixels, second.pixels, MIN_STEP_CHANGE):
+        return False
+    before, after = (frame.coarse - frame.coarse.mean(axis=(0, 1)) for frame in (first, second))
+    return bool(np.vdot(before, after) > MIN_STEP_CORRELATION * np.linalg.norm(before) * np.linalg.norm(after))
+
+
+def _find_steps(changed: np.ndarray, clear_changes: list[int]) -> np.ndarray:
+    """Return the rows at which video with repeated frames moves on: clear changes between still frames, in a series."""
+    rows = np.flatnonzero(changed)
+    is_step = np.isin(rows, clear_changes) & ~np.isin(rows - 1, rows) & ~np.isin(rows + 1, rows)
+    padded = np.pad(is_step, 1)
+    return rows[is_step & (padded[:-2] | padded[2:])]
+
+
+def _find_lone_changes(changed: np.ndarray, radius: int) -> np.ndarray:
     """Mark the frames that change while none within `radius` does, like the key frames of a compressed still scene."""
-    changed = np.zeros(count, bool)
-    if count <= radius:
-        return changed
-    changed[[last for first, last in moving_pairs if last == first + 1]] = True
+    if len(changed) <= radius:
+        return np.zeros_like(changed)
     return changed & (np.convolve(changed, np.ones(2 * radius + 1))[radius:-radius] == 1)
 
 

@@ -53,3 +53,30 @@ def test_a_key_frame_is_not_motion():
 
 def test_slow_change_is_motion():
     assert scan([np.full((8, 8, 3), 3 * number, np.uint8) for number in range(8)]).is_moving.all()
+
+
+@pytest.mark.parametrize("repeats", [4, 5, 25])
+@pytest.mark.parametrize("speed", [1, 2])
+def test_repeated_frames_are_motion(repeats, speed):
+    result = scan(np.repeat(pan(6, speed=speed) + pan(6, seed=1, speed=speed), repeats, axis=0))
+    assert np.flatnonzero(result.is_cut).tolist() == [6 * repeats]
+    assert np.delete(result.is_moving[::repeats], [0, 6]).all()
+
+
+def test_repeated_frames_of_a_fixed_camera_are_motion():
+    frames = np.array(pan(6, speed=0))
+    for number, frame in enumerate(frames):
+        frame[8:12, 6 * number : 6 * number + 4] = 255
+    assert scan(np.repeat(frames, 10, axis=0)).is_moving[10::10].all()
+
+
+def test_slides_are_cuts():
+    result = scan(np.repeat([pan(1, seed=seed)[0] for seed in range(4)], 10, axis=0))
+    assert np.flatnonzero(result.is_cut).tolist() == [10, 20, 30]
+    assert not result.is_moving.any()
+
+
+def test_regular_key_frames_are_not_motion():
+    frames = np.array(pan(6, speed=0)) // 2
+    frames[::2, 0] += 12
+    assert not scan(np.repeat(frames, 10, axis=0)).is_moving.any()
