@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+import re
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -480,44 +481,50 @@ def _external_layers(encoder: ExternalEncoder) -> dict[nn.Parameter, int]:
 
 
 def regroup_state(model: nn.Module, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
-    """Split the stored optimizer groups of an earlier release, which had another library's encoder in the last layer.
+    """Adapt the stored optimizer groups of earlier releases, which had more parameters in the last layer.
 
-    It is a hook for `Optimizer.register_load_state_dict_pre_hook`; `model` has all of the optimizer's parameters.
+    These were the register tokens, and before that all of another library's encoder. It is a hook for
+    `Optimizer.register_load_state_dict_pre_hook`; `model` has all of the optimizer's parameters.
     """
     groups = optimizer.state_dict()["param_groups"]
-    if len(state["param_groups"]) >= len(groups):
+    stored = {group.get("name"): group["params"] for group in state["param_groups"]}
+    sizes = {name: len(indices) for name, indices in stored.items()}
+    if None in sizes or sizes == {group["name"]: len(group["params"]) for group in groups}:
         return state
 
-    # A stored group has the parameters of all layers with its weight decay and body scale, in the model's order.
-    def kind(group: Mapping[str, Any]) -> str:
-        return group["name"].split("_", 2)[2]
+    def kind(group: str) -> str:
+        return re.sub(r"^layer_\d+_|_x[\d.e+-]+$", "", group)
 
-    stored = {kind(group): group for group in state["param_groups"]}
-    if len(stored) != len(state["param_groups"]) or stored.keys() != set(map(kind, groups)):
-        return state  # of another network, which torch reports
-    old_indices = {name: iter(group["params"]) for name, group in stored.items()}
-    new_indices = {
-        parameter: (kind(group), index)
-        for group, live in zip(groups, optimizer.param_groups, strict=True)
-        for parameter, index in zip(live["params"], group["params"], strict=True)
-    }
-    moments = {}
-    for name, index in (new_indices[parameter] for parameter in model.parameters() if parameter in new_indices):
-        if entry := state["state"].get(next(old_indices[name])):
-            moments[index] = entry
-    return {"state": moments, "param_groups": groups}
+    group_of = {parameter: group["name"] for group in optimizer.param_groups for parameter in group["params"]}
+    new_indices = {parameter: index for index, parameter in enumerate(group_of)}
+    names = {parameter: name for name, parameter in model.named_parameters() if parameter in group_of}
+    registers = {parameter for parameter, name in names.items() if name.endswith(".reg_token")}
+    for moved in (registers, set(names)):
+        # A parameter that has moved was in the stored group of its kind that has room for it
+        stayed = Counter(group_of[parameter] for parameter in names if parameter not in moved)
+        origins = {kind(group): group for group in stored if sizes[group] > stayed[group]}
+        old_groups = {each: origins.get(kind(group_of[each])) if each in moved else group_of[each] for each in names}
+        if Counter(old_groups.values()) != sizes:
+            continue
+
+        # Within a group, parameters are in the model's order
+        remaining = {group: iter(indices) for group, indices in stored.items()}
+        old_indices = {new_indices[parameter]: next(remaining[group]) for parameter, group in old_groups.items()}
+        moments = {new: state["state"][old] for new, old in old_indices.items() if old in state["state"]}
+        return {"state": moments, "param_groups": groups}
+    return state  # of another network, which torch reports
 
 
 def layer_of(name: str, last: int) -> int:
     """Return the layer index of a `MidwayNetwork` parameter for layer-wise decay, numbered as in mmsegmentation.
 
-    The patch embedding, position embedding and CLS token are layer 0, and encoder block i is layer i + 1. Everything
-    else, including the dynamics and heads, is layer `last`.
+    The patch embedding, position embedding, CLS token and register tokens are layer 0, and encoder block i is layer
+    i + 1. Everything else, including the dynamics and heads, is layer `last`.
     """
     owner, *rest = name.split(".")
     if owner not in ("student", "teacher") or not rest:
         return last
-    if rest[0] in ("patch_embed", "pos_embed", "cls_token"):
+    if rest[0] in ("patch_embed", "pos_embed", "cls_token", "reg_token"):
         return 0
     return int(rest[1]) + 1 if rest[0] == "blocks" else last
 

@@ -1,21 +1,27 @@
 """Schedules of learning rate, weight decay and teacher momentum, including the released recipes'; EMA updates."""
 
 import math
+from functools import partial
 
 import numpy as np
 import pytest
 import torch
+from tiny_networks import make_minimal_net
 from torch import nn
 
 from midway_hub.training.configuration.settings import Compat
 from midway_hub.training.engine.protocol import RunLength
-from midway_hub.training.methods import make_method
+from midway_hub.training.methods import make_method, optimization
 from midway_hub.training.methods.optimization import (
     DecaySchedule,
     Muon,
+    OptimizationSettings,
     PlannedLonger,
     TeacherSettings,
     cosine,
+    layer_groups,
+    layer_of,
+    regroup_state,
     warmup_cosine,
 )
 from midway_hub.training.methods.teachers import MovingAverage
@@ -220,6 +226,52 @@ def test_schedule_sets_lr_of_every_group():
     logged = method.schedule(optimizer, 10)
     assert [group["lr"] for group in optimizer.param_groups] == pytest.approx([5e-4 * 4 / 256 / 2] * 4)
     assert logged["learning_rate"] == optimizer.param_groups[0]["lr"]
+
+
+def pretraining_optimizer():
+    """Return a network with registers, and a function that makes its optimizer with layer-wise decay."""
+    model = {**TINY, **HEADS, "num_registers": 2}
+    method = make_method("midway", {"head": HEAD}, model, RunLength(100, 10, 4, 4), None)
+
+    def make():
+        method.go_on((), layer_decay=0.5)
+        optimizer = method.make_optimizer()
+        method.schedule(optimizer, 50)
+        return optimizer
+
+    return method.network, make
+
+
+def finetuning_optimizer():
+    net = make_minimal_net(num_registers=2).train()
+
+    def make():
+        optimizer = torch.optim.AdamW(layer_groups(net, None, OptimizationSettings(layer_decay=0.5, body_scale=0.1)))
+        optimizer.register_load_state_dict_pre_hook(partial(regroup_state, net))
+        return optimizer
+
+    return net, make
+
+
+@pytest.mark.parametrize("build", [pretraining_optimizer, finetuning_optimizer])
+def test_registers_decay_as_embeddings_and_earlier_runs_resume(build, monkeypatch):
+    network, make = build()
+    with monkeypatch.context() as patch:  # earlier releases had them in the last layer
+        patch.setattr(
+            optimization, "layer_of", lambda name, last: last if "reg_token" in name else layer_of(name, last)
+        )
+        old = make()
+    for parameter in network.parameters():
+        parameter.grad = torch.randn_like(parameter)
+    old.step()
+
+    new = make()
+    new.load_state_dict(old.state_dict())
+    group_of = {parameter: group["name"] for group in new.param_groups for parameter in group["params"]}
+    encoder = getattr(network, "model", network).student
+    assert group_of[encoder.reg_token] == group_of[encoder.cls_token] != group_of[encoder.blocks[0].attn.qkv.weight]
+    for parameter in group_of:
+        torch.testing.assert_close(new.state[parameter], old.state[parameter], rtol=0, atol=0)
 
 
 # -- moving averages -----------------------------------------------------------------------------------------------
