@@ -19,6 +19,8 @@ DOCS = ROOT / "docs"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), ROOT / "examples" / "README.md"]
 FRAMES = 7  # the fewest that `adapt-flow` takes
 FPS = 2  # so that a clip is longer than one moment of `index`
+WIDTH = 128  # of the example frames; not their height, so that a swap shows
+HEIGHT = 96
 SHIFT = 4  # pixels between the frames of the flow dataset
 
 
@@ -57,12 +59,10 @@ def commands_of(code: str) -> list[list[str]]:
 
 
 def write_example_files(folder: Path) -> None:
-    """Write the files that the guide's snippets name, with frames of 128×128 pixels.
-
-    Tasks resize the short side, so square frames have the fewest patches.
-    """
+    """Write the files that the guide's snippets name."""
+    crop = np.s_[:, 40 : 40 + 2 * HEIGHT : 2, : 2 * WIDTH : 2]
     with open_video(sample_clip()) as video:
-        walk, street = (video.get_frames(range(first, first + FRAMES))[:, 8:264:2, :256:2] for first in (200, 140))
+        walk, street = (video.get_frames(range(first, first + FRAMES))[crop] for first in (200, 140))
     for name in ("videos", "labelled/images", "labelled/labels", "actions/forward", "actions/backward"):
         (folder / name).mkdir(parents=True)
 
@@ -75,7 +75,7 @@ def write_example_files(folder: Path) -> None:
     for name, frame in {"a.png": walk[0], "b.png": walk[2], "street.jpg": street[0]}.items():
         Image.fromarray(frame).save(folder / name)
 
-    mask = Image.new("L", (128, 128))
+    mask = Image.new("L", (WIDTH, HEIGHT))
     mask.paste(1, (20, 10, 80, 70))
     mask.save(folder / "mask.png")
     mask.save(folder / "labelled/labels/a.png")
@@ -96,7 +96,7 @@ def write_example_datasets(folder: Path) -> None:
             frame.save(folder / f"labels/{split}/images/{number}.png")
             shutil.copy(folder / "mask.png", folder / f"labels/{split}/labels/{number}.png")
         for number in range(4):
-            write_flow(folder / f"flow/{split}/flow/{number}.flo", np.full((128, 128, 2), (SHIFT, 0), np.float32))
+            write_flow(folder / f"flow/{split}/flow/{number}.flo", np.full((HEIGHT, WIDTH, 2), (SHIFT, 0), np.float32))
     for name, pixels in {"upright": image, "flipped": image[::-1]}.items():
         (folder / "classes" / name).mkdir(parents=True)
         for number in range(5):

@@ -18,7 +18,8 @@ from midway_hub.training.runs.run import KINDS, kind
 
 SCENES = ("data.world.size=[64,64]", "data.world.textures.tiles=4", "data.world.textures.tile_size=64")
 PROBED = ("probes.every_steps=4", "probes.worlds=4")
-QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "data.workers=0", *SCENES, *SHALLOW)
+MODEL = (*SHALLOW, "model.depth=4", "model.levels=[2,0]")
+QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "data.workers=0", *SCENES, *MODEL)
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +40,7 @@ def run_dir(tmp_path_factory):
 def test_pretraining_leaves_weights_that_load(run_dir):
     net = MidwayNetwork.from_pretrained(run_dir / "export")
     frame = torch.randn(1, 3, 64, 64)
-    assert net.infer_motion(frame, frame).levels == (0,)
+    assert net.infer_motion(frame, frame).levels == (2, 0)
 
 
 @pytest.mark.whole

@@ -63,9 +63,12 @@ def test_every_method_has_small_recipe():
 
 @pytest.fixture(scope="module", params=NAMES)
 def finished(request, tmp_path_factory):
-    """The configuration and the folder of a run of four steps, for each method."""
+    """The configuration and the folder of a run of four steps, for each method.
+
+    A last layer that starts frozen is so for three steps. The checkpoint of step 2 is thus inside that phase.
+    """
     checkpoints = ("engine.checkpoint_every_steps=2", "engine.keep_last=4")
-    config = tiny(request.param, "method.warmup_epochs=0", *_unfrozen(request.param), *checkpoints)
+    config = tiny(request.param, "method.warmup_epochs=0", *_frozen_for_three_steps(request.param), *checkpoints)
     folder = tmp_path_factory.mktemp(request.param) / "run"
     pretrain(config, folder)
     return config, folder
@@ -78,6 +81,13 @@ def last_weights(folder):
 @pytest.mark.whole
 def test_resumed_run_has_same_weights(finished, tmp_path):
     config, folder = finished
+    if _frozen_for_three_steps(config.method.name):
+        stopped = load_file(folder / "checkpoints" / "step_2" / "network.safetensors")
+        initial = build_parts(config).method.network.state_dict()
+        frozen = [key for key in initial if key.startswith("student_head.last_layer.")]
+        assert frozen
+        assert all(torch.equal(stopped[key], initial[key]) for key in frozen)
+
     resumed = shutil.copytree(folder, tmp_path / "run", ignore=shutil.ignore_patterns("step_4"))
     pretrain(config, resumed)
     torch.testing.assert_close(last_weights(resumed), last_weights(folder), rtol=0, atol=0)
@@ -126,12 +136,10 @@ _MAY_REST = (
 )
 
 
-def _unfrozen(name):
-    return (
-        ["method.freeze_last_layer_epochs=0"]
-        if "freeze_last_layer_epochs" in METHODS[name].settings.model_fields
-        else []
-    )
+def _frozen_for_three_steps(name):
+    if "freeze_last_layer_epochs" not in METHODS[name].settings.model_fields:
+        return []
+    return ["method.freeze_last_layer_epochs=3", "data.epoch_pairs=4"]  # an epoch is one step
 
 
 @pytest.mark.parametrize("name", RUNS)

@@ -58,10 +58,15 @@ def test_step_has_the_tensors_of_the_prediction_loss():
     def again(step):
         return prediction_loss(step.motion.predicted[-1], step.targets[-1])
 
-    train("run", "method.extra_losses.again=0.5")
+    @register_loss
+    def top(step):
+        return prediction_loss(step.motion.predicted[0], step.targets[0])
+
+    train("run", "model.depth=3", "model.levels=[1,0]", "method.extra_losses.again=0.5", "method.extra_losses.top=2")
     lines = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
     metrics = next(line for line in lines if "extra_again" in line)
     assert metrics["extra_again"] == pytest.approx(0.5 * metrics["dynamics_0"])
+    assert metrics["extra_top"] == pytest.approx(2 * metrics["dynamics_1"])
 
 
 def test_unknown_loss_is_refused_before_training():
