@@ -31,10 +31,11 @@ def compare(
     device: Device = None,
     as_json: Json = False,
 ) -> None:
-    """Compare the features of runs and checkpoints with one linear probe.
+    """Compare runs and checkpoints with linear probes for recognition and for motion.
 
-    Prints a table, and writes a page with a chart, predictions and curves. The start of the first run and fixed colour
-    and edge filters are added as references. Runs that differ only in their seed share a row.
+    Prints a table, and writes a page with charts, predictions and curves. Motion is scored on the footage of the first
+    run, whose untrained start and fixed colour and edge filters are added as references. Runs that differ only in their
+    seed share a row.
 
     Examples: compare runs/a runs/b --labels data/camvid
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 import torch
@@ -11,17 +10,12 @@ from PIL import Image
 
 from midway_hub import MidwayNetwork
 from midway_hub.hub.connection import WeightsError
-from midway_hub.media.files import read_json
 from midway_hub.registry import DEFAULT_CHECKPOINT
+from midway_hub.training.comparison.footage import open_footage
 from midway_hub.training.data.clip import ClipSource, SampleError, order_of
-from midway_hub.training.data.sources import build_source
-from midway_hub.training.data.sources.videos import VideoSource
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.evaluation.probe_labels import ProbeLabels, check_examples, evenly_spaced, split_by_video
 from midway_hub.training.report.record import RunRecord
-from midway_hub.training.runs.cached_videos import FOOTAGE, decoded_sources, read_footage
-from midway_hub.training.runs.pretraining import HELD_OUT_FRAMES
-from midway_hub.training.runs.pretraining_config import RunConfig, parse_config
 
 NUM_FRAMES = 70
 FRAME_PIXELS = 168 * 294  # the area at which a frame is segmented
@@ -35,8 +29,8 @@ def label_frames(record: RunRecord, device: torch.device, progress: Callable[[st
         ValueError: The frames cannot be read, or the segmenter finds too few classes in them.
     """
     try:
-        source, kind = _open_frames(parse_config(record.config), record.directory)
-        frames = _sample_frames(source)
+        footage = open_footage(record)
+        frames = _sample_frames(footage.training if footage.held_out is None else footage.held_out)
     except (OSError, ValueError) as error:
         raise ValueError(f"cannot label frames of {record.directory}, so pass --labels FOLDER: {error}") from error
     try:
@@ -52,6 +46,7 @@ def label_frames(record: RunRecord, device: torch.device, progress: Callable[[st
         examples.append((image, output.labels[0].byte().cpu().numpy()))
         progress("labelling frames", len(examples), len(frames))
 
+    kind = "training" if footage.held_out is None else "held-out"
     train_indices, val_indices, rule = split_by_video([video for video, _ in frames])
     train = [partial(examples.__getitem__, index) for index in train_indices]
     val = [partial(examples.__getitem__, index) for index in val_indices]
@@ -66,25 +61,6 @@ def label_frames(record: RunRecord, device: torch.device, progress: Callable[[st
         ),
         checksum=check_examples(train, val, f"the model-labelled footage of {record.directory}"),
     )
-
-
-def _open_frames(config: RunConfig, run_dir: Path) -> tuple[ClipSource, str]:
-    """Return a source of a run's frames, and whether they are `held-out` or `training` frames."""
-    if config.data.source == "features":
-        raise ValueError("it trained on cached features")
-    if config.frame_cache is not None and (cached := decoded_sources(config, run_dir, {})[1]):
-        return cached.source, "held-out"
-
-    first_held_out = {}
-    if (run_dir / FOOTAGE).is_file():
-        first_held_out = {name: min(frames) for name, frames in read_footage(run_dir).held_out.items()}
-    elif (run_dir / HELD_OUT_FRAMES).is_file():
-        first_held_out = read_json(run_dir / HELD_OUT_FRAMES)
-
-    source = build_source(config.data)
-    if first_held_out and isinstance(source, VideoSource):
-        return source.split(first_held_out)[1], "held-out"
-    return source, "training"
 
 
 def _sample_frames(source: ClipSource) -> list[tuple[str, np.ndarray]]:

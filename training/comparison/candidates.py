@@ -1,9 +1,8 @@
-"""What `compare` is given: runs, exports and checkpoint names, with their networks and settings."""
+"""What `compare` is given: runs, their exports and checkpoints, and named checkpoints, with their networks."""
 
 import logging
-from collections.abc import Sequence
+import re
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -12,29 +11,24 @@ import torch
 
 from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
 from midway_hub.hub.weight_files import SEGMENTER_TYPE
-from midway_hub.media.files import flatten
 from midway_hub.training.engine.checkpoint import checkpoint_steps
-from midway_hub.training.engine.settings import MAY_CHANGE
-from midway_hub.training.recipes.configuration import completed
 from midway_hub.training.report.record import CONFIG, RunRecord, read_run
 from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.run import kind
 
 _log = logging.getLogger("midway_hub")
 
-UNLISTED_SETTINGS = ("seed", "recipe", "description", "validation.labels", *Pretraining.changeable, *MAY_CHANGE)
-"""The seed, and the keys and sections that do not affect what a run learns."""
-
 HEAD_DIM = 64  # of the untrained ViT that stands in for another library's encoder
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """A run, an export or a named checkpoint."""
+    """A run, an export, a checkpoint of a run, or a named checkpoint."""
 
     name: str  # as it was typed
     record: RunRecord | None = None  # of its run, if that is known
     step: int | None = None  # of the run's weights
+    is_exported: bool = False  # whether the run's export has these weights, and not only one of its checkpoints
 
     @classmethod
     def open(cls, name: str) -> "Candidate":
@@ -47,36 +41,32 @@ class Candidate:
         path = Path(name).expanduser()
         if not path.exists() and len(path.parts) > 1 and path.parent.is_dir():  # not to be taken for a Hub repo
             raise FileNotFoundError(f"{name} does not exist; give a run directory, an export or a checkpoint's name")
-        directory = path.parent if path.name == "export" else path
+        is_checkpoint = path.parent.name == "checkpoints" and re.fullmatch(r"step_\d+", path.name)
+        if is_checkpoint:
+            directory = path.parent.parent
+        else:
+            directory = path.parent if path.name in ("export", "checkpoints") else path
         if not (directory / CONFIG).is_file():
             return cls(name)
 
         record = read_run(directory)
         if not record.config:
             raise ValueError(f"{name} cannot be compared: {'; '.join(record.unreadable)}")
+        if is_checkpoint:
+            return cls(name, record, int(path.name.removeprefix("step_")))
         if (directory / "export").is_dir():
-            return cls(name, record, record.step)
+            return cls(name, record, record.step, is_exported=True)
         if not (steps := checkpoint_steps(directory)):
             raise ValueError(f"{name} has neither an export nor a checkpoint; resume the run until it saves one")
         _log.warning("%s has no export, so its checkpoint of step %d is scored", name, steps[-1])
         return cls(name, record, steps[-1])
-
-    @cached_property
-    def settings(self) -> dict[str, Any]:
-        """The run's settings by their dotted keys, without `UNLISTED_SETTINGS`."""
-        if self.record is None:
-            return {}
-        values = flatten(completed(self.record.config, kind(self.record.kind).settings))
-        values |= {f"plugins.{name}": str(digest)[:8] for name, digest in self.record.run.get("plugins", {}).items()}
-        unlisted = tuple(f"{key}." for key in UNLISTED_SETTINGS)
-        return {key: value for key, value in values.items() if not f"{key}.".startswith(unlisted)}
 
     def load(self) -> Any:
         """Load the network, in eval mode on the CPU."""
         if self.record is None:
             return _load_encoder(self.name)
         directory = self.record.directory
-        if (directory / "export").is_dir():
+        if self.is_exported:
             return _load_encoder(directory / "export")
         with TemporaryDirectory() as temporary:
             return _load_encoder(kind(self.record.kind).export(directory, Path(temporary, "export"), step=self.step))
@@ -97,34 +87,6 @@ class Candidate:
             trained = self.load()
             torch.manual_seed(0)
             return "untrained architecture", _untrained_like(trained).eval()
-
-
-def group_seeds(candidates: Sequence[Candidate]) -> list[list[Candidate]]:
-    """Group the runs that differ only in their seed. Two with the same seed stay apart: their code may differ."""
-    groups: list[list[Candidate]] = []
-    for candidate in candidates:
-        for group in groups:
-            if all(_differ_in_seed_only(candidate, other) for other in group):
-                group.append(candidate)
-                break
-        else:
-            groups.append([candidate])
-    return groups
-
-
-def differing_keys(candidates: Sequence[Candidate]) -> list[str]:
-    """Return the keys of the settings that differ between runs: the method first, then those that all runs have."""
-    runs = [candidate.settings for candidate in candidates if candidate.record]
-    keys = dict.fromkeys(key for settings in runs for key in settings)
-    differing = [key for key in keys if any(settings.get(key) != runs[0].get(key) for settings in runs)]
-    return sorted(differing, key=lambda key: (key != "method.name", any(key not in settings for settings in runs)))
-
-
-def _differ_in_seed_only(first: Candidate, second: Candidate) -> bool:
-    if first.record is None or second.record is None:
-        return False
-    same_seed = first.record.config.get("seed") == second.record.config.get("seed")
-    return not same_seed and first.step == second.step and first.settings == second.settings
 
 
 def _load_encoder(name: str | Path, **options: Any) -> Any:

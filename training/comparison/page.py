@@ -10,14 +10,21 @@ from PIL import Image
 
 from midway_hub.app.pages import embed, html, page, table
 from midway_hub.media.files import write_text
+from midway_hub.media.flow.pictures import draw_arrows
 from midway_hub.media.labels import overlay_labels
 from midway_hub.models.heads import IGNORE
+from midway_hub.training.comparison.chart import recognition_and_motion
+from midway_hub.training.comparison.motion import LATENTS, MATCHING
+from midway_hub.training.comparison.motion_pairs import CropPair, MotionPairs
 from midway_hub.training.comparison.results import AGREEMENT, COLUMNS, MASKS, Comparison, format_setting
 from midway_hub.training.evaluation.learning import ERROR, SPREAD, TRANSFER
+from midway_hub.training.evaluation.probe_labels import evenly_spaced
 from midway_hub.training.report.page import COLOURS, REFERENCES, Curve, Plot, draw_plots
 from midway_hub.training.report.record import PROBE_MIOU
 
 SIGNATURE = "by midway-hub train compare"  # ends the page, and tells it from other files
+NUM_PAIRS = 4  # that the page shows
+PAIR_SIDE = 160  # pixels of each of their crops
 CURVES = {
     PROBE_MIOU: "Linear probe, on each run's validation.labels",
     f"held_out/{ERROR}": "Prediction error relative to copying",
@@ -32,6 +39,7 @@ th, td { overflow-wrap: normal; }
 .bars { display: grid; grid-template-columns: fit-content(40%) 1fr auto; gap: .4rem .8rem; align-items: center;
   font-size: .87rem; margin: .5rem 0; }
 .plot .bars svg { height: 1.2rem; }
+.scatter { max-width: 46rem; margin: 0 0 .75rem; }
 .previews { display: grid; grid-template-columns: repeat(auto-fit, minmax(9rem, 1fr)); gap: .5rem; }
 .previews figure { display: flex; flex-direction: column-reverse; }
 .previews figcaption { color: var(--ink); }
@@ -42,11 +50,12 @@ th, td { overflow-wrap: normal; }
 """
 _CHART = """
 <figure class="plot"><h3>{{ title }} <span class="soft">(higher is better)</span></h3><div class="bars">
-{% for row in rows %}{% set values = row.values(key) %}
+{% for row in rows if row.values(key) %}{% set values = row.values(key) %}
 <span>{{ row.name }}</span>
-<svg aria-hidden="true"><rect width="{{ scale * mean(values) }}%" height="100%" rx="3"
+<svg aria-hidden="true"><rect width="{{ scale * [0, mean(values)] | max }}%" height="100%" rx="3"
  style="fill: var({{ '--soft' if row.is_reference else '--accent' }})" opacity=".7"/>
-{% for value in values if values | length > 1 %}<circle cx="{{ scale * value }}%" cy="50%" r="3"/>{% endfor %}</svg>
+{% for value in values if values | length > 1 %}<circle cx="{{ scale * [0, value] | max }}%" cy="50%" r="3"/>
+{% endfor %}</svg>
 <b>{{ row.cell(key) }}</b>
 {% endfor %}</div></figure>
 """
@@ -55,6 +64,11 @@ _PREVIEWS = """
 <ul class="legend">{% for name, colour in classes %}
 <li><span style="color: rgb({{ colour | join(', ') }})">■</span> {{ name }}</li>
 {% endfor %}</ul>
+"""
+_PAIRS = """
+<p>These are crops that the motion probe is scored on. Each shows the two frames, and the mean flow of its quarters as
+arrows on the first. <b>The flow is model-labelled</b>, so the scores mean little if the arrows are wrong.</p>
+<div class="pairs">{% for pair in pairs %}{{ pair }}{% endfor %}</div>
 """
 
 
@@ -70,11 +84,14 @@ def check_replaceable(path: Path) -> None:
 
 
 def write_page(comparison: Comparison, path: Path) -> None:
-    """Write the table, a chart of the scores, a few predictions, the runs' curves and their settings."""
-    charts = [_chart(comparison, key) for key in (comparison.score, MASKS) if key in comparison.columns]
+    """Write the table, charts of the scores, a few predictions and pairs, the runs' curves and their settings."""
+    scores = (comparison.score, MATCHING, LATENTS, MASKS)
+    charts = [_chart(comparison, key) for key in scores if key in comparison.columns]
+    scatter = recognition_and_motion(comparison)
     sections = {
-        "Scores": html('<div class="pairs">{{ charts }}</div>', charts=Markup().join(charts)),
+        "Scores": scatter + html('<div class="pairs">{{ charts }}</div>', charts=Markup().join(charts)),
         "Predictions": _previews(comparison),
+        "Pairs": _pairs(comparison.motion) if comparison.motion else Markup(),
         "Curves": draw_plots([*_plots(comparison)]),
         "Settings that differ": _settings(comparison),
     }
@@ -111,6 +128,19 @@ def _stack(images: Sequence[Image.Image]) -> np.ndarray:
     return np.vstack([np.pad(np.array(image), ((0, 4), (0, width - image.width), (0, 0))) for image in images])
 
 
+def _pairs(pairs: MotionPairs) -> Markup:
+    crops = evenly_spaced([crop for crop in pairs.test if crop.is_moving], NUM_PAIRS)
+    return html(_PAIRS, pairs=[embed([("first frame, second frame, flow", _draw_pair(crop))]) for crop in crops])
+
+
+def _draw_pair(crop: CropPair) -> np.ndarray:
+    source, target = (Image.fromarray(each).resize((PAIR_SIDE, PAIR_SIDE)) for each in (crop.source, crop.target))
+    half = PAIR_SIDE // 2
+    flow = PAIR_SIDE * crop.flow.repeat(half, axis=1).repeat(half, axis=2).transpose(1, 2, 0)
+    images = (source, target, draw_arrows(source, flow, step=half))
+    return np.hstack([np.pad(np.array(image), ((0, 0), (0, 2), (0, 0))) for image in images])
+
+
 def _plots(comparison: Comparison) -> Iterator[Plot]:
     """Yield a plot per metric, or several if there are more runs than colours. A run has one colour in all."""
     runs = [(entry.name, entry.record) for row in comparison.rows for entry in row.entries if entry.record]
@@ -128,5 +158,5 @@ def _plots(comparison: Comparison) -> Iterator[Plot]:
 def _settings(comparison: Comparison) -> Markup:
     rows = [row for row in comparison.rows if row.entries[0].record]
     keys = dict.fromkeys(key for row in rows for key in row.settings)
-    lines = [[key, *(format_setting(row.settings.get(key, "not set")) for row in rows)] for key in keys]
+    lines = [[key, *(format_setting(row.settings.get(key, "not used")) for row in rows)] for key in keys]
     return table(["setting", *(row.name for row in rows)], lines)

@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 
 from midway_hub.media.files import some_of
+from midway_hub.training.comparison.motion import LATENTS, MATCHING
+from midway_hub.training.comparison.motion_pairs import MotionPairs
 from midway_hub.training.evaluation.learning import ERROR, TRANSFER
 from midway_hub.training.evaluation.probe_labels import ProbeLabels
 from midway_hub.training.report.record import RunRecord
@@ -19,6 +21,8 @@ MASKS = "masks"
 COLUMNS = {
     PROBE: ("probe mIoU", ".1f"),
     AGREEMENT: ("agreement mIoU", ".1f"),
+    MATCHING: ("matching R²", "z.2f"),
+    LATENTS: ("latents R²", "z.2f"),
     MASKS: ("masks J", ".1f"),
     ERROR: ("prediction error", ".2f"),
     TRANSFER: ("transfer error", ".2f"),
@@ -58,7 +62,7 @@ class Row:
         if not (values := self.values(key)):
             return ""
         mean, low, high = (format(value, COLUMNS[key][1]) for value in (fmean(values), min(values), max(values)))
-        return mean if low == high else f"{mean} ({low}-{high})"
+        return mean if low == high else f"{mean} ({low}{' to ' if low.startswith('-') else '-'}{high})"
 
 
 @dataclass(frozen=True)
@@ -69,6 +73,8 @@ class Comparison:
     score: str  # `PROBE` or `AGREEMENT`
     labels: ProbeLabels
     previews: list[tuple[np.ndarray, np.ndarray]]  # a few small validation images, with their labels
+    motion: MotionPairs | None = None  # the examples of the motion probe, if there are any
+    caveats: tuple[str, ...] = ()  # such as why there are none
 
     @property
     def columns(self) -> list[str]:
@@ -91,6 +97,10 @@ class Comparison:
         notes = [f"Labels: {self.labels.description}."]
         if self.score == AGREEMENT:
             notes.append("Agreement means little unless these labels are right. Check them on the page.")
+        if self.motion is not None:
+            notes.append(f"Motion: {self.motion.description}.")
+            notes.append("R² is 1 if a linear layer reads that flow exactly, from matched features or from latents.")
+        notes += self.caveats
         if ERROR in self.columns:
             notes.append("The errors are each run's last validation, on its own features. Lower is better.")
         if any(len(row.entries) > 1 for row in self.rows):
@@ -111,7 +121,14 @@ class Comparison:
             }
             for row in self.rows
         ]
-        return {"score": self.score, "labels": self.labels.description, "rows": rows}
+        motion = self.motion and self.motion.description
+        return {
+            "score": self.score,
+            "labels": self.labels.description,
+            "motion": motion,
+            "caveats": list(self.caveats),
+            "rows": rows,
+        }
 
 
 def format_setting(value: Any) -> str:

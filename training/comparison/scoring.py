@@ -9,10 +9,13 @@ from PIL import Image, ImageOps
 
 from midway_hub.models.devices import choose_device
 from midway_hub.training.comparison.agreement import label_frames
-from midway_hub.training.comparison.candidates import Candidate, differing_keys, group_seeds
+from midway_hub.training.comparison.candidates import Candidate
 from midway_hub.training.comparison.filters import FixedFilters
 from midway_hub.training.comparison.masks import MaskProbe
+from midway_hub.training.comparison.motion import MotionProbe
+from midway_hub.training.comparison.motion_pairs import label_pairs
 from midway_hub.training.comparison.results import AGREEMENT, MASKS, PROBE, Comparison, Entry, Row
+from midway_hub.training.comparison.settings import RunSettings
 from midway_hub.training.evaluation.learning import ERROR, TRANSFER
 from midway_hub.training.evaluation.linear_probe import LinearProbe, upsampled_argmax
 from midway_hub.training.evaluation.probe_labels import evenly_spaced, open_probe_labels
@@ -30,12 +33,14 @@ def compare(
     device: str | None = None,
     progress: Callable[[str, int, int], None] = lambda *_: None,
 ) -> Comparison:
-    """Score encoders with the linear probe, beside the start of the first run and fixed filters.
+    """Score networks for recognition and for motion, beside the start of the first run and fixed filters.
+
+    Motion is scored on the footage of the first pretraining run. If that cannot be done, `caveats` says why.
 
     Args:
-        names: Run directories, exports and names of checkpoints; at least one.
+        names: Run directories, their exports and checkpoints, and names of checkpoints; at least one.
         labels: A folder of labelled images. Default: model-labelled frames of the first pretraining run.
-        masks: Videos in the layout of DAVIS, for a second score.
+        masks: Videos in the layout of DAVIS, for a further score.
         device: Where the encoders run. Default: the fastest available.
         progress: Called with the name of a step, how much of it is done, and its total.
 
@@ -58,7 +63,24 @@ def compare(
     key = AGREEMENT if labels is None else PROBE
     previews = [_shrink(*read()) for read in evenly_spaced(probe.labels.val, NUM_PREVIEWS)]
 
-    groups = group_seeds(candidates)
+    # Pairs of frames
+    caveats = []
+    motion_probe = None
+    try:
+        if runs:
+            motion_probe = MotionProbe(label_pairs(runs[0], progress))
+        else:
+            caveats.append("Motion is not scored, because there is no pretraining run to take footage from.")
+    except (ImportError, OSError, ValueError) as error:
+        caveats.append(f"Motion is not scored on {runs[0].directory}: {str(error).rstrip('.')}.")
+
+    run_settings = RunSettings(candidates)
+    if run_settings.redraws_encoder():
+        caveats.append(
+            "Runs with other dynamics also started from other encoders. To change only the dynamics, train them with "
+            "method.initial.independent_encoder=true."
+        )
+    groups = run_settings.group_seeds()
     first = next((group for group in groups if group[0].record), groups[0])
     total = len(candidates) + len(first) + 1
     done = iter(range(1, total + 1))
@@ -66,9 +88,10 @@ def compare(
     def score(candidate: Candidate, network: Any) -> Entry:
         try:
             result = probe(network)
+            motion = motion_probe(network) if motion_probe else {}
         except ValueError as error:
             raise ValueError(f"{candidate.name}: {error}") from error
-        values = {key: result.miou, **_training_values(candidate)}
+        values = {key: result.miou, **motion, **_training_values(candidate)}
         if mask_probe is not None:
             values[MASKS] = mask_probe(network)
         shown = zip(evenly_spaced(result.logits, NUM_PREVIEWS), previews, strict=True)
@@ -78,10 +101,12 @@ def compare(
 
     # The candidates
     rows = []
-    differing = differing_keys(candidates)
     for group in groups:
-        entries = [score(candidate, candidate.load().to(chosen_device)) for candidate in group]
-        settings = {name: group[0].settings[name] for name in differing if name in group[0].settings}
+        entries = []
+        for candidate in group:
+            network = candidate.load().to(chosen_device)
+            entries.append(score(candidate, network))
+        settings = run_settings.differing_values(group[-1], network)
         rows.append(Row(name=", ".join(entry.name for entry in entries), entries=entries, settings=settings))
 
     # The references
@@ -92,7 +117,8 @@ def compare(
     rows.append(Row(name=f"{title} of {', '.join(each.name for each in first)}", entries=starts, is_reference=True))
     filters = score(Candidate("fixed filters"), FixedFilters())
     rows.append(Row(name=filters.name, entries=[filters], is_reference=True))
-    return Comparison(rows=rows, score=key, labels=probe.labels, previews=previews)
+    pairs = motion_probe.pairs if motion_probe else None
+    return Comparison(rows, score=key, labels=probe.labels, previews=previews, motion=pairs, caveats=tuple(caveats))
 
 
 def _training_values(candidate: Candidate) -> dict[str, float]:

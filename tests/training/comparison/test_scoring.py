@@ -12,7 +12,7 @@ from PIL import Image
 from training_runs import command
 
 from midway_hub import sample_clip
-from midway_hub.training.comparison import agreement
+from midway_hub.training.comparison import agreement, motion_pairs
 from midway_hub.training.report.record import PROBE_MIOU, read_run
 
 pytestmark = pytest.mark.whole
@@ -23,6 +23,7 @@ def trained(tmp_path_factory):
     folder = tmp_path_factory.mktemp("compared")
     labels = write_labelled(folder / "scenes", {"train": 2, "val": 3})
     data = (f"data.path={sample_clip()}", "data.visits_per_step=2", "validation.held_out=0.4")
+    data += ("engine.checkpoint_every_steps=1",)
     code, _, err = command("pretrain", "nano", *data, "steps=2", f"validation.labels={labels}", "-o", folder / "a")
     assert code == 0, err
     return folder
@@ -31,6 +32,13 @@ def trained(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def _in_a_copy(trained, tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(trained, tmp_path / "work"))
+
+
+@pytest.fixture(autouse=True)
+def _few_pairs(monkeypatch):
+    """The tests of `motion` and `motion_pairs` have the full numbers."""
+    monkeypatch.setattr(motion_pairs, "TRAIN_PAIRS", 16)
+    monkeypatch.setattr(motion_pairs, "TEST_PAIRS", 16)
 
 
 def copy_run(name, /, seed=0, **method):
@@ -62,6 +70,35 @@ def test_only_other_seeds_share_a_row():
     rows = rows_of("a", "rate", "seed/export", "again", "--labels", "scenes")
     assert [len(row["entries"]) for row in rows] == [2, 1, 1, 2, 1]
     assert rows[1]["settings"] == {"method.base_lr": 0.5}
+
+
+def test_motion_is_scored_and_plotted():
+    run, start, filters = rows_of("a", "--labels", "scenes")
+    assert len({row["motion_matching"] for row in (run, start, filters)}) == 3
+    assert [row["motion_latents"] is None for row in (run, start, filters)] == [False, False, True]
+    page = Path("comparison.html").read_text(encoding="utf-8")
+    assert (page.count('<circle r="9"/>'), page.count('<rect x="-8"')) == (3, 2)
+    assert 'id="pairs"' in page
+
+
+def test_missing_footage_gives_a_reason_and_the_other_scores():
+    shutil.rmtree("a/frames")
+    config = read_run("a").config
+    config["data"]["path"] = "moved.mp4"
+    Path("a/config.yaml").write_text(yaml.safe_dump(config))
+    code, out, err = command("compare", "a", "--labels", "scenes", "--json")
+    assert code == 0, err
+    result = json.loads(out)
+    assert result["motion"] is None
+    assert "moved.mp4" in result["caveats"][0]
+    assert "probe" in result["rows"][0]
+    assert "motion_matching" not in result["rows"][0]
+
+
+def test_checkpoint_of_a_run_is_scored_at_its_step():
+    first, last, *_ = rows_of("a/checkpoints/step_1", "a", "--labels", "scenes")
+    assert (first["samples"], last["samples"]) == (2, 4)
+    assert first["motion_latents"] != last["motion_latents"]
 
 
 def test_missing_plugin_and_markup():
@@ -98,6 +135,7 @@ def test_agreement_with_and_without_cached_frames(monkeypatch):
     ("arguments", "named"),
     [
         (["a", "a/typo"], "a/typo"),
+        (["a", "a/checkpoints/step_7"], "step_7"),
         (["a", "--labels", "typo"], "typo"),
         (["a", "--masks", "scenes"], "scenes"),
         (["a", "-o", "a/report.html"], "report.html"),
