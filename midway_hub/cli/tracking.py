@@ -145,8 +145,8 @@ def track(
     if out is not None and out.suffix.lower() in COORDINATE_SUFFIXES:
         raise ValueError(f"-o is the video of the tracks; to write coordinates, use --tracks {out}")
     check_places([*filter(is_points_file, points or ()), *(mask or ())], (out, tracks))
-    query_frame = frames.start if query_frame is None else query_frame
-    queries = parse_queries(points, default_frame=query_frame) if points else None
+    default_frame = frames.start if query_frame is None else query_frame
+    queries = parse_queries(points, default_frame=default_frame) if points else None
     tracker = TrackOptions(
         method=method,  # type: ignore[arg-type]  # checked by TrackOptions
         level=level,
@@ -173,7 +173,7 @@ def track(
             points=queries,
             grid=grid,
             mask=mask,
-            query_frame=query_frame,
+            query_frame=default_frame,
             tracks_out=tracks,
             reader=frames.reader,
             look=look,

@@ -317,7 +317,8 @@ def track(
         size: Short side in pixels that points are tracked at, or `"original"`; default: 224.
         grid: Track a grid with this many points per row; default: 10, or about 64 points inside a mask.
         mask: Track a grid inside this mask: any that `propagate` takes.
-        query_frame: The frame of the grid, the mask and the points that name none; default: `start`.
+        query_frame: The frame of the grid, the mask and the points that name none; default: `start`. If a video
+            opens with blank frames, the default grid starts after them.
         backward: Also track from the query frames back to the first frame.
         method: `"flow"`, `"dynamics"` (the paper's method) or `"similarity"`; default: flow, given a flow head.
         features: A pretrained encoder that re-identifies points, such as `"dinov2_base"`; default: the model's own.

@@ -21,6 +21,7 @@ from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.trackers import ObjectTracker
 from midway_hub.inference.tracking import query_positions
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
+from midway_hub.media.edits import warn_if_blank
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FIRST_RELEASE, Release
@@ -218,6 +219,8 @@ def _track_objects(
             before = np.frombuffer(zlib.decompress(backward_maps.pop()), np.uint8).reshape(labels.shape)
             np.copyto(labels, before, where=labels == 0)
         last_number = frame.origin.frame
+        if last_number in schedule:
+            warn_if_blank(frame)
         yield frame, labels
     if max(schedule) > last_number:  # the length of an iterator is known only now
         raise ValueError(f"query frame {max(schedule)} is past the end: the clip ends with frame {last_number}")

@@ -15,6 +15,7 @@ from midway_hub.inference.pictures import SAMPLES, Query, perturbation_picture
 from midway_hub.inference.results import Result, _save_npy
 from midway_hub.media.clip import Clip, as_pixels, size_of
 from midway_hub.media.drawing import MARK, mark_box, mark_ring
+from midway_hub.media.edits import Opening
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.processing.geometry import nearest_from_model, place
 
@@ -42,8 +43,8 @@ class FeatureResult(Result):
     """The patch features of an image, of several images or of a video.
 
     `save` writes them as .npy or .npz, or to a folder as one .npy per frame. `plot` shows their first three principal
-    components as red, green and blue, with one basis for all frames and slices; a stream has that of its first frame.
-    The drawing option is `side_by_side` (show the frame too).
+    components as red, green and blue, with one basis for all frames and slices; a stream has that of its first frame
+    that is not blank. The drawing option is `side_by_side` (show the frame too).
 
     Attributes:
         features: (D, h, w) or (T, D, h, w) float32, after the encoder's final norm; a list if the grids differ. The
@@ -95,10 +96,12 @@ class FeatureResult(Result):
 
 
 def with_first_colours(results: Iterable[FeatureResult]) -> Iterator[FeatureResult]:
-    """Let the results of a stream share the colours of the first one."""
+    """Let the results of a stream share the colours of the first one, or of the first after a blank opening."""
+    opening = Opening()
     colours = None
     for result in results:
-        colours = colours or SharedColours([np.array(result.features)])
+        if opening.includes(result._frame(0)):
+            colours = SharedColours([np.array(result.features)])
         yield replace(result, _inherited_colours=colours)
 
 

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field
+from numbers import Integral
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,7 @@ from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.inference.results import TrackResult
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
+from midway_hub.media.edits import first_full_frame, warn_if_blank
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.flow_tracking import flow_network
 from midway_hub.tracking.point_options import TrackOptions
@@ -58,7 +60,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
         name = clip.files[0] if clip.files else "the clip"
         logger.warning("%s has only one frame, so no point moves; pass a video or a folder of frames", name)
     height, width = clip.size
-    default_frame = clip.numbers[0] if options.query_frame is None else options.query_frame
+    default_frame = _default_frame(clip, options)
     if options.mask is None:
         points, query_frames = query_points(options.points, (height, width), frame=default_frame, grid=options.grid)
     elif options.points is None:
@@ -103,8 +105,29 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
             _source=frame,
             _has_time_axis=False,
         )
-        for frame, step in steps
+        for frame, step in _warning_of_blank(steps, set(query_frames.tolist()))
     )
+
+
+def _default_frame(clip: Clip, options: TrackingOptions) -> int:
+    """Return the frame of the points that name none. Only a grid may skip a blank opening: nobody chose its points."""
+    if options.query_frame is not None:
+        return options.query_frame
+    if options.mask is not None or not isinstance(options.points, Integral | None):
+        return clip.numbers[0]
+    number = first_full_frame(clip)
+    if number != clip.numbers[0]:
+        logger.warning("the video opens with blank frames, so the grid of points starts in frame %d", number)
+    return number
+
+
+def _warning_of_blank(
+    steps: Iterable[tuple[Frame, TrackedFrame]], query_frames: set[int]
+) -> Iterator[tuple[Frame, TrackedFrame]]:
+    for frame, step in steps:
+        if frame.origin.frame in query_frames:
+            warn_if_blank(frame)
+        yield frame, step
 
 
 def query_positions(query_frames: np.ndarray, clip: Clip) -> list[int]:
