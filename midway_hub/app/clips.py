@@ -4,6 +4,7 @@ import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from fractions import Fraction
 from pathlib import Path
 from uuid import uuid4
 
@@ -49,11 +50,13 @@ class Clip:
         far: Frames to a target for correspondence.
         queries: Points of frame `source` to track and match, as fractions of the width and height; may be empty.
         stretched: Frames of more than 8 bits use a narrow range, which is stretched to show them.
+        pixel_aspect: Width over height at which players show a pixel.
     """
 
     source, gap, far = 0, 1, 1
     queries: Sequence[tuple[float, float]] = ()
     stretched = False
+    pixel_aspect = Fraction(1)
 
     def __init__(self, name: str, times: Sequence[float], own_size: tuple[int, int]) -> None:
         self.name, self.times, self.own_size = name, times, own_size
@@ -87,6 +90,7 @@ class VideoClip(Clip):
             times = [*map(float, video.timestamps), video.duration]
             super().__init__(name, times, (video.width, video.height))
             self.fps, self.stretched = video.fps, video.has_narrow_range()
+            self.pixel_aspect = video.index.pixel_aspect
         self.path = path
 
     def frames(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
@@ -243,6 +247,7 @@ def playable(clip: VideoClip, progress: Progress) -> Path:
         small,
         fps=clip.fps,
         shown_at=clip.times,
+        pixel_aspect=clip.pixel_aspect,
         progress=lambda done: progress("converting for playback", done, count),
     )
     return out

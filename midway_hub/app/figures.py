@@ -254,7 +254,7 @@ def write_film(out: Path, images: Iterable[np.ndarray], clip: Clip, numbers: ran
     slowdown = max(1.0, MIN_SECONDS / length)
     times = [slowdown * (clip.times[number] - clip.times[numbers[0]]) for number in numbers]
     times.append(2 * times[-1] - times[-2])  # the last frame lasts as long as the one before
-    write_video(out, images, fps=len(numbers) / times[-1], shown_at=times)
+    write_video(out, images, fps=len(numbers) / times[-1], shown_at=times, pixel_aspect=clip.pixel_aspect)
 
 
 # -- correspondence ----------------------------------------------------------------------------------------------------

@@ -35,7 +35,8 @@ def video(path: Path, label: str, *, plays: bool = False, seconds: float = 0) ->
     start = "autoplay " * plays
     url = _url(path) + (f"#t={seconds:.3f}" if seconds else "")
     with open_video(path) as file:
-        aspect = file.height / file.width  # the style sheet adds room for the controls, which would hide legends
+        # The style sheet adds room for the controls, which would hide legends
+        aspect = file.height / float(file.width * file.index.pixel_aspect)
     return (
         f'<div class="mw-player"><video class="mw-video" style="--aspect: {aspect:.4f}" {start}controls loop muted '
         f'playsinline preload="auto" aria-label="{escape(label)}" src="{url}"></video></div>'

@@ -17,7 +17,7 @@ import numpy as np
 from midway_hub._utils.iterators import with_keys
 from midway_hub.media.video import FrameReader, VideoError, as_uint8, open_video
 from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, ImageReader
-from midway_hub.media.video.writer import write_video
+from midway_hub.media.video.writer import SQUARE, write_video
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -144,6 +144,7 @@ class Clip(ABC):
         note: Where a damaged video ends; usually empty.
         reader: Name of the decoder.
         start_time: Seconds by which frame 0 follows the start of the file.
+        pixel_aspect: Width over height at which players show a pixel. Frames are read as they are stored.
     """
 
     numbers: Sequence[int]
@@ -153,6 +154,7 @@ class Clip(ABC):
     note = ""
     reader = ImageReader.name
     start_time = 0.0
+    pixel_aspect = SQUARE
 
     @abstractmethod
     def read(self, numbers: Sequence[int]) -> Sequence[Pixels] | np.ndarray:
@@ -213,8 +215,10 @@ class Clip(ABC):
     def write_video(
         self, out: str | Path, images: Iterable[np.ndarray], progress: Callable[[int], None] = lambda done: None
     ) -> int:
-        """Write one image (H, W, 3) uint8 per frame as a video with the clip's timing, and return their number."""
-        return write_video(out, images, fps=self.fps, shown_at=self.times, progress=progress)
+        """Write one image (H, W, 3) uint8 per frame as a video that plays like the clip, and return their number."""
+        return write_video(
+            out, images, fps=self.fps, shown_at=self.times, pixel_aspect=self.pixel_aspect, progress=progress
+        )
 
     def close(self) -> None:  # noqa: B027  # only videos have a decoder
         """Release the decoder."""
@@ -284,6 +288,7 @@ class VideoClip(Clip):
         self.path: Path | None = video.path.absolute()
         self.reader = video.name
         self.start_time = video.start_time
+        self.pixel_aspect = video.index.pixel_aspect
         if video.index.cut:
             self.note = f"only the first {len(video)} frames can be read: {video.index.cut}"
 

@@ -99,7 +99,7 @@ def cut_out(
             with open_video(source, reader=reader, stretch=stretch) as video:
                 first, times = _frames_within(np.append(video.timestamps, video.duration), moment.start, moment.end)
                 frames = (frame for _, some in video.iterate(first, first + len(times) - 1) for frame in some)
-                write_video(path, frames, fps=video.fps, shown_at=times)
+                write_video(path, frames, fps=video.fps, shown_at=times, pixel_aspect=video.index.pixel_aspect)
         progress("extracting clips", number + 1, len(kept))
         yield path
 

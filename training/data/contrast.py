@@ -12,13 +12,12 @@ from midway_hub.media.video.depth import NARROW_RANGE
 logger = logging.getLogger("midway_hub")
 
 UNSCALED_FORMATS = ("I", "F")  # Pillow's 32-bit integers and floats, which may be counts or temperatures
-DEEP_FORMATS = (*UNSCALED_FORMATS, "gray9", "gray1")  # how the pixel formats of grey with more than 8 bits begin
 STRETCH_ADVICE = "to stretch their contrast, pretrain with frame_cache={}, or convert videos with the pack command"
 
 
 def needs_stretch(video: FrameReader) -> bool:
     """Return whether a video of more than 8 bits uses a narrow range of values, or values outside the full scale."""
-    if not video.index.pixel_format.startswith(DEEP_FORMATS):
+    if not video.index.is_deep:
         return False
     if video.has_narrow_range():
         return True

@@ -293,7 +293,7 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
             format=container.format.name,
             codec=video.codec_context.codec.canonical_name,
             pixel_format=scan.first_frame.format.name,
-            **_geometry(scan.first_frame, video.codec_context.codec.canonical_name),
+            **_geometry(scan.first_frame, video),
             time_base=time_base,
             pts=times,
             end=end,
@@ -497,15 +497,17 @@ def _count_packets(path: Path, stream: int) -> int:
         return sum(bool(packet.size) for packet in container.demux(container.streams[stream]))
 
 
-def _geometry(frame: VideoFrame, codec: str) -> dict[str, Any]:
-    """Displayed size and orientation, from the display matrix (16.16 fixed point, row by row)."""
+def _geometry(frame: VideoFrame, video: VideoStream) -> dict[str, Any]:
+    """Displayed size, pixel shape and orientation, from the display matrix (16.16 fixed point, row by row)."""
     matrix = (1, 0, 0, 1)
-    if found := _display_matrix(frame, codec):
+    if found := _display_matrix(frame, video.codec_context.codec.canonical_name):
         a, b, c, d = found
         straight = abs(a) + abs(d) >= abs(b) + abs(c)
         matrix = (_sign(a), 0, 0, _sign(d)) if straight else (0, _sign(b), _sign(c), 0)
     width, height = (frame.width, frame.height) if matrix[0] else (frame.height, frame.width)
-    return {"width": width, "height": height, "matrix": matrix}
+    stored = video.sample_aspect_ratio or Fraction(1)  # the container's, or else the codec's
+    aspect = Fraction(stored.numerator, stored.denominator)
+    return {"width": width, "height": height, "matrix": matrix, "pixel_aspect": aspect if matrix[0] else 1 / aspect}
 
 
 def _display_matrix(frame: VideoFrame, codec: str) -> tuple[int, int, int, int] | None:

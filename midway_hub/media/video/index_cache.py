@@ -18,7 +18,7 @@ from midway_hub.media.video.reader import Packets, VideoIndex
 
 logger = logging.getLogger("midway_hub")
 
-FORMAT = 2  # version of what is written; to be raised with every change of `VideoIndex` or of how it is made
+FORMAT = 3  # version of what is written; to be raised with every change of `VideoIndex` or of how it is made
 
 _COLUMNS = ("pts", "dts", "size", "key", "discard")
 _PLAIN = (
@@ -74,6 +74,7 @@ def _read(place: Path, path: Path, stamp: dict[str, Any] | None) -> VideoIndex |
         path=path,
         **{**{name: index[name] for name in _PLAIN}, "matrix": tuple(index["matrix"])},
         time_base=Fraction(*index["time_base"]),
+        pixel_aspect=Fraction(*index["pixel_aspect"]),
         pts=columns["pts"],
         packets=None if packed is None else Packets(**packed),
     )
@@ -81,7 +82,7 @@ def _read(place: Path, path: Path, stamp: dict[str, Any] | None) -> VideoIndex |
 
 def _write(place: Path, index: VideoIndex, stamp: dict[str, Any]) -> None:
     plain = {name: getattr(index, name) for name in _PLAIN}
-    plain["time_base"] = [index.time_base.numerator, index.time_base.denominator]
+    plain |= {name: getattr(index, name).as_integer_ratio() for name in ("time_base", "pixel_aspect")}
     facts = {"stamp": stamp, "index": plain, "packets": index.packets is not None}
     columns = {"pts": index.pts}
     if index.packets is not None:

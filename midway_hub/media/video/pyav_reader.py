@@ -168,7 +168,7 @@ class RGBConverter:
         self._has_warned = False
 
     def __call__(self, frame: VideoFrame) -> np.ndarray:
-        """The picture as (height, width, 3) uint8, or (height, width) uint16 for 16-bit grey, as displayed."""
+        """The picture as displayed: (height, width, 3) uint8 or uint16, or (height, width) uint16 for grey."""
         picture = self._graph(frame)(frame).to_ndarray()
         a, b, c, d = self._index.matrix
         return picture[::d, ::a] if a else picture.swapaxes(0, 1)[::b, ::c]
@@ -213,6 +213,7 @@ class PyAVReader(FrameReader):
         self._to_rgb = RGBConverter(index)
         deep = index.pixel_format.startswith(_DEEP_GREY)
         self._to_full_depth = RGBConverter(index, "gray16le") if deep else self._to_rgb
+        self._to_stretch = RGBConverter(index, "rgb48le") if index.is_deep and not deep else self._to_full_depth
 
     @staticmethod
     def refusal(index: VideoIndex) -> str | None:
@@ -223,6 +224,9 @@ class PyAVReader(FrameReader):
 
     def _read_full_depth(self, indices: Sequence[int]) -> Iterator[np.ndarray]:
         return (self._to_full_depth(self._frame(number)) for number in indices)
+
+    def _read_to_stretch(self, indices: Sequence[int]) -> Iterator[np.ndarray]:
+        return (self._to_stretch(self._frame(number)) for number in indices)
 
     def _release(self) -> None:
         self._run = None

@@ -105,6 +105,10 @@ class FrameReader(ABC):
         """Decode frames like `_read`, but grey frames of more than 8 bits as (height, width) in their own type."""
         return self._read(indices)
 
+    def _read_to_stretch(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
+        """Decode frames like `_read_full_depth`, and colour of more than 8 bits as (height, width, 3) uint16."""
+        return self._read_full_depth(indices)
+
     @abstractmethod
     def _release(self) -> None:
         """Free the decoder."""
@@ -159,7 +163,9 @@ class FrameReader(ABC):
         if not numbers:
             return
         stretch = self._measure_range() if self.stretch else None
-        read = self._read_full_depth if full_depth or self.stretch else self._read
+        read = self._read_full_depth if full_depth else self._read
+        if self.stretch:
+            read = self._read_to_stretch
         deep = False
         for number, pixels in zip(numbers, read(numbers), strict=True):
             if pixels.dtype == np.uint8 and stretch is None:
@@ -169,7 +175,7 @@ class FrameReader(ABC):
                 values = to_unit_range(np.atleast_3d(pixels), stretch)
             except ValueError as error:
                 raise FrameValueError(f"{self.path}: frame {number} cannot be read: {error}") from None
-            deep = full_depth and pixels.dtype != np.uint8
+            deep = full_depth and pixels.dtype != np.uint8 and pixels.ndim == 2
             yield values if deep else as_uint8(values)
         if deep and self._range is None:
             warn_if_narrow(self.path, *self._measure_range())
@@ -178,7 +184,8 @@ class FrameReader(ABC):
         """Return whether frames have more than 8 bits and use so few of their values that they should be stretched."""
         with self._decoding:
             self._check_usable()
-            if all(first.dtype == np.uint8 for first in self._decodable([0])):
+            first = list(self._decodable([0]))
+            if all(frame.dtype == np.uint8 for frame in first) or np.ptp(value_range(first)) >= NARROW_RANGE:
                 return False
             low, high = self._measure_range()
         return high - low < NARROW_RANGE
@@ -192,7 +199,7 @@ class FrameReader(ABC):
         """Yield frames at full depth; a damaged one is skipped, and reported only when a caller asks for it."""
         for number in numbers:
             with suppress(VideoError):
-                yield from self._read_full_depth([number])
+                yield from self._read_to_stretch([number])
 
     def index_at(self, seconds: float) -> int:
         """Return the index of the frame that is displayed at the given time.
@@ -324,6 +331,7 @@ class FrameValueError(VideoError, ValueError):
 NO_TIME = -(1 << 63)  # the time of a packet that has none
 STILL = "still"  # the format of a file that is a single picture
 IMAGES = "images"  # the format of a folder of frames or a TIFF stack
+DEEP_IMAGE_MODES = ("I", "F")  # how Pillow's modes of more than 8 bits begin
 
 
 def ticks(time: int | None) -> int:
@@ -375,6 +383,7 @@ class VideoIndex:
     announced: int | None  # frames that the container announces; None where it does not say
     cut: str | None  # why frames are missing at the end; None for a whole file
     start_time: float = 0.0  # seconds from the start of the file's earliest stream to the first frame
+    pixel_aspect: Fraction = Fraction(1)  # width over height of a pixel as displayed
 
     def __len__(self) -> int:
         return len(self.pts)
@@ -389,6 +398,16 @@ class VideoIndex:
     @property
     def still(self) -> bool:
         return self.format == STILL
+
+    @property
+    def is_deep(self) -> bool:
+        """Whether the frames have more than 8 bits per channel. Pillow keeps these only of grey images."""
+        if self.format in (STILL, IMAGES):
+            return self.pixel_format.startswith(DEEP_IMAGE_MODES)
+
+        from av import VideoFormat
+
+        return any(component.bits > 8 for component in VideoFormat(self.pixel_format).components)
 
     @property
     def duration(self) -> float:

@@ -33,6 +33,8 @@ TICKS_PER_FRAME = 10  # and at least that many per average frame
 MAX_FPS = 10**8  # FFmpeg's clocks are ratios of 32-bit integers
 EVEN = 0.002  # seconds that frames of a constant rate may be off it: some containers round times to milliseconds
 
+SQUARE = Fraction(1)  # the usual aspect ratio of a pixel
+
 ShownAt = Callable[[int], float] | Sequence[float] | np.ndarray
 BT709 = 1  # FFmpeg's number of the colours of HD video: matrix, primaries and transfer alike
 
@@ -45,6 +47,7 @@ def write_video(
     crf: int = 18,
     progress: Callable[[int], None] = lambda done: None,
     shown_at: ShownAt | None = None,
+    pixel_aspect: Fraction = SQUARE,
 ) -> int:
     """Write frames (H, W, 3) uint8 of one size as they come, and return how many; the file appears when it is whole.
 
@@ -62,6 +65,7 @@ def write_video(
         shown_at: For frames that come unevenly: the seconds at which each is shown, counted from the first, and, with
             one number more than frames, at which the last one goes; or a function that says of a frame, by its number
             from 0, how many seconds after the start it is shown. Default: evenly, at `fps`.
+        pixel_aspect: Width over height at which players show a pixel; a .gif always has square ones.
 
     Raises:
         ValueError: Another ending, no frames, frames of other shapes or types or of changing size, a number out of
@@ -84,7 +88,7 @@ def write_video(
     if shown_at is not None and not callable(shown_at) and _are_even(shown_at, fps):
         shown_at = None
     with whole_file(path) as partial:
-        return _encode(partial, frames, _as_ratio(fps), crf, progress, shown_at)
+        return _encode(partial, frames, _as_ratio(fps), crf, progress, shown_at, pixel_aspect)
 
 
 def check_video_ending(path: Path) -> None:
@@ -117,6 +121,7 @@ def _encode(
     crf: int,
     progress: Callable[[int], None],
     shown_at: ShownAt | None,
+    pixel_aspect: Fraction,
 ) -> int:
     shape: tuple[int, ...] | None = None
     done, last, suffix = 0, -1, path.suffix.lower()
@@ -135,7 +140,7 @@ def _encode(
                 stream = (
                     _gif_stream(container, rate, shape)
                     if suffix == ".gif"
-                    else _stream(container, rate, crf, shape, even=shown_at is None)
+                    else _stream(container, rate, crf, shape, pixel_aspect, even=shown_at is None)
                 )
                 convert = _palette_of_each() if suffix == ".gif" else _yuv_converter()
                 clock = stream.codec_context.time_base
@@ -164,7 +169,9 @@ def _span(number: int, rate: Fraction, shown_at: ShownAt | None) -> Sequence[flo
     return [seconds - shown_at[0] for seconds in shown_at[number : number + 2]]
 
 
-def _stream(container: Any, rate: Fraction, crf: int, shape: tuple[int, ...], *, even: bool) -> Any:
+def _stream(
+    container: Any, rate: Fraction, crf: int, shape: tuple[int, ...], pixel_aspect: Fraction, *, even: bool
+) -> Any:
     codec = CODECS[".webm"] if container.format.name == "webm" else CODEC
     options = (X264_OPTIONS if codec == CODEC else VP9_OPTIONS) | {"crf": str(crf)}
     if codec == CODEC and not even:
@@ -173,6 +180,8 @@ def _stream(container: Any, rate: Fraction, crf: int, shape: tuple[int, ...], *,
     context = stream.codec_context
     context.height, context.width = (side + side % 2 for side in shape[:2])
     context.pix_fmt = "yuv420p"
+    if pixel_aspect != SQUARE:
+        context.sample_aspect_ratio = pixel_aspect
     context.time_base = 1 / rate if even else _uneven_clock(rate)
     context.colorspace = context.color_primaries = context.color_trc = BT709
     context.color_range = ColorRange.MPEG

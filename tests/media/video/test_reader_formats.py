@@ -1,0 +1,87 @@
+"""Pixels that are not square, and colour of more than 8 bits."""
+
+from fractions import Fraction
+
+import av
+import numpy as np
+import pytest
+
+import midway_hub as mh
+from midway_hub.media.clip import VideoClip
+from midway_hub.media.video import open_video
+from midway_hub.media.video.writer import write_video
+from midway_hub.training.data.contrast import needs_stretch
+
+WIDE = Fraction(64, 45)  # of PAL's 16:9
+RAMP = np.linspace(0, 1, 256)[None, :, None] * np.ones((32, 1, 3))
+
+
+def shown_pixel_aspect(path):
+    with av.open(str(path)) as container:
+        ratio = container.streams.video[0].sample_aspect_ratio
+        return Fraction(ratio.numerator, ratio.denominator) if ratio else 1
+
+
+@pytest.fixture
+def anamorphic(tmp_path):
+    with av.open(str(tmp_path / "dvd.mp4"), "w") as container:
+        stream = container.add_stream("libx264", rate=25, width=64, height=48)
+        stream.codec_context.sample_aspect_ratio = WIDE
+        for image in np.random.default_rng(0).integers(256, size=(3, 48, 64, 3), dtype=np.uint8):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(image, "rgb24")))
+        container.mux(stream.encode())
+    return tmp_path / "dvd.mp4"
+
+
+@pytest.mark.parametrize("suffix", [".mp4", ".webm"])
+def test_output_has_the_inputs_pixel_aspect(anamorphic, tmp_path, suffix):
+    with VideoClip.open(anamorphic) as clip:
+        assert clip.size == (48, 64)
+        clip.write_video(tmp_path / f"out{suffix}", (frame.rgb for frame in clip))
+    assert float(shown_pixel_aspect(tmp_path / f"out{suffix}")) == pytest.approx(float(WIDE), rel=0.01)
+
+
+def test_saved_result_has_the_inputs_pixel_aspect(anamorphic, tmp_path):
+    assert shown_pixel_aspect(mh.flow(anamorphic, model="midway_pico_flow_v3").save(tmp_path / "flow.mp4")) == WIDE
+
+
+def test_cached_index_keeps_the_pixel_aspect(anamorphic, tmp_path):
+    for _ in ("written", "read"):
+        with open_video(anamorphic, index_cache=tmp_path / "cache") as video:
+            assert video.index.pixel_aspect == WIDE
+
+
+def test_square_pixels_stay_square(tmp_path):
+    write_video(tmp_path / "clip.mp4", np.zeros((2, 16, 16, 3), np.uint8), fps=25)
+    with open_video(tmp_path / "clip.mp4") as video:
+        assert video.index.pixel_aspect == 1
+
+
+def write_deep(path, pixel_format, low, high):
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream("ffv1", rate=5, width=256, height=32, pix_fmt=pixel_format)
+        counts = (65535 * (low + (high - low) * RAMP)).astype(np.uint16)
+        for _ in range(2):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(counts, "rgb48le")))
+        container.mux(stream.encode())
+    return path
+
+
+@pytest.mark.parametrize("pixel_format", ["gbrp16le", "gbrp12le", "yuv420p10le", "yuv444p12le", "gray10le"])
+def test_narrow_range_is_stretched_at_full_depth(tmp_path, pixel_format):
+    """At 8 bits, this ramp has 17 levels."""
+    path = write_deep(tmp_path / "camera.mkv", pixel_format, 0.25, 0.25 + 1 / 16)
+    with open_video(path, stretch=True) as video:
+        assert needs_stretch(video)
+        (frame,) = video.get_frames([0])
+    assert len(np.unique(frame[..., 1])) > 50
+    assert np.abs(frame - 255 * RAMP).mean() < 8
+
+
+@pytest.mark.parametrize("stretch", [False, True])
+def test_deep_colour_of_a_wide_range_stays_uint8(tmp_path, stretch):
+    with open_video(write_deep(tmp_path / "phone.mkv", "yuv420p10le", 0, 1), stretch=stretch) as video:
+        assert not needs_stretch(video)
+        frames = video.get_frames([0], full_depth=True)
+    assert frames.dtype == np.uint8
+    assert np.abs(frames - 255 * RAMP).max() < 4
