@@ -330,12 +330,11 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         if self.projection_dim is not None or self.position_dim:
             self._check_projection()
         dynamics_width = "embed_dim" if self.projection_dim is None else "dynamics_dim"
-        widths = {
-            "num_heads": "embed_dim",
-            "backward_heads": dynamics_width,
-            "predictor_heads": dynamics_width,
-            "midway_heads": "motion_dim",
-        }
+        widths = {"num_heads": "embed_dim"}  # of the parts that this network has
+        if self.dynamics and self.backward:
+            widths["backward_heads"] = dynamics_width
+        if self.dynamics:
+            widths |= {"predictor_heads": dynamics_width, "midway_heads": "motion_dim"}
         for heads, width in widths.items():
             if getattr(self, width) % getattr(self, heads):
                 raise ValueError(f"{width} {getattr(self, width)} is not a multiple of {heads} {getattr(self, heads)}")

@@ -156,3 +156,10 @@ def test_earlier_pickle_gets_defaults():
     config = MidwayConfig(depth=10)
     del config.projection_dim, config.position_dim
     assert pickle.loads(pickle.dumps(config)) == MidwayConfig(depth=10)
+
+
+@pytest.mark.parametrize("absent", [{"dynamics": False, "motion_dim": 64}, {"backward": False, "predictor_heads": 4}])
+def test_heads_of_absent_parts_need_not_fit(absent):
+    assert MidwayConfig(embed_dim=128, num_heads=4, **absent).backward_heads == 6
+    with pytest.raises(ValueError, match="backward_heads 6"):
+        MidwayConfig(embed_dim=128, num_heads=4)

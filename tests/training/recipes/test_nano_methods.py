@@ -117,3 +117,17 @@ def test_runs_on_the_simulated_gpu(tmp_path):
     results = json.loads((tmp_path / "results.json").read_text())
     assert {name: result["error"] for name, result in results.items()} == {f"nano/{name}": None for name in NAMES}
     assert all(result["operations"] for result in results.values())
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_encoder_can_be_widened(name):
+    overrides = ["data.path=.", "model.embed_dim=128", "model.num_heads=4"]
+    if own_heads := {"tcore": "method.matching_heads", "tdv": "method.motion.heads"}.get(name):
+        config = load_config(f"nano/{name}", overrides)
+        with pytest.raises(ValueError, match=own_heads):
+            make_trainable(config, make_plan(config, items=1, world_size=1))
+        overrides.append(f"{own_heads}=4")
+
+    config = load_config(f"nano/{name}", overrides)
+    method, _ = make_trainable(config, make_plan(config, items=1, world_size=1))
+    assert method.readable.config.embed_dim == 128

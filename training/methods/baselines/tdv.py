@@ -91,6 +91,8 @@ class MotionEncoder(nn.Module):
     def __init__(self, config: MidwayConfig, settings: MotionEncoderSettings) -> None:
         super().__init__()
         dim = config.embed_dim
+        if dim % settings.heads:
+            raise ValueError(f"model.embed_dim ({dim}) must be a multiple of method.motion.heads ({settings.heads})")
         self.stored = config.grid_size  # side of the patch grid of `pos_embed`
         self.patch_embed = PatchEmbed(None, config.patch_size, config.num_channels, dim, flatten=False)
         self.cls_token = nn.Parameter(0.02 * torch.randn(1, 1, dim))
