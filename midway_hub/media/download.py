@@ -7,8 +7,9 @@ import json
 import logging
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import asdict, dataclass, field, replace
 from email.utils import parsedate_to_datetime
 from pathlib import Path, PurePosixPath
@@ -38,6 +39,9 @@ _SOCKET_TIMEOUT = 10.0
 _CHUNK_BYTES = 64 * 2**10
 _ANY_FILE_TYPES = ("", "application/octet-stream", "binary/octet-stream", "application/x-binary")
 _RATE_LIMIT = re.compile(r"\br\s*=\s*0\b.*\bt\s*=\s*(\d{1,12})")
+_LFS_POINTER = b"version https://git-lfs"
+
+_session: ContextVar[requests.Session | None] = ContextVar("session", default=None)
 
 
 class FetchError(OSError):
@@ -46,6 +50,10 @@ class FetchError(OSError):
 
 class UnreachableError(FetchError):
     """There was no answer: no connection, or none in time."""
+
+
+class TransientError(FetchError):
+    """The server failed, or broke off its answer; a later request may succeed."""
 
 
 class RateLimitError(FetchError):
@@ -79,6 +87,20 @@ def _seconds_until(date: str, headers: Mapping[str, str]) -> float:
     """Return the seconds from when a response was sent, by its server's clock, to a date in it."""
     sent = parsedate_to_datetime(headers["date"]).timestamp() if "date" in headers else time.time()
     return parsedate_to_datetime(date).timestamp() - sent
+
+
+@contextmanager
+def reused_connections() -> Iterator[requests.Session]:
+    """Let this thread's downloads within the block share one connection to each host."""
+    if (outer := _session.get()) is not None:
+        yield outer
+        return
+    with requests.Session() as session:
+        token = _session.set(session)
+        try:
+            yield session
+        finally:
+            _session.reset(token)
 
 
 def fetch(url: str, *, max_bytes: int = MAX_BYTES, timeout: float = 60.0, accept: Sequence[str] = ("image/",)) -> bytes:
@@ -217,7 +239,7 @@ def _transfer(
         **({"Range": f"bytes={file.tell()}-"} if file.tell() else {}),
     }
     try:
-        with requests.Session() as session:
+        with reused_connections() as session:
             for attempt in range(1, TRIES + 1):
                 with _follow(session, url, asked, silence, check_time) as response:
                     wait = asked_to_wait(response.status_code, response.headers)
@@ -237,7 +259,7 @@ def _transfer(
             f"{shown} sent no data for {silence:g} seconds; check the connection and try again"
         ) from None
     except ProtocolError as error:
-        raise FetchError(f"the download of {shown} was interrupted ({_root(error)}); try again") from None
+        raise TransientError(f"the download of {shown} was interrupted ({_root(error)}); try again") from None
     except requests.ConnectionError as error:
         raise UnreachableError(
             f"{shown} could not be downloaded ({_root(error)}); check the URL and the connection"
@@ -286,7 +308,7 @@ def _check_headers(response: requests.Response, shown: str, max_bytes: int) -> N
         message = f"{shown} returned HTTP {response.status_code} {response.reason or ''}".rstrip() + asks
         if wait or response.status_code == requests.codes.too_many_requests:
             raise RateLimitError(message, wait)
-        raise FetchError(message)
+        raise TransientError(message) if response.status_code in PASSING else FetchError(message)
     length = response.headers.get("Content-Length", "")
     if length.isdigit() and int(length) > max_bytes:
         raise FetchError(
@@ -328,6 +350,8 @@ def _copy_body(
 def _check_type(head: bytes, kind: str, shown: str, accept: Sequence[str]) -> None:
     """Refuse content whose first bytes show another type, and text that the server calls another type."""
     wanted = "expected " + " or ".join(each.rstrip("/") for each in accept)
+    if head.startswith(_LFS_POINTER):
+        raise FetchError(f"{shown} is a pointer of Git LFS; {wanted}. Use the link that downloads the file")
     signature = signature_of(head)
     if signature is not None:
         if not signature.kind.startswith(tuple(accept)):

@@ -38,11 +38,13 @@ def prepare_manifests(names: Iterable[str], out: Path, coco: Path | None) -> int
 
 def prepare_nano(out: Path) -> int:
     """Prepare the data of the `nano` recipes, print its origins and the next commands, and count the missing files."""
+    from midway_hub.media.download import reused_connections
     from midway_hub.training.data.manifests.nano import CREDITS
 
     for name, credit in CREDITS.items():
         console.say(f"{name}: {credit}")
-    missing = prepare_manifests(CREDITS, out, coco=None)
+    with reused_connections():
+        missing = prepare_manifests(CREDITS, out, coco=None)
     streets = shlex.quote(f"data.path={(out / 'streets').as_posix()}")
     console.say(f"To train: midway-hub train pretrain nano/midway {streets} -o runs/a")
     console.say(f"To score: midway-hub train compare runs/a --labels {shlex.quote((out / 'camvid').as_posix())}")

@@ -5,6 +5,9 @@ from pathlib import Path
 
 FOLDER = Path(__file__).parent
 
+_NIPS_2017 = "dongyp13/Translation-Invariant-Attacks{}/6555251ccae73d155e5cd58d6f92ff1fdfae5072/dataset/images"
+
+# github.com redirects every request, which costs a connection. It is asked second, for files in Git LFS.
 SOURCES = {
     "coco": (
         "http://images.cocodataset.org/train2017/{name}.jpg",
@@ -15,10 +18,10 @@ SOURCES = {
         "https://open-images-dataset.s3.amazonaws.com/validation/{name}.jpg",
     ),
     "nips_2017": (  # a public copy of the development set of the NIPS 2017 adversarial competition
-        "https://github.com/dongyp13/Translation-Invariant-Attacks/raw/6555251ccae73d155e5cd58d6f92ff1fdfae5072"
-        "/dataset/images/{name}.png",
+        "https://raw.githubusercontent.com/" + _NIPS_2017.format("") + "/{name}.png",
+        "https://github.com/" + _NIPS_2017.format("/raw") + "/{name}.png",
     ),
-    "github": ("https://github.com/{path}",),
+    "github": ("https://raw.githubusercontent.com/{raw_path}", "https://github.com/{path}"),
 }
 """URL templates by the `source` column, to be filled in from a row. The file is at one of them."""
 
@@ -53,4 +56,5 @@ def read_manifest(name: str) -> list[Row]:
 
 def urls_of(row: Row) -> list[str]:
     """Return the URLs to try for a row of a manifest, in order."""
-    return [template.format(**row) for template in SOURCES[row["source"]]]
+    raw_path = row.get("path", "").replace("/raw/", "/", 1)  # OWNER/REPOSITORY/COMMIT/FILE
+    return [template.format(**row, raw_path=raw_path) for template in SOURCES[row["source"]]]

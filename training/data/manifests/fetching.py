@@ -1,4 +1,4 @@
-"""Download the files of a manifest from servers that may stall or limit the rate of requests."""
+"""Download the files of a manifest from servers that may stall, fail or limit the rate of requests."""
 
 import logging
 import time
@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from midway_hub.media.download import FetchError, RateLimitError, UnreachableError
+from midway_hub.media.download import FetchError, RateLimitError, TransientError, UnreachableError
 from midway_hub.media.files import whole_file
 from midway_hub.training.data.manifests import Row, urls_of
 
@@ -16,6 +16,7 @@ logger = logging.getLogger("midway_hub")
 T = TypeVar("T")
 
 ATTEMPTS = 3  # per request that gets no answer
+RETRY_WAITS = (1.0, 2.0, 4.0, 8.0)  # seconds before each further attempt, after an error of the server
 FIRST_WAIT = 15.0  # seconds, if a rate-limited server names none; it doubles with each refusal
 MAX_WAIT = 7200.0  # seconds per file; some limits are reset only once an hour
 
@@ -39,8 +40,9 @@ def download_row(row: Row, get: Callable[[str], T]) -> T:
 
 
 def _retried(request: Callable[[], T]) -> T:
-    """Repeat a request that is rate-limited, or gets no answer: one in a thousand may stall on a healthy server."""
+    """Repeat a request that is rate-limited, fails or gets no answer, as one in a thousand may on a healthy server."""
     stalls = 0
+    retry_waits = list(RETRY_WAITS)
     waited = 0.0
     while True:
         try:
@@ -50,6 +52,11 @@ def _retried(request: Callable[[], T]) -> T:
             if stalls == ATTEMPTS:
                 raise
             logger.info("trying again: %s", error)
+        except TransientError as error:
+            if not retry_waits:
+                raise
+            logger.info("trying again: %s", error)
+            time.sleep(retry_waits.pop(0))
         except RateLimitError as error:
             wait = error.wait or FIRST_WAIT + waited
             waited += wait

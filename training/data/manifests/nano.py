@@ -20,8 +20,8 @@ from midway_hub.training.data.manifests.fetching import download_row, write_file
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint
 
 CREDITS = {
-    "streets": "Udacity's Challenge 2 drive, DroNet's Zurich bicycle dataset, and clips that appear to be from the PIE "
-    "dataset, although their mirror does not say so. These three datasets have the MIT licence.",
+    "streets": "Udacity's Challenge 2 drive and DroNet's Zurich bicycle dataset, which have the MIT licence; and clips "
+    "whose mirror states neither their origin nor their licence. These appear to be from the PIE dataset.",
     "camvid": "CamVid (Brostow, Fauqueur and Cipolla), with SegNet's 11 classes. It is for non-commercial use only.",
 }
 """The origins of the data, by manifest."""

@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from midway_hub.media.download import cached_download, download_file, fetch
+from midway_hub.media.download import cached_download, download_file, fetch, reused_connections
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.media.video.writer import write_video
@@ -37,6 +37,7 @@ UNLABELLED = 255
 MAX_MISSING_SECONDS = 0.5  # of a clip; the lengths in the manifest are rounded, and GIFs have no exact frame rate
 
 
+@reused_connections()
 def prepare_manifest(
     name: str,
     out: Path,

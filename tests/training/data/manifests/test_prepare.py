@@ -39,7 +39,14 @@ MANIFESTS = {
 
 
 class Handler(SimpleHTTPRequestHandler):
+    def setup(self):
+        super().setup()
+        self.protocol_version = self.server.protocol
+        self.server.connections += 1
+
     def do_GET(self):
+        if self.server.errors:
+            return self.send_error(self.server.errors.pop(0))
         if self.server.waits:
             self.send_response(429)
             if wait := self.server.waits.pop(0):
@@ -79,6 +86,9 @@ def server(tmp_path, monkeypatch):
     with ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(Handler, directory=folder)) as server:
         server.folder, server.requests = folder, []
         server.serves_ranges = True
+        server.protocol = "HTTP/1.0"  # which closes every connection
+        server.connections = 0
+        server.errors = []  # statuses of the next responses
         server.waits = []  # seconds that the next responses ask for; 0: they do not say
         server.cuts = {}  # bytes after which the next response ends, by path
         url = f"http://127.0.0.1:{server.server_port}"
@@ -316,3 +326,37 @@ def test_rate_limit_is_waited_out(nano_server, monkeypatch):
     nano_server.waits = [86400]
     with pytest.raises(FetchError, match="86400"):
         prepare_manifest("camvid", Path("data"))
+
+
+def test_nano_data_share_one_connection(nano_server):
+    nano_server.protocol = "HTTP/1.1"
+    assert command("prepare-data", "nano")[0] == 0
+    assert (len(nano_server.requests), nano_server.connections) == (5, 1)
+
+
+def test_server_errors_are_retried(nano_server, monkeypatch):
+    waited = []
+    monkeypatch.setattr(fetching, "time", SimpleNamespace(sleep=waited.append))
+    nano_server.errors = [503, 500, 502]
+    nano_server.cuts["/clip.mp4"] = 600
+    assert prepare_manifest("streets", Path("data")) == {}
+    assert waited == [1, 2, 4, 1]
+
+    nano_server.errors = [503] * 5
+    assert "503" in prepare_manifest("camvid", Path("data"))["val/a"]
+
+
+def test_file_in_git_lfs_comes_from_the_next_url(nano_server, monkeypatch):
+    (url,) = manifests.SOURCES["github"]
+    monkeypatch.setitem(manifests.SOURCES, "github", (url.replace("{path}", "pointers/{path}"), url))
+    (nano_server.folder / "pointers").mkdir()
+    (nano_server.folder / "pointers/clip.mp4").write_text("version https://git-lfs.github.com/spec/v1\nsize 9\n")
+    assert prepare_manifest("streets", Path("data")) == {}
+
+
+def test_nano_manifests():
+    rows = read_manifest("streets")
+    assert Counter(row["licence"] for row in rows) == {"MIT": 14, "unknown": 25}
+    for row in rows + read_manifest("camvid"):
+        owner, repository, _, file = row["path"].split("/", 3)
+        assert urls_of(row)[0] == f"https://raw.githubusercontent.com/{owner}/{repository}/{file}"
