@@ -102,6 +102,9 @@ class DataSettings(Settings):
     pattern: str = "*"
     """Glob that selects files under the folder, e.g. `*.mov`; matched against the end of the path."""
 
+    skip_label_maps: bool = Field(default=True, json_schema_extra={"before": False})
+    """For `frames`: leave out label maps that lie beside the footage, such as those in DAVIS's `Annotations/`."""
+
     split: str = "train"
     """For `huggingface`: the split."""
 

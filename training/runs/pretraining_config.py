@@ -14,6 +14,7 @@ from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.loader import ReplaySettings
 from midway_hub.training.data.needs import Needs, Views
 from midway_hub.training.data.settings import DataSettings
+from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_of_step
 from midway_hub.training.evaluation.pretraining import ProbeSettings
 from midway_hub.training.methods import Method, MethodSettings, method_class
@@ -119,6 +120,17 @@ class RunConfig(Configuration):
     compat: SerializeAsAny[Oddities] = Field(default_factory=dict, validate_default=True)  # type: ignore[arg-type]
     """Switches that reproduce quirks of the method's released code."""
 
+    @model_validator(mode="before")
+    @classmethod
+    def _default_without_frames(cls, values: Any) -> Any:
+        """Give a stored run that reads no frames the default of `data.skip_label_maps`, so that it equals a new run."""
+        if not (isinstance(values, Mapping) and isinstance(values.get("data"), Mapping)):
+            return values
+        sections = [values[key] for key in ("data", "replay") if isinstance(values.get(key), Mapping)]
+        if any(section.get("source") == "frames" for section in sections):
+            return values
+        return {**values, "data": {"skip_label_maps": True, **values["data"]}}
+
     @field_validator("method", mode="before")
     @classmethod
     def _parse_method(cls, value: Any, info: ValidationInfo) -> Any:
@@ -135,8 +147,8 @@ class RunConfig(Configuration):
         method = info.data.get("method")
         start = info.data.get("start")
 
-        # With `start.weights`, the check waits until the checkpoint's architecture is known
-        if method is not None and (start is None or start.weights is None):
+        # An invalid section is reported on its own. With `start.weights`, the check waits for their architecture.
+        if method is not None and start is not None and start.weights is None:
             method_class(method.name).check_architecture(value)
         return value
 
@@ -144,7 +156,9 @@ class RunConfig(Configuration):
     @classmethod
     def _parse_method_section(cls, value: Any, info: ValidationInfo) -> Any:
         method = info.data.get("method")
-        if method is None or not isinstance(value, Mapping):  # an invalid method is reported on its own
+        if method is None:  # it is invalid, which is reported on its own; the keys of these sections depend on it
+            return Oddities() if info.field_name == "compat" else ViewSettings()
+        if not isinstance(value, Mapping):
             return value
         method_type = method_class(method.name)
         section = method_type.views if info.field_name == "views" else method_type.oddities

@@ -65,3 +65,19 @@ def test_every_derived_value_has_a_reason():
     plan = plan_of("paper/bdd_vits", "data.path=x", items=BDD_VIDEOS, world_size=2)
     assert all(derived.reason for derived in plan.derived)
     assert "clip_student_only" in named(plan)["compat switches on"]
+
+
+@pytest.mark.parametrize(
+    ("recipe", "typo"),
+    [
+        ("nano/midway", "method.extra_loss=1"),
+        ("nano/cmp", "method.name=cpm"),
+        ("paper/bdd_vits", "method.base_lr=fast"),
+        ("nano_from_dino", "start.weight=other"),
+    ],
+)
+def test_one_mistake_gives_one_error(recipe, typo):
+    with pytest.raises(ConfigError) as caught:
+        load_config(recipe, ["data.path=videos", typo])
+    (error,) = str(caught.value).splitlines()[1:]
+    assert typo.partition("=")[0] in error

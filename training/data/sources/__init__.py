@@ -79,5 +79,6 @@ def build_source(
         frame_rate=settings.frame_rate,
         frame_times=settings.frame_times,
         every_pair=settings.every_pair,
+        skip_label_maps=settings.skip_label_maps,
         frames=frames,
     )

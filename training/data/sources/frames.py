@@ -9,9 +9,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from midway_hub.media.files import some_of
 from midway_hub.media.finding import count_endings
 from midway_hub.media.picture_files import opened_picture, read_picture
 from midway_hub.media.series import Series, series_of
+from midway_hub.media.video.reader import DEEP_IMAGE_MODES
 from midway_hub.training.data.clip import (
     TIME_TOLERANCE,
     Clip,
@@ -20,15 +22,17 @@ from midway_hub.training.data.clip import (
     find_pair_ranges,
     no_clip_error,
 )
-from midway_hub.training.data.contrast import DEEP_FORMATS, is_flat, warn_of_narrow_range
+from midway_hub.training.data.contrast import is_flat, warn_of_narrow_range
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings, TimeUnit
+from midway_hub.training.data.sources.label_maps import is_named_as_labels, looks_like_labels
 from midway_hub.training.data.sources.videos import find_files, hash_files
 
 logger = logging.getLogger("midway_hub")
 
 UNITS_PER_SECOND: dict[TimeUnit, int] = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 CUT_FACTOR = 10  # in irregular numbering, a step of this many median steps is a cut, which no pair spans
+INSPECTED_VIDEOS = 32  # at most, of those whose names do not suggest label maps
 
 
 class FrameFolder(NamedTuple):
@@ -47,7 +51,7 @@ class FrameFolder(NamedTuple):
     series: Series
 
 
-def find_frame_folders(path: Path, pattern: str = "*") -> list[FrameFolder]:
+def find_frame_folders(path: Path, pattern: str = "*", *, skip_label_maps: bool = True) -> list[FrameFolder]:
     """Find the videos that are stored as images in `path` and its subfolders.
 
     Frames are sorted in natural order. Several videos in one folder, such as those of two cameras, are distinguished by
@@ -56,6 +60,7 @@ def find_frame_folders(path: Path, pattern: str = "*") -> list[FrameFolder]:
     Args:
         path: The root of the dataset.
         pattern: A glob that selects the images, e.g. `frame_*.png`.
+        skip_label_maps: Leave out the videos that are label maps by both name and content, unless all are.
 
     Raises:
         FileNotFoundError: The path does not exist.
@@ -78,7 +83,38 @@ def find_frame_folders(path: Path, pattern: str = "*") -> list[FrameFolder]:
     videos: list[FrameFolder] = []
     for folder in sorted(names_by_folder):
         videos.extend(_split_into_videos(path, folder, names_by_folder[folder]))
-    return videos
+    return _check_for_label_maps(path, videos, skip=skip_label_maps)
+
+
+def _check_for_label_maps(root: Path, videos: list[FrameFolder], *, skip: bool) -> list[FrameFolder]:
+    """Warn of the videos that seem to be label maps, and return those to train on."""
+
+    def is_uniform(video: FrameFolder) -> bool:
+        return looks_like_labels([root / video.folder / name for name in video.names])
+
+    # Neither sign is enough: people wear masks, and cartoons have uniform regions
+    named = [video for video in videos if is_named_as_labels(f"{video.folder}/{video.names[0]}")]
+    labels = {video.name for video in named if is_uniform(video)}
+    footage = [video for video in videos if video.name not in labels]
+    is_skipped = skip and bool(footage)
+    if labels and is_skipped:
+        logger.warning("%s: leaving out label maps (data.skip_label_maps): %s", root, some_of(sorted(labels)))
+    elif labels:
+        logger.warning("%s: training on label maps as if they were footage: %s", root, some_of(sorted(labels)))
+
+    # Without such a name, a uniform video stands out only among others that are not
+    lossless = [video for video in footage if not video.names[0].lower().endswith((".jpg", ".jpeg"))]
+    inspected = [
+        lossless[index] for index in np.linspace(0, len(lossless) - 1, min(len(lossless), INSPECTED_VIDEOS), dtype=int)
+    ]
+    suspects = [video.name for video in inspected if is_uniform(video)] if len(footage) > 1 else []
+    if suspects and (len(suspects) < len(inspected) or len(lossless) < len(footage)):
+        logger.warning(
+            "%s: training on images that look like label maps: %s; if they are, exclude them with data.pattern",
+            root,
+            some_of(suspects),
+        )
+    return footage if is_skipped else videos
 
 
 def _split_into_videos(root: Path, folder: str, names: list[str]) -> Iterator[FrameFolder]:
@@ -263,7 +299,7 @@ def read_frame(source: Path | bytes, name: str) -> np.ndarray:
         frame = read_picture(source, name)
         if is_flat(frame):
             with opened_picture(source, name) as (image, _):
-                if image.mode.startswith(DEEP_FORMATS):
+                if image.mode.startswith(DEEP_IMAGE_MODES):
                     warn_of_narrow_range(str(PurePosixPath(name).parent))
     except (OSError, ValueError) as error:
         raise SampleError(name, f"cannot be read as an image: {error}") from error
@@ -281,6 +317,7 @@ class FrameSource:
         frame_times: The unit of the timestamps in the file names, if these are to be used.
         every_pair: Make each frame that leaves room for the largest gap an item, so that it starts a pair once per
             pass. By default an item is a video.
+        skip_label_maps: See `find_frame_folders`.
         frames: The kind of clip to sample.
 
     Raises:
@@ -298,6 +335,7 @@ class FrameSource:
         frame_rate: float = 30.0,
         frame_times: TimeUnit | None = None,
         every_pair: bool = False,
+        skip_label_maps: bool = True,
         frames: Frames = PAIR,
     ) -> None:
         self.path = path
@@ -310,7 +348,7 @@ class FrameSource:
                 f"data.every_pair supports only frame pairs, but this method needs {frames}; set it to false"
             )
 
-        self.folders = find_frame_folders(path, pattern)
+        self.folders = find_frame_folders(path, pattern, skip_label_maps=skip_label_maps)
         self._timelines = [self._read_timeline(video) for video in self.folders]
         if not every_pair:
             return

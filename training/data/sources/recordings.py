@@ -24,7 +24,9 @@ class Recordings:
     def __init__(self, data: DataSettings) -> None:
         self._data = data
         root = Path(str(data.path))
-        folders = find_frame_folders(root, data.pattern) if data.source == "frames" else []
+        folders = []
+        if data.source == "frames":
+            folders = find_frame_folders(root, data.pattern, skip_label_maps=data.skip_label_maps)
         self._images = {_name_of(video): [root / video.folder / file for file in video.names] for video in folders}
         self._timelines = {_name_of(video): places_of(video.series, data.frame_times) for video in folders}
         self.paths = {name: str(files[0]) for name, files in self._images.items()}

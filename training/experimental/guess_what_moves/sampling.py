@@ -67,7 +67,13 @@ class Videos:
         self._data = data
         self._gap = GapSettings(frames=(data.gap, data.gap))
         self._recordings = Recordings(
-            DataSettings(source=data.source, path=data.path, pattern=data.pattern, gap=self._gap)
+            DataSettings(
+                source=data.source,
+                path=data.path,
+                pattern=data.pattern,
+                skip_label_maps=data.skip_label_maps,
+                gap=self._gap,
+            )
         )
 
     def __len__(self) -> int:

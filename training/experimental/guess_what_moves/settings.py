@@ -32,6 +32,9 @@ class VideoSettings(Settings):
     pattern: str = Field("*", min_length=1)
     """Glob that selects files under the folder, e.g. `*.mov`; matched against the end of the path."""
 
+    skip_label_maps: bool = Field(default=True, json_schema_extra={"before": False})
+    """For `frames`: leave out label maps that lie beside the footage, such as those in DAVIS's `Annotations/`."""
+
     max_frames: int = Field(200, ge=2)
     """Frames to sample from all videos, including the held-out ones. Each takes about 0.7 MB of disk."""
 
