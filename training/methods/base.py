@@ -4,6 +4,7 @@ import copy
 import difflib
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from importlib import import_module
 from typing import Any, ClassVar, TypeVar
 
@@ -252,7 +253,9 @@ class Method(Trainable):
     def make_optimizer(self) -> Optimizer:
         """Return the optimizer, with named parameter groups."""
         groups = optimization.parameter_groups(self.network, self.continued)
-        return self.numbers.make_optimizer(groups, self.peak_learning_rate)
+        optimizer = self.numbers.make_optimizer(groups, self.peak_learning_rate)
+        optimizer.register_load_state_dict_pre_hook(partial(optimization.regroup_state, self.network))
+        return optimizer
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
         """Set the learning rate and weight decay of a step.
