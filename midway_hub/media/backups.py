@@ -23,7 +23,8 @@ class Backup:
     back, and one that equals its replacement is deleted. A warning says where the others are.
 
     Args:
-        output: The output folder or table. The backups are beside it, so that its listing does not change.
+        output: The output folder or file. The backups are beside it, so that its listing does not change. If that
+            place is read-only or on another volume than a file, they are in a hidden folder `.replaced` instead.
         overwrite: Move nothing, because the user has asked to replace the files.
     """
 
@@ -42,28 +43,28 @@ class Backup:
                 if not os.path.lexists(file):
                     _move(backup, file)
                 if not os.path.lexists(backup) or filecmp.cmp(file, backup, shallow=False):
-                    delete_files(self.folder, [backup])
+                    delete_files(self._place_of(file)[0], [backup])
                     continue
             kept.append(f"{file} to {backup}")
         if kept:
             logger.warning("moved %s before writing it again, as it may have been edited", some_of(kept, 3))
 
-    @property
-    def folder(self) -> Path:
-        """The folder of the backups, beside the output."""
-        output = self._output.resolve()
-        return output.parent / fitting(output.name, BACKUP_SUFFIX, output.parent)
+    def move(self, file: Path) -> Path | None:
+        """Move a file aside, unless it is missing or empty. Outside a `with` block, it stays there without a warning.
 
-    def move(self, file: Path) -> None:
-        """Move a file aside, unless it is missing or empty.
+        Returns:
+            Its new path, if it was moved.
 
         Raises:
             FileExistsError: It cannot be moved, and so must not be replaced.
         """
+        if self.overwrite or not file.is_file():
+            return None
+        folder, name = self._place_of(file)
         try:
-            if self.overwrite or not file.is_file() or not file.stat().st_size:
-                return
-            candidates = (self.folder / str(number) / self._name_of(file) for number in itertools.count(1))
+            if not file.stat().st_size:
+                return None
+            candidates = (folder / str(number) / name for number in itertools.count(1))
             backup = next(path for path in candidates if not os.path.lexists(path))
             backup.parent.mkdir(parents=True, exist_ok=True)
             _move(file, backup)
@@ -71,9 +72,10 @@ class Backup:
         except OSError as error:
             if file.exists():  # otherwise another process has just moved it
                 raise FileExistsError(
-                    f"{file} was not replaced: it may have been edited, and it cannot be moved to {self.folder} "
+                    f"{file} was not replaced: it may have been edited, and it cannot be moved to {folder} "
                     f"({error.strerror or error}). Move or delete it, and run the command again"
                 ) from error
+        return self._moved.get(file)
 
     def write_json(self, file: Path, value: dict[str, Any]) -> None:
         """Write a JSON file unless it has this value already. Any other version is moved aside."""
@@ -83,11 +85,22 @@ class Backup:
         self.move(file)
         write_json(file, value)
 
-    def _name_of(self, file: Path) -> Path:
-        """Return a file's path below the folder that it has in common with the output."""
+    def _place_of(self, file: Path) -> tuple[Path, Path]:
+        """Return the folder for the backups of a file, and its path below the numbered folders in there."""
         file = file.parent.resolve() / file.name
         output = self._output.resolve()
-        return file.relative_to(next(filter(output.is_relative_to, file.parents), file.anchor))
+        volume = _volume_of(file.parent)  # a container loses what is not on a mounted volume
+
+        if _volume_of(output.parent) == volume and os.access(output.parent, os.W_OK):
+            common = next(filter(output.is_relative_to, file.parents), file.anchor)
+            return output.parent / fitting(output.name, BACKUP_SUFFIX, output.parent), file.relative_to(common)
+        parent = output if output in file.parents and _volume_of(output) == volume else file.parent
+        return parent / BACKUP_SUFFIX, file.relative_to(parent)
+
+
+def _volume_of(folder: Path) -> Path:
+    """Return the mount point of a resolved folder."""
+    return next(filter(os.path.ismount, (folder, *folder.parents)), Path(folder.anchor))
 
 
 def _move(source: Path, target: Path) -> None:
