@@ -31,7 +31,14 @@ from midway_hub.inference.keyframes import carry_between, keyframe_interval
 from midway_hub.inference.loading import Device, Dtype, Estimator, Model, is_network, model_for
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, check_size, short_side
-from midway_hub.inference.writers import OVERLAY, Facts, joined_notes, numbered_files, write_label_video
+from midway_hub.inference.writers import (
+    OVERLAY,
+    Facts,
+    joined_notes,
+    numbered_files,
+    replacing_previews,
+    write_label_video,
+)
 from midway_hub.media.backups import Backup
 from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.files import no_empty_folder
@@ -294,7 +301,9 @@ def write_moving_objects(
         shares.append(float(np.mean(result.labels)))
         return result
 
-    with no_empty_folder(folder / MOVING_MASKS):
+    previews = [folder / OVERLAY, folder / EXPLAINED_PLOT]
+    check_places(clip.files, filter(Path.exists, previews))
+    with no_empty_folder(folder / MOVING_MASKS), replacing_previews(previews, folder / MOVING_MASKS):
         folder.mkdir(exist_ok=True)
         numbered_files(folder / MOVING_MASKS, names, ".png", clip.files)
         segmentation = fit_segmentation(net, estimator, clip, options, progress)
@@ -309,8 +318,8 @@ def write_moving_objects(
             names=names,
             progress=progress,
         )
-    numbers, explained = segmentation.explained()
-    save_picture(plot_explained(numbers, explained), folder / EXPLAINED_PLOT)
+        numbers, explained = segmentation.explained()
+        save_picture(plot_explained(numbers, explained), folder / EXPLAINED_PLOT)
     return {
         "overlay": str(folder / OVERLAY),
         "masks": str(folder / MOVING_MASKS),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -20,6 +21,7 @@ from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import can_replace_label_map, save_label_map
 from midway_hub.media.clip import Clip
 from midway_hub.media.files import no_empty_folder
+from midway_hub.media.finding import files_in
 from midway_hub.media.flow import FLOW_SUFFIXES, write_flow
 from midway_hub.media.flow.pictures import vector_lengths
 from midway_hub.media.labels import classes_note, most_common
@@ -228,10 +230,12 @@ def write_label_image(
     *,
     labels_out: StrPath | None = None,
     keep: Container[Path] = (),
+    backup: Backup | None = None,
 ) -> Facts:
     """Write the classes of one image as colours over it (.png .jpg .webp), and as an indexed PNG at `labels_out`.
 
-    The files in `keep` are left as they are.
+    The files in `keep` are left as they are. A label map that may have been corrected first goes to the backup, by
+    default beside that file.
     """
     checked_picture(out)
     if labels_out is not None and Path(labels_out).suffix.lower() != ".png":
@@ -244,7 +248,8 @@ def write_label_image(
     if Path(out) not in keep:
         save_picture(LabelPainter(look).draw(result.frame, labels, classes), Path(out))
     if labels_out is not None and Path(labels_out) not in keep:
-        save_label_map(classes.label_map(labels), Path(labels_out))
+        with backup or Backup(Path(labels_out)) as backup:
+            _replace_label_map(result, Path(labels_out), backup)
     return {
         "out": str(out),
         "labels": _optional_path(labels_out),
@@ -326,11 +331,25 @@ def with_label_maps(
     with backup or Backup(files[0].parent) as backup:
         for result, file in zip(results, files, strict=True):
             if file not in keep:
-                image = result._head.label_map(np.asarray(result.labels))
-                if not can_replace_label_map(file, image):
-                    backup.move(file)
-                save_label_map(image, file)
+                _replace_label_map(result, file, backup)
             yield result
+
+
+def _replace_label_map(result: SegmentationResult, file: Path, backup: Backup) -> None:
+    image = result._head.label_map(np.asarray(result.labels))
+    if not can_replace_label_map(file, image):
+        backup.move(file)
+    save_label_map(image, file)
+
+
+@contextmanager
+def replacing_previews(previews: Sequence[Path], maps: Path) -> Iterator[None]:
+    """Move aside the files that a block writes beside a folder of label maps, unless that shows an earlier run."""
+    with Backup(maps.parent) as backup:
+        if not any(map(can_replace_label_map, files_in(maps, (".png",)))):
+            for file in previews:
+                backup.move(file)
+        yield
 
 
 def with_object_files(
@@ -375,7 +394,7 @@ def write_objects(
             raise ValueError(f"-o must be an .mp4, or a folder for {OVERLAY} and {OBJECT_MAPS}/, got {out}")
         maps = video / OBJECT_MAPS
         video = video / OVERLAY
-    check_places(clip.files, [out])
+    check_places(clip.files, [video if video.exists() else out])
 
     latest: deque[SegmentationResult] = deque(maxlen=1)
 
@@ -383,7 +402,7 @@ def write_objects(
         latest.append(result)
         return result
 
-    with no_empty_folder(maps or video.parent):
+    with no_empty_folder(maps or video.parent), replacing_previews([video], maps) if maps else nullcontext():
         video.parent.mkdir(exist_ok=True)
         names = clip.names(Objects.digits)
         check_places(clip.files, tracks_out)

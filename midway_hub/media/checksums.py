@@ -115,10 +115,11 @@ def save_label_map(image: Image.Image, path: Path) -> None:
         image.save(partial, pnginfo=info)
 
 
-def can_replace_label_map(path: Path, replacement: Image.Image) -> bool:
+def can_replace_label_map(path: Path, replacement: Image.Image | None = None) -> bool:
     """Return whether a PNG is as `save_label_map` wrote it, or has the same contents as its replacement."""
     with suppress(OSError, ValueError, SyntaxError), Image.open(path, formats=["PNG"]) as image:
-        return _image_crc(image) in (image.info.get(CHECKSUM), _image_crc(replacement))
+        crc = _image_crc(image)
+        return crc == image.info.get(CHECKSUM) or (replacement is not None and crc == _image_crc(replacement))
     return False
 
 

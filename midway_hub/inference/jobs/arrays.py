@@ -50,6 +50,7 @@ from midway_hub.processing.validation import need_finite
 
 LAYOUT = 1  # goes up when the arrays of an output change their meaning
 SHOWN_CONFLICTS = 5
+FOREIGN = "it was not written by this command, or an edit has removed its metadata"
 FILE_FORMATS = (*FORMATS, "npy")  # of an output that is named as a file
 OTHER_FILE_SUFFIXES = (".csv", ".json", ".pt", ".pth", ".pkl", ".h5", ".hdf5", ".mat")  # not meant as a folder's name
 
@@ -264,7 +265,10 @@ class ArrayJob:
         if not (output.exists() and request["source"]):
             return ArrayTask(source, output, receipt, request)
         condition, metadata = inspect_arrays(output)
-        conflict, has_same_input = _compare(metadata, request, receipt)
+        stored = stored_request(metadata)
+        if stored is None:  # a damaged file may be ours, and is moved aside
+            return ArrayTask(source, output, receipt, request, "" if condition == "damaged" else FOREIGN)
+        conflict, has_same_input = _compare(stored, metadata, request, receipt)
         can_stay = has_same_input and not conflict and (condition == "intact" or not self.overwrite)
         if can_stay and condition in ("intact", "unverified"):
             receipt.accept(output)
@@ -415,12 +419,19 @@ def _describe_files(source: Source) -> list[dict[str, int | str]]:
     return described
 
 
-def _compare(metadata: Mapping[str, str], request: Mapping[str, Any], receipt: Receipt) -> tuple[str, bool]:
-    """Say how the request of an existing output differs, and whether that output counts as one of this input."""
+def stored_request(metadata: Mapping[str, str]) -> dict[str, Any] | None:
+    """Return the request in the metadata of a file; None if another program wrote it, or if it is damaged."""
     try:
         stored = json.loads(metadata["request"])
-    except (KeyError, ValueError):  # damage or an edit has removed it
-        return "", True
+    except (KeyError, ValueError, TypeError):
+        return None
+    return stored if isinstance(stored, dict) else None
+
+
+def _compare(
+    stored: dict[str, Any], metadata: Mapping[str, str], request: Mapping[str, Any], receipt: Receipt
+) -> tuple[str, bool]:
+    """Say how the request of an existing output differs, and whether that output counts as one of this input."""
     if INPUT_CHECKSUM in metadata:
         has_same_input = may_be_copy = metadata[INPUT_CHECKSUM] == receipt.contents
     else:  # earlier releases recorded only the times of the input, or samples of it

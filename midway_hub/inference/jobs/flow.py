@@ -1,7 +1,7 @@
 """The flow of many clips and pairs as numbered files in a folder that a later run can resume."""
 
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -26,6 +26,7 @@ from midway_hub.inference.writers import Tally, backward_files, write_flow_files
 from midway_hub.media.backups import Backup
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.files import as_json, read_json, write_json
+from midway_hub.media.finding import files_in
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.sources import RECORD, FlowSource, Source
@@ -270,11 +271,19 @@ class FlowJob:
             model=name_to_store(self.net),
             others=[name for name in self._units if name not in tasks],
             unprocessed=[name for name, task in tasks.items() if not task.output.exists()],
+            existing=lambda name: self._existing(tasks[name], recorded),
             further=dict.fromkeys(lists, BY_PAIR),
         )
         for name, source in lists.items():
             self._prepare_folder(self.folder / name, [*map(_pair_name, range(len(source.pairs)))])
         return [*tasks.values()]
+
+    def _existing(self, task: FlowTask, recorded: Container[str]) -> Sequence[Path]:
+        """Return the files that could be taken for a task's outputs. The record of a list covers all of its pairs."""
+        if task.pair_name is None:
+            return files_in(task.output, [*self.suffixes])
+        files = self._variants(task.output, task.pair_name)
+        return [] if task.origin.name in recorded else [*filter(Path.is_file, files)]
 
     def _task(self, name: str) -> FlowTask:
         origin, position = self._units[name]

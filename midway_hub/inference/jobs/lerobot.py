@@ -11,7 +11,7 @@ import os
 import shutil
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
@@ -22,13 +22,16 @@ import numpy as np
 import torch
 
 from midway_hub._utils.batching import upload
-from midway_hub.inference.jobs.arrays import ArrayJob, ArrayTask, Settings
+from midway_hub._utils.reuse import files_identity
+from midway_hub.inference.feature_files import read_metadata
+from midway_hub.inference.jobs.arrays import ArrayJob, ArrayTask, Settings, stored_request
+from midway_hub.inference.jobs.records import ADVICE, OutputExistsError
 from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import BLANK, CHECKSUM, fill_checksum
 from midway_hub.media.clip import Reading
-from midway_hub.media.files import read_json, whole_file
+from midway_hub.media.files import read_json, some_of, whole_file
 from midway_hub.media.finding import files_below
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import FrameReader, open_video
@@ -69,7 +72,7 @@ class Episodes:
         keys = [key for key, feature in info["features"].items() if feature["dtype"] == "video"]
         if not keys:
             raise ValueError(f"{root} has no camera that is stored as a video")
-        if taken := [name for name in info["features"] if name.split(".")[0] in (ACTION, FEATURES)]:
+        if taken := [name for name in info["features"] if _is_new_column(name)]:
             raise ValueError(f"{root} already has a column {taken[0]}; pass the original dataset")
         wanted = ("episode_index", "data/", "videos/")
         rows: dict[int, Mapping[str, Any]] = {}
@@ -156,7 +159,7 @@ def extract_lerobot(
 
     Raises:
         ValueError: No such dataset, an option out of range, or a network without dynamics.
-        OutputExistsError: Files exist that were made with other settings.
+        OutputExistsError: Files exist that were made with other settings, or `output` contains another dataset.
     """
     net._require_dynamics()
     if isinstance(gap, bool) or not isinstance(gap, int) or gap < 1:
@@ -170,12 +173,56 @@ def extract_lerobot(
     array_job = ArrayJob(
         cast(Any, job), settings, files, out, overwrite=overwrite, make=_add_columns, inputs=job.episodes.inputs
     )
+    outputs = [*map(array_job.output_of, files.items)]
+    if not overwrite and not any(map(_is_own_output, outputs)) and (foreign := _foreign_files(job.episodes, out)):
+        raise OutputExistsError(f"{out} contains another dataset, with {some_of([*map(str, foreign)])}; {ADVICE}")
     result = array_job.run(rank=rank, world_size=world_size, progress=progress)
     is_read_only = (out / INFO).is_file() and not os.access(out, os.W_OK)
     if not result.failed and not is_read_only and all(map(array_job.has_finished, files.items)):
         with array_job.backup() as backup:
-            _finish(job.episodes, out, [*map(array_job.output_of, files.items)], backup)
+            _finish(job.episodes, out, outputs, backup)
     return result
+
+
+def _is_own_output(path: Path) -> bool:
+    """Return whether a job wrote a parquet file. `ArrayJob` checks its input and its settings."""
+    with suppress(OSError, ValueError):
+        return stored_request(read_metadata(path)) is not None
+    return False
+
+
+def _foreign_files(episodes: Episodes, out: Path) -> list[Path]:
+    """Return the metadata and videos in a folder that differ from a dataset's, apart from the new columns."""
+    foreign = []
+    for path in (*files_below(episodes.root / "meta"), *files_below(episodes.root / "videos")):
+        below = path.relative_to(episodes.root)
+        if not (out / below).is_file():
+            continue
+        is_same = _has_same_entries if below in (INFO, STATS) else _is_copy
+        if not is_same(path, out / below):
+            foreign.append(out / below)
+    return foreign
+
+
+def _has_same_entries(path: Path, other: Path) -> bool:
+    """Return whether two JSON files are equal apart from the new columns."""
+    with suppress(OSError, ValueError):
+        first, second = (json.loads(file.read_bytes(), object_hook=_without_new_columns) for file in (path, other))
+        return first == second
+    return False
+
+
+def _without_new_columns(entries: dict[str, Any]) -> dict[str, Any]:
+    is_info = "codebase_version" in entries  # whose key `features` is no column
+    return {name: value for name, value in entries.items() if is_info or not _is_new_column(name)}
+
+
+def _is_new_column(name: str) -> bool:
+    return name.split(".")[0] in (ACTION, FEATURES)
+
+
+def _is_copy(path: Path, other: Path) -> bool:
+    return other.is_file() and (path.samefile(other) or files_identity([path]) == files_identity([other]))
 
 
 def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, folder: Path, report: Report) -> Written:
@@ -288,7 +335,7 @@ def _measured(made: list[Path]) -> dict[str, dict[str, list[float]]]:
     """Return least, largest, mean and standard deviation of the new columns, as `meta/stats.json` has them."""
     from pyarrow import parquet
 
-    names = [name for name in parquet.read_schema(made[0]).names if name.split(".")[0] in (ACTION, FEATURES)]
+    names = [name for name in parquet.read_schema(made[0]).names if _is_new_column(name)]
     found = {}
     for name in names:
         count, total, squares, low, high = 0, 0.0, 0.0, np.inf, -np.inf
@@ -305,8 +352,8 @@ def _measured(made: list[Path]) -> dict[str, dict[str, list[float]]]:
 
 
 def _bring(path: Path, place: Path, backup: Backup, *, link: bool) -> None:
-    """Copy a file, or link to its content where the file system can; what is there already stays."""
-    if place.exists() and place.stat().st_size == path.stat().st_size:
+    """Copy a file, or link to its content where the file system can; a copy that is there already stays."""
+    if _is_copy(path, place):
         return
     place.parent.mkdir(parents=True, exist_ok=True)
     backup.move(place)

@@ -35,6 +35,7 @@ class Receipt:
     Attributes:
         trusts_unlisted: Whether a readable file that the receipt lacks is known to be of this request and input. The
             job sets it, from the folder's record.
+        exists: Whether the source has a receipt, of whichever request and input.
         has_same_input: Whether the receipt is of an input with the same contents.
     """
 
@@ -51,7 +52,7 @@ class Receipt:
         self._is_verified = False  # whether `is_finished` has held since the last change
 
         data = self._data
-        self._exists = bool(data.request)
+        self.exists = bool(data.request)
         self._has_request = data.request == store.request
         self.has_same_input = bool(self._stamp) and data.stamp == self._stamp
         if not self.has_same_input and store.record and data.contents and data.contents == self.contents:
@@ -65,7 +66,7 @@ class Receipt:
     @property
     def may_be_copy(self) -> bool:
         """Whether an input with other times counts as the same, given that its `files_identity` is."""
-        return self.has_same_input if self._exists else all(map(is_sample_proof, self.inputs))
+        return self.has_same_input if self.exists else all(map(is_sample_proof, self.inputs))
 
     @property
     def is_current(self) -> bool:
@@ -122,14 +123,14 @@ class Receipt:
     def start_over(self) -> None:
         """Disregard all outputs so far, and any other files in their places."""
         self._has_request = False
-        self._exists = True
+        self.exists = True
 
     def discard(self, paths: Iterable[Path] = ()) -> None:
         """Note that files are about to be written, so that a killed run leaves none that look valid or edited."""
         listed = {self._key(path): DISCARDED for path in paths if self.lists(path)}
         if not self._data.adopted:
             self._outdated |= {key: self._data.files[key] for key in (listed if self.is_current else self._data.files)}
-        if listed or (self._store.record and self._exists and not (self.is_current and self._data.finished is None)):
+        if listed or (self._store.record and self.exists and not (self.is_current and self._data.finished is None)):
             self._write({"files": listed, "finished": None})
 
     @contextmanager
@@ -176,7 +177,7 @@ class Receipt:
     @property
     def _replaces_outputs(self) -> bool:
         """Whether there may be files of another request or input."""
-        return self._data.replaces if self.is_current else self._exists
+        return self._data.replaces if self.is_current else self.exists
 
     @cached_property
     def contents(self) -> str | None:
@@ -198,8 +199,8 @@ class Receipt:
     def _change(self, line: Mapping[str, Any]) -> None:
         """Apply a line in memory. A receipt of another request or input is replaced."""
         if not self.is_current:
-            self._data = ReceiptData(self._store.request, self._stamp, self.contents, replaces=self._exists)
-            self._exists = self._has_request = self.has_same_input = True
+            self._data = ReceiptData(self._store.request, self._stamp, self.contents, replaces=self.exists)
+            self.exists = self._has_request = self.has_same_input = True
         self._data.update(line)
         self._is_changed = True
         self._is_journaled = self._is_verified = False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -94,6 +94,7 @@ def claim_sources(
     model: str | None,
     others: Collection[str],
     unprocessed: Collection[str],
+    existing: Callable[[str], Sequence[Path]],
     further: Mapping[str, str] | None = None,
 ) -> set[str]:
     """Do as `claim_folder` for the inputs of some receipts, and tell these what the record vouches for.
@@ -101,15 +102,26 @@ def claim_sources(
     Args:
         receipts: By the names of their sources.
         request: With its identity.
+        existing: Returns the files at the places of a source's outputs. It is called only for a new source.
         further: Other fingerprints to record, by name.
 
     Returns:
         The names of the receipts that the record did not have before.
+
+    Raises:
+        OutputExistsError: As for `claim_folder`, or there are files for a source that the folder has no record of.
     """
     stored: dict[str, Any] = {}
     with suppress(OSError, ValueError):  # there is none yet; or it is damaged, which `claim_folder` reports
         stored = read_json(folder / record, keys=("sources",))
     sampled = stored.get(IDENTITY, {}).get("files", {})
+
+    # Every release records a source before it writes for it. After `overwrite`, no unlisted file is trusted anyway.
+    new = [name for name in receipts if name not in stored.get("sources", {})]
+    if stored and not overwrite and not stored.get(OVERWRITTEN):
+        foreign = [str(file) for name in new if not receipts[name].exists for file in existing(name)]
+        if foreign:
+            raise OutputExistsError(f"{folder / record} has no record of {some_of(foreign)}; move them, {ADVICE}")
 
     made_of = {name: fingerprint_files(receipt.inputs) for name, receipt in receipts.items()}
     files = {}
@@ -134,7 +146,7 @@ def claim_sources(
         receipt.trusts_unlisted = not stored.get(OVERWRITTEN)
         if overwrite:
             receipt.start_over()
-    return receipts.keys() - stored.get("sources", {})
+    return set(new)
 
 
 def _with_others(contents: dict[str, Any], file: Path, others: Collection[str]) -> dict[str, Any]:

@@ -198,6 +198,7 @@ class LabelJob:
         if pending := [task for task in tasks if self.overwrite or not receipts[task.source.name].is_finished()]:
             self._refuse_overwriting_inputs(pending, self.sources if self.overwrite else self.sources[share])
 
+        overlays = {task.source.name: task.output for task in pending}
         new = claim_sources(
             self.folder,
             RECORD,
@@ -207,6 +208,7 @@ class LabelJob:
             model=name_to_store(self.net),
             others=[name for name in self.names if name not in receipts],
             unprocessed=[task.source.name for task in pending if not task.output.exists()],
+            existing=lambda name: [overlays[name]] if overlays[name].is_file() else [],
         )
         if self.maps is not None:
             resumable_folder(self.maps)
@@ -255,12 +257,13 @@ class LabelJob:
 
         missing = {path: "" for path in outputs.files if path not in keep}
         with task.receipt.writing(missing, Backup(self.folder, overwrite=self.overwrite)):
+            backup = Backup(self.folder, overwrite=True)  # the receipt has moved what may have been edited
+            common: dict[str, Any] = {"labels_out": task.labels, "keep": keep, "backup": backup}
             if task.source.kind == "image":
-                write_label_image(results, clip.files, task.output, self.look, labels_out=task.labels, keep=keep)
+                write_label_image(results, clip.files, task.output, self.look, **common)
                 written = Written(task.source, task.output, count=1)
             else:
-                write = partial(write_label_video, keep=keep, backup=Backup(self.folder, overwrite=True))
-                facts = write(results, clip, task.output, self.look, labels_out=task.labels, progress=progress)
+                facts = write_label_video(results, clip, task.output, self.look, progress=progress, **common)
                 written = Written(task.source, task.output, facts["frames"], clip.note)
         outputs.finish(task.receipt)
         return written

@@ -21,8 +21,8 @@ PNG_ENDING = b"IEND\xaeB`\x82"
 def inspect_arrays(path: Path) -> tuple[Literal["intact", "unverified", "edited", "damaged"], dict[str, str]]:
     """Return the condition and metadata of a file of arrays. An edit that keeps its size may count as damage."""
     metadata = {}
-    with suppress(OSError, ValueError):
-        metadata = read_metadata(path)
+    with suppress(OSError, ValueError, TypeError):  # another program's array `metadata` may contain anything
+        metadata = dict(read_metadata(path))
     condition = verify_checksum(path)
     if condition == "intact":
         return condition, metadata

@@ -1,6 +1,7 @@
 """Columns beside the episodes of a LeRobot data set that is made here, by its documentation, with real videos."""
 
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -150,6 +151,44 @@ def test_several_cameras_have_columns_of_their_own_and_a_second_run_does_nothing
     assert (len(again.done), len(again.skipped)) == (0, 1)
     with pytest.raises(OutputExistsError, match="gap was 1, now 2"):
         extract_lerobot(net, root, tmp_path / "out", gap=2, **SIZE)
+
+
+ROWS = "data/chunk-000/file-000.parquet"
+
+
+@pytest.mark.parametrize("rows", ["readable", "a pointer of Git LFS", "under another name"])
+def test_another_dataset_at_the_output_is_refused(net, dataset, tmp_path, rows):
+    other = make_dataset(tmp_path / "other")
+    write_clip(other / f"videos/{CAMERA}/chunk-000/file-000.mp4", 9, rate=RATE)
+    if rows == "a pointer of Git LFS":
+        (other / ROWS).write_text("version https://git-lfs.github.com/spec/v1")
+    elif rows == "under another name":
+        (other / ROWS).rename(other / "data/chunk-000/episode_000000.parquet")
+    before = contents(tmp_path)
+    with pytest.raises(OutputExistsError, match=r"file-000\.mp4"):
+        extract_lerobot(net, dataset, other, **SIZE)
+    assert contents(tmp_path) == before
+
+
+def test_a_copy_of_the_input_needs_overwrite(net, dataset, tmp_path):
+    out = shutil.copytree(dataset, tmp_path / "out")
+    tasks = out / "meta/tasks.parquet"
+    with pytest.raises(OutputExistsError, match=r"file-000\.parquet"):
+        extract_lerobot(net, dataset, out, **SIZE)
+    assert contents(out) == contents(dataset)
+
+    tasks.write_bytes(tasks.read_bytes().replace(b"push", b"pour"))  # another file of the same size
+    extract_lerobot(net, dataset, out, overwrite=True, **SIZE)
+    assert "features" in columns(out)
+    assert tasks.read_bytes() == (dataset / "meta/tasks.parquet").read_bytes()
+
+
+def test_lost_rows_are_written_again(net, dataset, tmp_path):
+    extract_lerobot(net, dataset, tmp_path / "out", **SIZE)
+    before = contents(tmp_path)
+    (tmp_path / "out" / ROWS).unlink()
+    assert extract_lerobot(net, dataset, tmp_path / "out", **SIZE).done
+    assert contents(tmp_path) == before
 
 
 def test_without_its_video_an_episode_is_reported_and_the_data_set_stays_unfinished(net, tmp_path):

@@ -149,6 +149,32 @@ def test_a_new_folder_replaces_label_maps(run):
     assert backups() == {"1/maps/a/000000.png": corrected}
 
 
+def test_corrected_label_map_of_one_image_is_moved_aside(run):
+    def segment(colour):
+        Image.new("RGB", (32, 32), colour).save("photo.png")
+        ran = run_cli("segment", "photo.png", "--labels", "labels.png", "-m", "midway_pico", "--size", 32)
+        assert ran.exit_code == 0, ran.output
+
+    segment("white")
+    segment("green")
+    assert not Path("labels.png.replaced").exists()
+    corrected = correct(Path("labels.png"))
+    segment("green")
+    assert backups(Path("labels.png.replaced")) == {"1/labels.png": corrected}
+
+
+@pytest.mark.parametrize(("command", "copy"), [("flow", shutil.copytree), ("segment", shutil.copy)])
+def test_files_at_the_place_of_a_new_input_are_refused(run, command, copy):
+    make_video(Path("videos/b.mp4"), frames=3, size=(32, 32), seed=1)
+    run(command)
+    make_video(Path("videos/c.mp4"), frames=3, size=(32, 32), seed=2)
+    copy("out/a.mp4", "out/c.mp4")
+    before = backups(Path("out"))
+    for _ in range(2):
+        code, _, err = run(command)
+        assert (code, str(Path("out/c.mp4")) in err, backups(Path("out"))) == (1, True, before)
+
+
 def test_a_copied_folder_keeps_its_checksums(run):
     run("flow")
     forget_cached_receipts("out")

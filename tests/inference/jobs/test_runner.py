@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
+import pyarrow as pa
 import pytest
 import torch
 from extraction import SMALL, assert_same, forget_receipts, make_video
@@ -13,7 +15,8 @@ from full_disk import file_size_limit
 from locations import MODULES
 from PIL import Image
 from processes import Python, run_python
-from safetensors.numpy import load_file
+from pyarrow import parquet
+from safetensors.numpy import load_file, save_file
 from tiny_networks import make_minimal_net
 
 from midway_hub.inference import OutputExistsError, StorageError, extract_features, extract_motion, read_metadata
@@ -126,6 +129,31 @@ def test_a_damaged_or_foreign_file_in_an_outputs_place_is_not_taken_for_it(minim
         assert extract_features(minimal_net, videos / "a.mp4", tmp_path / "out", format=format).done
         assert output.read_bytes() == whole
         assert (tmp_path / f"out.replaced/{number}" / output.name).read_bytes() == wrong
+
+
+FOREIGN_FILES = {
+    "safetensors": lambda path: save_file({"mine": np.ones(3)}, path),
+    "npz": lambda path: np.savez(path, mine=np.ones(3), metadata=5),
+    "parquet": lambda path: parquet.write_table(pa.table({"mine": [1]}, metadata={"request": "[]"}), path),
+}
+
+
+@pytest.mark.parametrize("format", FOREIGN_FILES)
+def test_a_readable_foreign_file_is_refused(minimal_net, videos, tmp_path, format):
+    def extract(**options):
+        return extract_features(minimal_net, videos / "a.mp4", tmp_path / "out", format=format, **options)
+
+    output = extract().done[0].output
+    whole = output.read_bytes()
+    FOREIGN_FILES[format](output)
+    before = content(tmp_path / "out")
+    for _ in range(2):  # with the cached receipt, and without
+        with pytest.raises(OutputExistsError, match=output.name):
+            extract()
+        assert content(tmp_path / "out") == before
+        forget_receipts(tmp_path / "out")
+    assert extract(overwrite=True).done
+    assert output.read_bytes() == whole
 
 
 # -- failures ------------------------------------------------------------------------------------------------------
