@@ -349,7 +349,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "_legacy.motion_field": "FieldConfig GaborFilters FilterNetwork Coupling MotionField contract",
     },
     "experimental.fitting.video": {
-        "experimental.fitting.fitted": "write_fitted_tracks",
+        "experimental.fitting.fitted": "DEFAULT_GRID write_fitted_tracks",
         "_legacy.motion_field": "to_pixels to_unit",
     },
     "experimental.motion_segmenter": {"hub.local_files": "is_segmenter"},

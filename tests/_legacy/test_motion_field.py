@@ -4,6 +4,7 @@ That release wrote the stored folder, with very narrow networks, whose weights w
 `tracks.npz` has that release's tracks of some points of frame 1.
 """
 
+import json
 import shutil
 
 import numpy as np
@@ -11,9 +12,12 @@ import pytest
 from locations import TESTS
 from sliding_texture import ShiftFlow, moving
 
-from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames
+from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames, write_fitted_tracks
 from midway_hub.experimental.fitting.field import TrackField
+from midway_hub.experimental.fitting.fitted import draw_tracks, preview_tracks
+from midway_hub.media.video.writer import write_video
 from midway_hub.tracking.tracks import Tracks
+from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 STORED = TESTS / "data" / "fitted_0cb1d03d"
 FRAMES = moving(3, (16, 24))
@@ -56,3 +60,21 @@ def test_the_same_call_finishes_an_unfinished_fit(folder):
     fit_frames(ShiftFlow(), FRAMES, folder, settings=FitSettings(steps=60))
     assert isinstance(FittedVideo.load(folder).field, TrackField)
     assert set(contents(folder)) == {"field.safetensors", "fit.json", "preview.mp4", "tracks.npz", "flow/0003_flow.npy"}
+    moved = {name: before[name] for name in before if name not in ("tracks.npz", "flow/0003_flow.npy")}
+    assert contents(folder.with_suffix(".replaced") / "1") == moved
+
+
+def test_the_preview_tells_the_fitted_video(folder, tmp_path, caplog):
+    frames = np.stack(moving(3, (64, 96)))
+    record = json.loads((folder / "fit.json").read_text())
+    (folder / "fit.json").write_text(json.dumps(record | {"size": [64, 96]}))
+    write_video(tmp_path / "copy.mp4", frames, fps=10, crf=30)
+    write_video(tmp_path / "other.mp4", frames[:, ::-1], fps=10)
+    assert write_fitted_tracks(folder, tmp_path / "copy.mp4", None)["frames"] == 3
+    assert "preview.mp4" in caplog.text
+
+    previews = draw_tracks(frames, preview_tracks(FittedVideo.load(folder)), "step 60", DEFAULT_LOOK)
+    write_video(folder / "preview.mp4", previews, fps=10)
+    assert write_fitted_tracks(folder, tmp_path / "copy.mp4", None)["frames"] == 3
+    with pytest.raises(ValueError, match=r"other\.mp4"):
+        write_fitted_tracks(folder, tmp_path / "other.mp4", None)

@@ -1,5 +1,6 @@
 """Look up tracks in a fitted motion field, and write them."""
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -15,17 +16,21 @@ from torch import Tensor
 from midway_hub._legacy.motion_field import FieldConfig, MotionField
 from midway_hub.experimental.fitting.field import TrackField
 from midway_hub.experimental.fitting.optimization import REFIT_ADVICE
+from midway_hub.experimental.fitting.similarity import matches_field, matches_preview
 from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.files import damaged, read_json
 from midway_hub.media.outputs import check_places
-from midway_hub.media.video import as_uint8
-from midway_hub.tracking.points import checked_points, checked_query_frames
+from midway_hub.media.video import VideoError, as_uint8
+from midway_hub.tracking.points import checked_points, checked_query_frames, grid_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
 from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackStyle
 
+logger = logging.getLogger("midway_hub")
+
 RECORD = "fit.json"
 WEIGHTS = "field.safetensors"
+PREVIEW = "preview.mp4"
 
 MIN_VISIBILITY = 0.5  # a point is lost unless its visibility is above this
 BATCH_POSITIONS = 2**15  # points times frames that are looked up at once
@@ -142,6 +147,12 @@ def draw_tracks(frames: Iterable[np.ndarray], tracks: Tracks, caption: str, look
         yield np.asarray(look.picture(as_uint8(frame), trail, [f"frame {int(tracks.frames[number])}", caption]))
 
 
+def preview_tracks(fitted: FittedVideo) -> Tracks:
+    """Return the tracks that the preview of a fit shows."""
+    height, width = fitted.about["size"]
+    return fitted.track(grid_points((height, width), min(DEFAULT_GRID, width)))
+
+
 def write_fitted_tracks(
     folder: str | Path,
     video: str | Path,
@@ -195,6 +206,11 @@ def write_fitted_tracks(
                 f"{folder} was fitted to frames of {height}×{width} pixels, but {video} is "
                 f"{source.size[0]}×{source.size[1]}; pass the video that was fitted"
             )
+        if not _shows_fitted_frames(source, fitted, Path(folder)):
+            raise ValueError(
+                f"{folder} was fitted to {fitted.about.get('video', 'other frames')}, and the frames of {video} differ "
+                "from those; pass the video that was fitted, or fit this one with `midway-hub fit-video`"
+            )
 
         tracks = fitted.track(coordinates, frame=indices)
         if out is not None:
@@ -210,6 +226,26 @@ def write_fitted_tracks(
         "points": tracks.lost.shape[1],
         "hidden_at_the_end": int(tracks.lost[-1].sum()),
     }
+
+
+def _shows_fitted_frames(clip: VideoClip, fitted: FittedVideo, folder: Path) -> bool:
+    """Return whether a clip of the right size begins with the fitted frames, or with a re-encoded copy of them."""
+    if isinstance(fitted.field, TrackField):
+        return matches_field(fitted.field, (frame.array for frame in islice(clip, len(fitted.about["frames"]))))
+
+    # The field of an earlier release has no copy of the frames, but its preview shows them.
+    height, width = clip.size
+    try:
+        with VideoClip.open(folder / PREVIEW) as previews:
+            preview = previews.frame(0).rgb[:height, :width]
+    except (OSError, VideoError):
+        preview = None
+    if preview is None or preview.shape[:2] != clip.size:
+        logger.warning("cannot check that this is the fitted video, because %s is missing or damaged", folder / PREVIEW)
+        return True
+    blank = np.full_like(preview, 128)
+    markers = next(draw_tracks([blank], preview_tracks(fitted), "", DEFAULT_LOOK))[:height]
+    return matches_preview(preview, clip.frame(0).array, uncovered=(markers == blank).all(-1))
 
 
 def _fitted_indices(query_frames: np.ndarray, numbers: list[int]) -> np.ndarray:

@@ -20,15 +20,17 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, cached, claim, network_identity, settings_changes
 from midway_hub.experimental.fitting.field import TrackField, cue_maps
 from midway_hub.experimental.fitting.fitted import (
-    DEFAULT_GRID,
+    PREVIEW,
     RECORD,
     WEIGHTS,
     FittedVideo,
     draw_tracks,
     has_volume,
+    preview_tracks,
 )
 from midway_hub.experimental.fitting.optimization import DEFAULT_SETTINGS, REFIT_ADVICE, Fit, FitSettings
 from midway_hub.experimental.fitting.supervision import choose_points, estimate_flows, track_one_way
+from midway_hub.media.backups import Backup
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
 from midway_hub.media.files import need_folder, need_keys, read_json, whole_file, write_json
 from midway_hub.media.outputs import refuse_existing
@@ -37,7 +39,6 @@ from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing.validation import need_finite
-from midway_hub.tracking.points import grid_points
 from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 __getattr__ = moved_names(__name__)
@@ -45,7 +46,6 @@ __getattr__ = moved_names(__name__)
 logger = logging.getLogger("midway_hub")
 
 # Contents of a fit's folder, besides those that `FittedVideo` reads
-PREVIEW = "preview.mp4"
 STATE = "state.pt"  # for resuming; deleted when the fit is finished
 CACHE = ".midway-hub-fit"  # the same for the flow and the training tracks
 
@@ -155,8 +155,7 @@ def fit_frames(
     summary |= {"steps": fit.step, "tracks": len(fit.field.tracks), "off_the_flow_by_pixels": round(fit.error, 3)}
 
     # Draw the preview.
-    height, width = about["size"]
-    tracks = FittedVideo(fit.field, record).track(grid_points((height, width), min(DEFAULT_GRID, width)))
+    tracks = preview_tracks(FittedVideo(fit.field, record))
     write_video(
         folder / PREVIEW,
         draw_tracks(frames, tracks, f"step {fit.step}", DEFAULT_LOOK),
@@ -311,10 +310,19 @@ def _check_earlier_fit(
 
 
 def _restart_earlier_fit(folder: Path, earlier: dict[str, Any], record: dict[str, Any]) -> None:
-    """Delete the state and the cached flow of an unfinished fit, and give its folder a new record."""
-    logger.warning("%s has an unfinished fit of an earlier release; starting again with the faster method", folder)
+    """Move an unfinished fit aside, where its release can finish it, and give the folder a new record."""
     gaps = range(1, min(earlier["settings"]["reach"] or MAX_FRAMES, len(earlier["frames"]) - 1) + 1)
     cache = folder / "flow"
-    delete_files(cache, [cache / f"{gap:04d}_{kind}.npy" for gap in gaps for kind in ("flow", "trusted")])
-    (folder / STATE).unlink(missing_ok=True)
+    flows = [cache / f"{gap:04d}_{kind}.npy" for gap in gaps for kind in ("flow", "trusted")]
+
+    backup = Backup(folder)
+    for file in (folder / STATE, folder / PREVIEW, *flows):
+        backup.move(file)
+    (folder / STATE).unlink(missing_ok=True)  # an empty file is not moved
+    delete_files(cache, [])
+    old_record = backup.move(folder / RECORD)  # last, so that an interruption leaves no state without its record
     write_json(folder / RECORD, record)
+    logger.warning(
+        "moved an unfinished fit of an earlier release to %s; starting again with the faster method",
+        old_record and old_record.parent,
+    )

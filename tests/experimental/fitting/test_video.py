@@ -16,6 +16,7 @@ from tiny_networks import make_minimal_net
 
 from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames, fit_video, video, write_fitted_tracks
 from midway_hub.media.files import DamagedFileError
+from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import DIS
 from midway_hub.tracking.tracks import Tracks
@@ -142,6 +143,32 @@ def test_a_mask_of_any_frame_is_looked_up(work, tmp_path):
     ran = track_from(work, "--mask", tmp_path / "mask.png", "--query-frame", 5, "--tracks", tmp_path / "tracks.npz")
     assert ran.exit_code == 0, ran.output
     np.testing.assert_allclose(Tracks.load(tmp_path / "tracks.npz").positions[2], np.argwhere(mask)[:, ::-1], atol=1e-3)
+
+
+def with_object(frames):
+    frames = frames.copy()
+    frames[5, 16:28, 16:28] = 255
+    return frames
+
+
+@pytest.mark.parametrize(
+    ("edit", "is_same"),
+    [
+        (lambda frames: frames, True),
+        (lambda frames: frames // 2 + 40, True),
+        (lambda frames: frames[:, ::-1], False),
+        (lambda frames: frames[::-1], False),
+        (lambda frames: frames[2:], False),
+        (with_object, False),
+        (np.zeros_like, False),
+    ],
+    ids=["re-encoded", "narrower range", "another scene", "reversed", "trimmed", "further object", "black"],
+)
+def test_only_the_fitted_video_gets_tracks(work, tmp_path, edit, is_same):
+    with open_video(work / "clip.mp4") as clip:
+        write_video(tmp_path / "other.mp4", edit(clip.get_frames(range(10))), fps=10, crf=30)
+    ran = run_cli("track", tmp_path / "other.mp4", "--from", work / "fit", "--tracks", tmp_path / "tracks.npz")
+    assert (ran.exit_code, (tmp_path / "tracks.npz").exists()) == (int(not is_same), is_same), ran.output
 
 
 @pytest.mark.parametrize("frame", [4, 9])
