@@ -196,14 +196,16 @@ def evaluate_badja(
                 pck=float(np.mean([record["pck"] for record in records])),
                 sequences={record["name"]: record["pck"] for record in records},
                 seconds=float(np.median([record["seconds"] for record in records])),
-                settings=dict(trackers_by_name[method].settings),
+                settings=dict(records[0].get("settings", trackers_by_name[method].settings)),
             )
             for method, records in records_by_method.items()
         ]
         return BadjaEvaluation(dataset=dataset.name, videos=len(results[0].sequences), of=len(dataset), results=results)
 
     settings = {name: tracker.settings for name, tracker in trackers_by_name.items()}
-    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol={"threshold": PCK_THRESHOLD}, **options)
+    earlier = {tracker.name: tracker.earlier_settings for tracker in trackers if hasattr(tracker, "earlier_settings")}
+    shared = {"threshold": PCK_THRESHOLD}
+    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol=shared, earlier=earlier, **options)
 
 
 def badja_table(result: BadjaEvaluation) -> Rows:

@@ -16,12 +16,11 @@ from torch import Tensor
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub._utils.reuse import IDENTITY, cached, files_identity, without_identity
-from midway_hub.media.files import write_json
 from midway_hub.media.finding import files_below, folders, kind_of
 from midway_hub.media.splits import SPLITS, find_splits, split_folder
 from midway_hub.processing import load_frame
 from midway_hub.training.engine.run_directory import versions
-from midway_hub.training.evaluation.loop import RESULTS, Progress, Rows, network_settings, plain, shown
+from midway_hub.training.evaluation.loop import Progress, Rows, network_settings, plain, shown, write_results
 from midway_hub.training.evaluation.pretraining import knn_predict
 
 Pooling = Literal["cls", "mean", "both"]
@@ -397,7 +396,7 @@ def evaluate_classification(
         settings={**encoder.settings, "neighbours": neighbors, "penalty": penalty},
     )
     if out is not None:
-        write_json(out / RESULTS, {**plain(result), "versions": versions()})
+        write_results(out, {**plain(result), "versions": versions()})
     return result
 
 

@@ -20,6 +20,7 @@ from midway_hub.media.clip import check_integer
 from midway_hub.media.drawing import strip
 from midway_hub.media.files import whole_file
 from midway_hub.media.labels import label_map, object_numbers
+from midway_hub.media.outputs import refuse_existing
 from midway_hub.models import encoders
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.devices import checked_device
@@ -45,7 +46,16 @@ from midway_hub.tracking.propagation_protocols import (
 )
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.labelled_videos import VIP_CLASSES, LabelledSequence, SequenceSet, joint_positions
-from midway_hub.training.evaluation.loop import Lines, Options, Rows, evaluate, network_settings, part, shown
+from midway_hub.training.evaluation.loop import (
+    CONFIGURATION,
+    Lines,
+    Options,
+    Rows,
+    evaluate,
+    network_settings,
+    part,
+    shown,
+)
 from midway_hub.training.evaluation.propagation_scores import (
     DavisScores,
     PoseScores,
@@ -376,6 +386,8 @@ def evaluate_propagation(
     """
     fitted = fitted_protocol(protocol, encoder.encode)
     out = options.get("out")
+    if out is not None and not (out / CONFIGURATION).exists():
+        refuse_existing(sorted(out.glob("predictions/*/*")))
     if encoder.tracker is None:
         description = asdict(fitted)
         shared = {"propagation": description}

@@ -133,7 +133,10 @@ PredictedTracks = tuple[np.ndarray, np.ndarray]
 
 
 class PointTracker(Protocol):
-    """The interface of the trackers that are evaluated."""
+    """The interface of the trackers that are evaluated.
+
+    One that worked differently in earlier releases also has `earlier_settings`; see `EvaluationRecord`.
+    """
 
     name: str  # shown in tables
     settings: dict[str, Any]  # everything that its tracks depend on, JSON-serialisable
@@ -421,7 +424,12 @@ def evaluate_tapvid(
 
     settings = {name: {**tracker.settings, "step": gap.step} for name, (tracker, gap) in methods.items()}
     shared = {"queries": queries, "size": size}
-    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol=shared, **options)
+    earlier = {
+        name: {**tracker.earlier_settings, "step": gap.step}
+        for name, (tracker, gap) in methods.items()
+        if hasattr(tracker, "earlier_settings")
+    }
+    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol=shared, earlier=earlier, **options)
 
 
 def _resolve_gaps(gaps: Sequence[float], fps: float | None, dataset_name: str) -> list[Gap]:
@@ -460,7 +468,7 @@ def _average_videos(records: Sequence[Mapping[str, Any]], tracker: PointTracker,
         videos=len(scored),
         queries=sum(record["queries"] for record in scored),
         seconds=float(np.median([record["seconds"] for record in scored])),
-        settings=dict(tracker.settings),
+        settings=dict(records[0].get("settings", tracker.settings)),
     )
 
 

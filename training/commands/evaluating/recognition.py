@@ -75,9 +75,9 @@ def actions(
 
     Examples: evaluate actions --root /data/gestures --baselines dinov2_small,dis -o results/actions
     """
-    from midway_hub.media.files import write_json
     from midway_hub.models.devices import choose_device
     from midway_hub.training.evaluation.actions import ActionSet, ClipMethod, evaluate_actions
+    from midway_hub.training.evaluation.loop import write_results
 
     datasets = [ActionSet.open(folder) for folder in root]
     methods = [
@@ -94,7 +94,7 @@ def actions(
             for method in methods
         ]
     if out is not None:
-        write_json(out / "results.json", {"results": results})
+        write_results(out, {"results": results})
     if as_json:
         console.print_json({"results": results})
         return
