@@ -100,10 +100,12 @@ def run_demo(
 
         if video is not None:
             figures.choose_moment(net, clip)
-        for file in _files_in_the_way(out):
+        is_rerun = _has_demo(out)
+        for file in [file for file in out.iterdir() if FILE_NAMES.fullmatch(file.name)]:
             if video is not None and file.resolve() == video.resolve():
                 raise ValueError(f"the demo would overwrite its input {video}; choose another folder")
-            backup.move(file)
+            if not is_rerun:
+                backup.move(file)
         results = _Results(net, name, clip, out, draws, progress)
         results.compute(frames)
 
@@ -126,12 +128,9 @@ def run_demo(
         return page
 
 
-def _files_in_the_way(out: Path) -> list[Path]:
-    """Return the files that have the names of the demo's, unless the folder has an earlier demo."""
+def _has_demo(out: Path) -> bool:
     page = out / "index.html"
-    if page.is_file() and b"midway-hub demo" in page.read_bytes():
-        return []
-    return [file for file in out.iterdir() if FILE_NAMES.fullmatch(file.name)]
+    return page.is_file() and b"midway-hub demo" in page.read_bytes()
 
 
 def _setup(model: str, video: Path | None) -> str:

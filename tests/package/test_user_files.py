@@ -3,23 +3,30 @@
 import json
 import os
 import shutil
+from collections import Counter
 from pathlib import Path
 
 import numpy as np
+import pyarrow as pa
 import pytest
 import yaml
 from authors_checkpoint import build_authors_checkpoint
 from collage_files import write_materials
 from commands import run_cli, run_training
-from doc_pages import write_example_datasets, write_example_files
+from doc_pages import HEIGHT, WIDTH, write_example_datasets, write_example_files
 from huggingface_hub import constants
 from PIL import Image
+from pyarrow import parquet
+from safetensors.numpy import save_file
 from small_demo import shrink_demo
 from tiny_networks import make_minimal_net
 from training_runs import SHALLOW
 from typer.main import get_command
 
 from midway_hub.cli import app
+from midway_hub.media.flow import write_flow
+from midway_hub.media.video import open_video
+from midway_hub.media.video.writer import write_video
 from midway_hub.training.__main__ import app as training
 from midway_hub.training.data import manifests
 from midway_hub.training.evaluation import objects
@@ -123,8 +130,8 @@ def write_benchmarks():
         for number in range(9):
             Image.open(file).save(f"davis/{folder}/480p/walk/{number}.{suffix}")
     track = {
-        "width": 128,
-        "height": 128,
+        "width": WIDTH,
+        "height": HEIGHT,
         "points": [[(30 + 4 * time, 40) for time in range(9)]],
         "occluded": [[False] * 9],
     }
@@ -135,7 +142,7 @@ def write_benchmarks():
     for name in ("coco_stuff", "coco_things", "coco_held_out", "coco133", "coco133_things", "coco133_held_out"):
         Path(f"{name}.tsv").write_text(f"name\tsource\tlicence\n{name}\tcoco\tCC-BY-2.0\n")
         shutil.copy("street.jpg", f"coco/images/train2017/{name}.jpg")
-        Image.fromarray(156 * np.tri(128, dtype=np.uint8)).save(f"coco/annotations/train2017/{name}.png")
+        Image.fromarray(156 * np.tri(HEIGHT, WIDTH, dtype=np.uint8)).save(f"coco/annotations/train2017/{name}.png")
 
 
 @pytest.fixture(scope="module")
@@ -218,14 +225,26 @@ def test_user_files_survive(command, tmp_path, monkeypatch):
         ("demo", "index.html"),
         ("fit-video", "preview.mp4"),
         ("train evaluate flow", "results.json"),
+        ("train evaluate flow", "pictures/000000_midway_pico.png"),
+        ("train evaluate propagation", "predictions/walk/1.png"),
         ("train pretrain", "metrics.jsonl"),
     ],
 )
 def test_file_with_an_outputs_name_survives(command, name, tmp_path):
-    (tmp_path / "out").mkdir()
+    (tmp_path / "out" / name).parent.mkdir(parents=True)
     (tmp_path / "out" / name).write_text("mine")
     run(f"{command} {WRITERS[command][0].replace('OUT', os.path.relpath(tmp_path / 'out'))}")
     assert b"mine" in [file.read_bytes() for file in tmp_path.rglob(name)]
+
+
+@pytest.mark.whole
+@pytest.mark.usefixtures("_inputs")
+def test_second_demo_spares_its_input(tmp_path):
+    (tmp_path / "index.html").write_text("midway-hub demo")
+    video = Path(shutil.copy("actions/forward/walk.mp4", tmp_path / "flow.mp4"))
+    before = video.read_bytes()
+    assert run_cli("demo", video, "-m", "midway_pico", "--frames", 2, "-o", tmp_path).exit_code == 1
+    assert video.read_bytes() == before
 
 
 @pytest.mark.whole
@@ -235,3 +254,139 @@ def test_second_try_of_pretraining_spares_user_files(tmp_path):
     for videos in ("videos/walk.mp4", "videos"):  # both are too short
         assert run_training("pretrain", "nano", f"data.path={videos}", "-o", tmp_path).exit_code == 1
     assert all(file.is_file() for file in files)
+
+
+# Output folders that contain other data
+
+JOBS = {command: f"{command} {arguments}" for command, (arguments, *_) in WRITERS.items() if command != "train resume"}
+JOBS |= {f"features {format}": f"{JOBS['features']} --format {format}" for format in ("npz", "parquet")}
+JOBS["features lerobot"] = f"features robot {TINY} --format lerobot -o OUT"
+
+REPLACED = {
+    "demo": ("*",),
+    "propagate": ("*",),
+    "segment-motion": ("*",),
+    "index": ("index.json", "windows.safetensors"),
+}
+"""The files of its own output for another input that a job writes again, because it starts over or adds that input."""
+
+NAMED_BY_CONTENT = ("curate", "train prepare-data")
+"""Jobs that keep an existing file, because its name stands for a moment of a video, or for a row of a manifest."""
+
+
+def write_robot_dataset(root):
+    """Write a LeRobot dataset of one episode with two frames."""
+    episode = {"episode_index": [0], "videos/top/from_timestamp": [0.0]}
+    episode |= {f"{part}/{unit}_index": [0] for part in ("data", "videos/top") for unit in ("chunk", "file")}
+    info = {"codebase_version": "v3.0", "features": {"top": {"dtype": "video"}}}
+    info |= {"data_path": "data/rows.parquet", "video_path": "videos/top.mp4"}
+    for folder in ("data", "meta/episodes", "videos"):
+        (root / folder).mkdir(parents=True)
+    (root / "meta/info.json").write_text(json.dumps(info))
+    parquet.write_table(pa.table(episode), root / "meta/episodes/all.parquet")
+    parquet.write_table(pa.table({"episode_index": [0, 0], "timestamp": [0.0, 0.0]}), root / info["data_path"])
+    shutil.copy("actions/forward/walk.mp4", root / info["video_path"])
+
+
+@pytest.fixture(scope="module")
+def other_inputs(_inputs, tmp_path_factory):
+    """A folder with inputs of the same names and other contents."""
+    write_robot_dataset(Path("robot"))
+    folder = tmp_path_factory.mktemp("other") / "inputs"
+    shutil.copytree(".", folder, ignore=shutil.ignore_patterns("cache", "index", "run"))
+    for file in folder.rglob("*.mp4"):
+        with open_video(file) as video:
+            frames, fps = video.get_frames(range(len(video))), video.fps
+        write_video(file, frames[:, ::-1], fps=fps)
+    for file in (*folder.rglob("*.jpg"), *folder.rglob("*.png")):
+        with Image.open(file) as image:
+            image.transpose(Image.Transpose.FLIP_TOP_BOTTOM).save(file)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        net = make_minimal_net().requires_grad_(False)
+        net.teacher.norm.bias += 1
+        net.save_pretrained("tiny")
+        build_authors_checkpoint(Path("authors.pth"), embed_dim=48, motion_dim=24, dynamics_depth=1)
+        Path("chain.yaml").write_text(Path("chain.yaml").read_text().replace("steps=2", "steps=3"))
+        for line in (f"index videos {TINY} -o index", f"train pretrain smoke {SMOKE} seed=1 -o run"):
+            assert run(line).exit_code == 0
+    return folder
+
+
+def input_of(job):
+    """Return the first file or folder among a job's arguments; None if it renders its own data."""
+    if job in ("train flow", "train segmentation"):  # whose path is that of the initial weights
+        return None
+    arguments = JOBS[job].removeprefix(job if job in WRITERS else "features").split()
+    return next(filter(Path.exists, (Path(word.rpartition("=")[2]) for word in arguments)), None)
+
+
+def write_like_another_program(file):
+    """Write a readable file of the format that a name has."""
+    values = np.ones((8, 8, 2), np.float32)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    match file.suffix:
+        case ".png" | ".jpg" | ".gif":
+            Image.new("L", (8, 8), 1).save(file)
+        case ".mp4":
+            write_video(file, [np.zeros((16, 16, 3), np.uint8)], fps=1)
+        case ".flo" | ".npy" | ".npz":
+            write_flow(file, values)
+        case ".safetensors":
+            save_file({"mine": values}, file)
+        case ".parquet":
+            parquet.write_table(pa.table({"mine": [1]}), file)
+        case _:
+            file.write_text('{"mine": 1}\n')
+
+
+def contents(folder):
+    return {file.relative_to(folder): file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def run_and_lose_nothing(job, out, options="", replaced=()):
+    """Run a job onto a folder, whose files must stay, or be moved aside with their names."""
+    before = contents(out)
+    ran = run(f"{JOBS[job].replace('OUT', Path(os.path.relpath(out)).as_posix())} {options}")
+    assert ran.exit_code in (0, 1), ran.output
+
+    after = contents(out)
+    changed = [name for name in before if after.get(name) != before[name] and not any(map(name.match, replaced))]
+    aside = Counter((name.name, data) for name, data in contents(out.parent).items() if ".replaced" in str(name))
+    assert [name for name in changed if not aside[name.name, before[name]]] == []
+    if ran.exit_code == 0 and job not in NAMED_BY_CONTENT:
+        assert after != before, "the files that were there were taken for its results"
+    return ran
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("job", JOBS)
+def test_job_refuses_other_data_or_keeps_it(job, other_inputs, tmp_path, monkeypatch):
+    source = input_of(job)
+
+    # A copy of its own input
+    out = tmp_path / "copy/out"
+    out.mkdir(parents=True)
+    if source is not None:
+        shutil.copytree(source, out, dirs_exist_ok=True) if source.is_dir() else shutil.copy(source, out)
+    copied = contents(out)
+    if run_and_lose_nothing(job, out).exit_code:
+        out = tmp_path / "empty/out"
+        out.mkdir(parents=True)
+        copied = {}
+        ran = run_and_lose_nothing(job, out)
+        assert ran.exit_code == 0, ran.output
+    outputs = [name for name, data in contents(out).items() if copied.get(name) != data]
+
+    # Its output for another input
+    with monkeypatch.context() as patch:
+        patch.chdir(other_inputs)
+        run_and_lose_nothing(job, out, "" if source else WRITERS[job][1], REPLACED.get(job, ()))
+
+    # Another program's files with the names of its outputs
+    out = tmp_path / "foreign/out"
+    for name in outputs:
+        if name.parts[0] != "embeddings":  # a cache whose names are hashes
+            write_like_another_program(out / name)
+    run_and_lose_nothing(job, out)
