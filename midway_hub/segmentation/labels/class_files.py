@@ -243,12 +243,13 @@ def _rows_below(header: _Header, lines: dict[int, str]) -> dict[int, list[str]]:
 
 
 def _name_column(header: _Header, contents: Sequence[Sequence[str]]) -> int:
-    """Return the column of the names: by its header, or the second if that header stands above groups or numbers."""
+    """Return the column of the names: by its header, or the second if that header may be of groups or numbers."""
     has_numbers = [all(map(str.isdecimal, cells)) for cells in contents]
     has_names = [len(set(cells) - {""}) == len(cells) and not has_numbers[each] for each, cells in enumerate(contents)]
     column = header.columns["name"]
     title = _folded(header.titles[column])
-    if "name" in title or (has_names[column] and title != "category"):
+    second_has_names = re.search("name|title|object", _folded(header.titles[1]))
+    if "name" in title or (has_names[column] and title != "category" and not second_has_names):
         return column
 
     begins_with_value = has_numbers[0] and header.columns.get("value", 0) == 0

@@ -126,6 +126,7 @@ def read_table(tmp_path, text):
         ("7,road\n4,car", (7, 4)),
         ("Wert,Name\n7,road\n4,car", (7, 4)),
         ("idx,term,class\n7,road,flat\n4,car,vehicle", (7, 4)),
+        ("id,title,class\n7,road,flat\n4,car,vehicle", (7, 4)),
         ("id,name,train_id\n7,road,0\n4,car,1", (7, 4)),
         ("value,name,id\n7,road,0\n4,car,1", (7, 4)),
         ("identifier,name,color\n7,road,#804080\n4,car,#00008e", (7, 4)),
