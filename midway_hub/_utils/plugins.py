@@ -74,8 +74,13 @@ def load_plugins() -> None:
 
 
 def loaded_plugins() -> dict[str, str | None]:
-    """Return the sha256 of each imported plugin's file, by the name of its module; None if it has no file."""
-    files = {name: getattr(sys.modules[name], "__file__", None) for name in _requested_plugins() if name in sys.modules}
+    """Return the sha256 of each imported plugin's file, by the name of its module; None if it has no file.
+
+    The imported modules of a plugin that is a package count as plugins too.
+    """
+    prefixes = tuple(f"{name}." for name in _requested_plugins())
+    names = [name for name in list(sys.modules) if f"{name}.".startswith(prefixes)]
+    files = {name: getattr(sys.modules[name], "__file__", None) for name in names}
     return {
         name: hashlib.sha256(Path(file).read_bytes()).hexdigest() if file and Path(file).is_file() else None
         for name, file in files.items()

@@ -94,8 +94,8 @@ def _embedded(caption: str, picture: Picture) -> Markup:
     file = io.BytesIO()
     image.save(file, "JPEG", quality=88)
     return html(
-        '<figure><img src="data:image/jpeg;base64,{{ data }}" alt="{{ caption }}">'
-        "<figcaption>{{ caption }}</figcaption></figure>",
+        "<figure><figcaption>{{ caption }}</figcaption>"
+        '<img src="data:image/jpeg;base64,{{ data }}" alt="{{ caption }}"></figure>',
         caption=caption,
         data=base64.b64encode(file.getvalue()).decode(),
     )

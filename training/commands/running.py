@@ -362,8 +362,7 @@ def _run_and_report(run: TrainingRun) -> None:
         return
     console.say(f"{outcome.state} at step {outcome.step}: {run.directory}")
     if outcome.state == "finished":
-        told = {"recipe": run.config.description, "learned" if run.has_learned() else "measured": run.learned()}
-        for name, text in told.items():
+        for name, text in _summary(run).items():
             if text:
                 console.say(f"  {name:8} {text}")
         console.say(f"  weights  {run.directory / 'export'}\n  report   {run.directory / 'report.html'}")
@@ -371,6 +370,17 @@ def _run_and_report(run: TrainingRun) -> None:
         console.say(f"  resume with: {resume_command(run)}")
     if outcome.exit_code:
         raise typer.Exit(outcome.exit_code)
+
+
+def _summary(run: TrainingRun) -> dict[str, str | None]:
+    """Return the lines that describe a finished run, by their labels."""
+    recipe = run.config.description
+    if recipe and run.config.typed_keys & {"steps", "epochs"}:  # the description may name another length
+        recipe += f" (this run: {run.outcome.step:,} steps)"
+
+    verdict = run.judge()
+    label = "learned" if verdict.outcome == "learned" else "measured"
+    return {"recipe": recipe, label: run.learned(), "verdict": f"{verdict.outcome}: {verdict.reason}"}
 
 
 def _show_plan(plan: Plan, *, as_json: bool) -> None:

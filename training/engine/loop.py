@@ -130,6 +130,7 @@ class _Loop:
         if checkpoint is not None:
             self._load_training_state(checkpoint)
         if self.steps_done >= run.run_length.steps and not self.probes_pending:
+            self.collectives.on_rank_zero(lambda: self._revisit(interrupt), slow=True)
             return self._end("finished")
 
         # Wrap the network only after loading, so that all processes start from the same weights.
@@ -153,6 +154,21 @@ class _Loop:
             state = self._train(feed, interrupt)
         return self._end(state)
 
+    def _revisit(self, interrupt: Interrupt) -> None:
+        """Check a run that had already finished as a resumed one is checked, and run the probes that it lacks."""
+        _log.info("the run had already finished at step %d, so nothing is trained", self.steps_done)
+        for name in self.directory.record.changed_plugins():
+            _log.warning(
+                "the plugin %s has changed since this run finished, so its weights and scores are those of the earlier "
+                "version; to train with the present one, choose another --run-dir",
+                name,
+            )
+
+        if probes := self.run.late_probes():
+            self.log = RunLog(self.run, self.directory, self.steps_done)
+            with contextlib.closing(self.log):
+                self._evaluate(probes, interrupt)
+
     def _train(self, feed: Feed, interrupt: Interrupt) -> Literal["finished", "interrupted"]:
         settings = self.run.engine
         total_steps = self.run.run_length.steps
@@ -173,6 +189,7 @@ class _Loop:
             self.collectives.on_rank_zero(lambda: self.log.sync())
             self._save_checkpoint()
 
+        checked_step = max(self.steps_done, min(self.run.trainable.detached_steps, total_steps - 1))
         for step in range(self.steps_done, total_steps):
             # Take the step. It also shares each process's requests to stop or save with all others.
             is_last = step + 1 == total_steps
@@ -183,12 +200,14 @@ class _Loop:
                 stop=interrupt.requested is not None,
                 save=self.collectives.rank == 0 and save_minutes is not None and seconds_since_save > 60 * save_minutes,
                 read=is_last or (step + 1) % settings.log_every == 0,
+                check=step == checked_step,
             )
             self.steps_done = step + 1
 
             # Log and evaluate.
             if self.run.fabric.is_global_zero:
                 self.log.step(self.steps_done)
+                self._record_warnings(result)
             if self.guard.is_incident(result):
                 self._record_incident(result)
             if result.means is not None:
@@ -214,6 +233,18 @@ class _Loop:
         self.log = RunLog(run, self.directory, self.steps_done)
         cleanup.callback(self.log.close)
 
+    def _record_warnings(self, result: Step) -> None:
+        detached_steps = self.run.trainable.detached_steps
+        record = self.directory.record
+        for warning in result.warnings:
+            if self.steps_done <= detached_steps:
+                warning += (
+                    f". This run ends within the first {detached_steps} steps, which detach a part of the network"
+                )
+            _log.warning("%s", warning)
+            if all(incident.get("warning") != warning for incident in record.facts["incidents"]):
+                record.incident("gradient", self.steps_done, {"warning": warning})
+
     def _log_means(self, result: Step, means: dict[str, float], feed: Feed) -> None:
         wait_seconds = feed.waited
         feed.waited = 0.0
@@ -224,28 +255,29 @@ class _Loop:
 
         After a signal they are left pending instead, because they may outlast the job scheduler's grace period.
         """
-        step = self.steps_done
         probes = [*self.run.probes, *filter(None, [self.run.monitor])]
-        due = [probe for probe in probes if _is_due(probe, step, self.run.run_length.steps)]
+        due = [probe for probe in probes if _is_due(probe, self.steps_done, self.run.run_length.steps)]
+        self.probes_pending = bool(due) and (
+            stopping or not self.collectives.on_rank_zero(lambda: self._evaluate(due, interrupt), slow=True)
+        )
 
-        def evaluate() -> bool:
-            """Return False if a signal cancelled the probes."""
-            try:
-                metrics, errors = run_probes(due, self.run.trainable, self.run.fabric.device, interrupt=interrupt)
-            except Cancelled:
-                return False
-            if metrics:
-                self.log.values(self.steps_done, metrics)
-            for probe in due:
-                if isinstance(probe, Monitor) and (monitored := _select_prefix(f"{probe.name}/", metrics)):
-                    self.log.review(step, probe.review(step, monitored), probe.name)
-            if self.best is not None and step:  # a run never exports its starting weights
-                self.best.observe(self.steps_done, metrics, self.run.trainable.network)
-            for error in errors:
-                self.directory.record.incident("probe failed", self.steps_done, {"reason": error})
-            return True
-
-        self.probes_pending = bool(due) and (stopping or not self.collectives.on_rank_zero(evaluate, slow=True))
+    def _evaluate(self, probes: Sequence[Probe], interrupt: Interrupt) -> bool:
+        """Run probes and log their results. Return False if a signal cancelled them."""
+        step = self.steps_done
+        try:
+            metrics, errors = run_probes(probes, self.run.trainable, self.run.fabric.device, interrupt=interrupt)
+        except Cancelled:
+            return False
+        if metrics:
+            self.log.values(step, metrics)
+        for probe in probes:
+            if isinstance(probe, Monitor) and (monitored := _select_prefix(f"{probe.name}/", metrics)):
+                self.log.review(step, probe.review(step, monitored), probe.name)
+        if self.best is not None and step:  # a run never exports its starting weights
+            self.best.observe(step, metrics, self.run.trainable.network)
+        for error in errors:
+            self.directory.record.incident("probe failed", step, {"reason": error})
+        return True
 
     def _record_incident(self, result: Step) -> None:
         """Record a step that was skipped for a non-finite loss or gradient, and raise if there were too many."""
@@ -275,6 +307,7 @@ class _Loop:
         checkpoint = self.directory.checkpoints.path(self.steps_done)
         if state == "finished":
             self.collectives.on_rank_zero(lambda: self.run.on_finish(checkpoint), slow=True)
+            self.collectives.on_rank_zero(lambda: self.directory.record.set_verdict(self.run.judge()))
         self.collectives.on_rank_zero(lambda: self.directory.record.end(state, self.steps_done))
         exit_code = EXIT_CODE if state == "interrupted" and self.run.fabric.is_global_zero else 0
         return Outcome(

@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Literal, Protocol, runtime_checkable
 
 import torch
 from lightning_fabric import Fabric
@@ -41,9 +41,12 @@ class Trainable(ABC):
     Attributes:
         network: A single module with all trained and EMA weights. `network(batch)` returns a `StepOutput`. Its state
             dict, including buffers, is saved in checkpoints.
+        detached_steps: Number of initial steps in which a part of the network deliberately gets no gradient. The
+            engine checks the gradients of the losses after them.
     """
 
     network: nn.Module
+    detached_steps: int = 0
 
     @abstractmethod
     def make_optimizer(self) -> Optimizer:
@@ -141,6 +144,21 @@ class Monitor(Probe, Protocol):
 
 
 # Runs
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """Whether a finished run has learned.
+
+    Attributes:
+        outcome: The answer in a few words.
+        reason: Why, and what to do about it.
+        findings: One line for each measurement that it rests on.
+    """
+
+    outcome: Literal["learned", "FAILED", "too short to judge", "no clear gain", "not measured"]
+    reason: str
+    findings: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -290,6 +308,14 @@ class Run:
 
     def on_open(self) -> None:
         """Write files that are only available at startup. Called on rank 0 once the run directory is locked."""
+
+    def late_probes(self) -> Sequence[Probe]:
+        """Return the probes that were added or changed after the run had finished. Called on rank 0."""
+        return ()
+
+    def judge(self) -> Verdict | None:
+        """Judge a finished run by its logged metrics, for `run.json`. Called on rank 0, after `on_finish`."""
+        return None
 
     def on_finish(self, checkpoint: Path) -> None:
         """Write the results of the last checkpoint. Called on rank 0 before the run is recorded as finished."""

@@ -1,7 +1,7 @@
 """The run directory: its files, its lock, and the checks before a run resumes.
 
 config.yaml       the resolved configuration
-run.json          state, versions, plugins, devices, heartbeat, resumes and incidents
+run.json          state, versions, plugins, devices, heartbeat, resumes, incidents and the verdict
 data.json         fingerprint of the data, and unreadable files with the reason
 metrics.jsonl     logged metrics, one line per logging interval
 checkpoints/      step_N/
@@ -19,6 +19,7 @@ import subprocess
 import time
 import uuid
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Literal
@@ -44,7 +45,7 @@ from midway_hub.media.outputs import refuse_existing
 from midway_hub.training.configuration.text import YamlError, dump_yaml, read_yaml
 from midway_hub.training.engine.checkpoint import MANIFEST, Checkpoints, checkpoint_steps
 from midway_hub.training.engine.processes import Collectives
-from midway_hub.training.engine.protocol import Run
+from midway_hub.training.engine.protocol import Run, Verdict
 from midway_hub.training.engine.settings import refuse_changes
 
 CONFIG = "config.yaml"
@@ -352,18 +353,33 @@ class RunRecord:
             self.facts.setdefault("lengths", []).append(change)
 
         # Record the plugins, since the configuration alone does not say what they compute.
-        for name, digest in loaded_plugins().items():
-            earlier = self.facts.setdefault("plugins", {}).get(name, digest)
-            if step and earlier != digest:
-                _log.warning("the plugin %s has changed, so the run may continue differently from step %d", name, step)
-                self.incident("changed plugin", step, {"reason": f"{name} had the sha256 {earlier}"})
-            self.facts["plugins"][name] = digest
+        for name, earlier in self.changed_plugins().items() if step else ():
+            _log.warning("the plugin %s has changed, so the run may continue differently from step %d", name, step)
+            self.incident("changed plugin", step, {"reason": f"{name} had the sha256 {earlier}"})
+        if plugins := loaded_plugins():
+            self.facts.setdefault("plugins", {}).update(plugins)
 
         # Replace the status of the previous job.
-        for key in ("error", "ended"):
+        for key in ("error", "ended", "verdict"):
             self.facts.pop(key, None)
         self.facts |= {"state": "running", "host": socket.gethostname(), "versions": versions(), **facts}
         self.heartbeat(step)
+
+    def changed_plugins(self) -> dict[str, str | None]:
+        """Return the recorded sha256 of each plugin that was edited since, or that another one may have replaced."""
+        recorded = self.facts.get("plugins", {})
+        loaded = loaded_plugins()
+        has_new_plugin = bool(loaded.keys() - recorded.keys())
+        return {
+            name: digest
+            for name, digest in recorded.items()
+            if (loaded[name] != digest if name in loaded else has_new_plugin)
+        }
+
+    def set_verdict(self, verdict: Verdict | None) -> None:
+        """Set the verdict that `end` records."""
+        if verdict is not None:
+            self.facts["verdict"] = asdict(verdict)
 
     def heartbeat(self, step: int, *, every: float = 0.0) -> None:
         """Record the time and the number of completed steps, at most once per `every` seconds."""

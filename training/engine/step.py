@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from midway_hub.training.engine.gradients import check_gradients
 from midway_hub.training.engine.protocol import Batch, Batches, Run, StepOutput
 from midway_hub.training.engine.settings import EngineSettings
 
@@ -85,6 +86,7 @@ class Step:
         random_state: This rank's RNG state before the first micro-batch.
         values: This rank's scalars, on the device: each loss, their sum `loss`, the diagnostics, `grad_norm`, and the
             results of `Trainable.before_update`.
+        warnings: Those of `check_gradients`, if this step was checked.
     """
 
     loss_finite: bool
@@ -96,6 +98,7 @@ class Step:
     micro_batches: list[Batch] = field(default_factory=list)
     random_state: RandomState | None = None
     values: dict[str, Tensor] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
 
     @property
     def good(self) -> bool:
@@ -126,7 +129,7 @@ class OptimizerStep:
         self.forward = self.fabric.setup_module(forward)
         self.trainable.network.train()
 
-    def take(self, step: int, feed: Feed, *, stop: bool, save: bool, read: bool) -> Step:
+    def take(self, step: int, feed: Feed, *, stop: bool, save: bool, read: bool, check: bool = False) -> Step:
         """Take an optimizer step, or skip the update if the loss or gradient is not finite on any rank.
 
         The host synchronizes with the device only once per step.
@@ -137,6 +140,7 @@ class OptimizerStep:
             stop: Whether this rank asks all ranks to stop after the step.
             save: Whether this rank asks for a checkpoint after the step.
             read: Whether to return the averaged metrics and reset them. It must be the same on all ranks.
+            check: Whether to look for losses that train nothing.
         """
         # Apply the schedules, and save the state that is needed to undo or reproduce the step.
         rates = self.trainable.schedule(self.optimizer, step)
@@ -146,11 +150,14 @@ class OptimizerStep:
         # Accumulate gradients and metrics. DDP reduces the gradients in the last backward pass only.
         micro_batches: list[Batch] = []
         values: dict[str, Tensor] = {}
+        warnings: list[str] = []
         for index in range(self.accumulate):
             micro_batches.append(feed.next())
             is_accumulating = index + 1 < self.accumulate
             with self.fabric.no_backward_sync(self.forward, enabled=is_accumulating):
                 losses, diagnostics = self.forward(self.batches.finish(micro_batches[-1], self.fabric.device))
+                if check and not index:
+                    warnings.extend(check_gradients(losses, self.parameters))
                 loss = sum(losses.values()) / self.accumulate
                 self.fabric.backward(loss)
             for name, scalar in {**losses, **diagnostics, "loss": sum(losses.values())}.items():
@@ -175,7 +182,14 @@ class OptimizerStep:
         if self.scaler:
             self.scaler.update()
         self.trainable.network.zero_grad(set_to_none=True)
-        return replace(result, rates=rates, micro_batches=micro_batches, random_state=random_state, values=values)
+        return replace(
+            result,
+            rates=rates,
+            micro_batches=micro_batches,
+            random_state=random_state,
+            values=values,
+            warnings=warnings,
+        )
 
     def _gradient_norm(self) -> Tensor:
         gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]

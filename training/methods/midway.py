@@ -311,6 +311,7 @@ class Midway(Dino):
                 "method.projection_momentum needs model.projection_dim, and a views.dense_size equal to "
                 f"model.image_size; got {config.projection_dim}, {views.dense_size} and {config.image_size}"
             )
+        self.detached_steps = settings.shift_only_steps
         return MidwayPretrainingNetwork(config, settings, views.dense_shift)
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:

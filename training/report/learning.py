@@ -10,7 +10,11 @@ from midway_hub.analysis.pca import PcaBasis
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
-ROWS = ("first frame", "principal\ncomponents", "second frame,\nwith each\npatch's way\nto its peak")
+ROWS = (
+    "first frame",
+    "its features\n(principal\ncomponents)",
+    "second frame,\nand the motion\nof patches\n(perturbation\npeaks)",
+)
 TILE = 160  # pixels
 GAP = 4  # pixels between tiles
 LABEL_WIDTH = 104  # pixels

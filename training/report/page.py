@@ -23,14 +23,19 @@ REPORT_FILE = "report.html"
 SAMPLES_FOLDER = "samples"
 HEARTBEAT_TIMEOUT = 600.0  # seconds without a heartbeat after which the report warns that a running run may have died
 
-_STATE_CSS_CLASSES = {"finished": "good", "running": "", "interrupted": ""}  # any other state is "bad"
+_STATE_CSS_CLASSES = {"finished": "", "running": "", "interrupted": ""}  # any other state is "bad"
+_VERDICT_CSS_CLASSES = {"learned": "good", "FAILED": "bad"}
 _HEADER_TEMPLATE = """
 <h1>{{ name }}<span class="state {{ look }}">{{ state }}</span></h1>
+{% if verdict %}
+<div class="verdict {{ verdict_look }}"><p><b>{{ verdict.outcome | capitalize }}:</b> {{ verdict.reason }}.</p>
+{% for finding in verdict.findings %}<p class="soft">{{ finding }}</p>{% endfor %}</div>
+{% endif %}
+{% for warning in warnings %}<p class="warning">{{ warning }}</p>{% endfor %}
 <progress value="{{ record.step }}" max="{{ record.length or 1 }}"></progress>
 <p class="soft">step {{ "{:,}".format(record.step) }}
 {%- if record.length %} of {{ "{:,} ({:.1%})".format(record.length, record.step / record.length) }}{% endif %}</p>
 {{ facts }}
-{% for warning in warnings %}<p class="warning">{{ warning }}</p>{% endfor %}
 """
 _PLOTS_TEMPLATE = """
 <div class="plots">{% for plot in plots %}
@@ -44,6 +49,7 @@ _PLOTS_TEMPLATE = """
 """
 
 LEARNING_IMAGES = {"before training": "held_out_before.png", "after training": "held_out_after.png"}  # in a run
+TRAINING_PREDICTIONS = "training_predictions.png"  # takes their place in a segmentation run that holds nothing out
 
 
 def write_report(
@@ -68,13 +74,14 @@ def write_report(
 
     # Sections
     images = [*(sheets or {}).items(), *_find_samples(record.directory / SAMPLES_FOLDER)]
-    held_out = [(caption, record.directory / name) for caption, name in LEARNING_IMAGES.items()]
+    held_out = {f"Held-out frames {moment}": record.directory / name for moment, name in LEARNING_IMAGES.items()}
+    predictions = held_out | {"Training images after training": record.directory / TRAINING_PREDICTIONS}
     derived = [(quantity.get("name"), quantity.get("value"), quantity.get("reason")) for quantity in record.derived]
     settings = table(("name", "value"), flatten(record.config).items())
     versions = table(("name", "value"), flatten(record.versions).items())
     sections = {
         "Incidents": table(("step", "event", "detail"), events),
-        "Held-out frames": embed([(caption, file) for caption, file in held_out if file.is_file()]),
+        "Predictions": embed([(caption, file) for caption, file in predictions.items() if file.is_file()]),
         **{title: draw_plots(plots, event_steps) for title, plots in make_plots(record).items()},
         "Samples": embed(images),
         "Data": _data_section(record.data) if record.data else Markup(),
@@ -86,11 +93,21 @@ def write_report(
     name = record.directory.resolve().name
     state = record.run.get("state", "unknown")
     header_context = {"name": name, "state": state, "look": _STATE_CSS_CLASSES.get(state, "bad"), "record": record}
+    verdict = _verdict(record)
+    header_context |= {"verdict": verdict, "verdict_look": _VERDICT_CSS_CLASSES.get(verdict.get("outcome", ""), "")}
     header = html(_HEADER_TEMPLATE, facts=facts(_summary_rows(record)), warnings=_warnings(record), **header_context)
 
     path = Path(out) if out is not None else record.directory / REPORT_FILE
     write_text(path, page(name, header, sections, made=f"from {record.directory}"))
     return path
+
+
+def _verdict(record: RunRecord) -> dict[str, Any]:
+    """Return the fields of a finished run's `Verdict`; nothing for any other run."""
+    if record.run.get("state") != "finished":
+        return {}
+    reason = "an earlier release finished this run. `resume` adds the verdict, and trains nothing"
+    return record.run.get("verdict") or {"outcome": "no verdict yet", "reason": reason, "findings": ()}
 
 
 def _summary_rows(record: RunRecord) -> dict[str, Any]:

@@ -28,7 +28,8 @@ from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.loop import Outcome, run_probes
 from midway_hub.training.engine.processes import Collectives, processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, Review, Trainable
-from midway_hub.training.evaluation.learning import SPREAD, shows_learning
+from midway_hub.training.engine.protocol import Probe as EngineProbe
+from midway_hub.training.evaluation.learning import ERROR, SPREAD, shows_learning
 from midway_hub.training.evaluation.pretraining import (
     DenseProbe,
     Probe,
@@ -54,7 +55,13 @@ from midway_hub.training.runs.cmp_validation import CmpValidation
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
 from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score, ScoreMonitor
-from midway_hub.training.runs.validation import INITIAL_METRICS, HeldOutFootage, LabelProbe, Validation
+from midway_hub.training.runs.validation import (
+    INITIAL_METRICS,
+    HeldOutFootage,
+    LabelProbe,
+    Validation,
+    total_warmup_steps,
+)
 from midway_hub.training.runs.warm_start import START, WarmStart, warm_start
 
 _log = logging.getLogger("midway_hub")
@@ -77,6 +84,7 @@ class Pretraining(TrainingRun[RunConfig]):
     kind = "pretrain"
     settings = RunConfig
     changeable = (*CLIP_LOADING_KEYS, "probes", "validation.every_steps")
+    how_to_measure = "`compare` scores the features beside those of the untrained network"
     begun: WarmStart | None
     _first_held_out: dict[str, int] | None = None
 
@@ -232,13 +240,41 @@ class Pretraining(TrainingRun[RunConfig]):
             draw = draw_views(self.config.needs, (height, width), generator)
             contact_sheet(clip, draw).save(folder / f"{index}.jpg", quality=85)
 
+    def late_probes(self) -> list[EngineProbe]:
+        probes = super().late_probes()
+        if self.stored is not None and self.stored.probes != self.config.probes:
+            probes += [probe for probe in self.probes if probe.name == PretrainingProbe.name and probe not in probes]
+        return probes
+
+    def warmup_steps(self) -> int:
+        return total_warmup_steps(cast(Method, self.trainable))
+
     def shows_gain(self) -> bool:
-        metrics = last_values(self.directory, f"{Validation.name}/")
-        if not isinstance(self.monitor, Validation) or SPREAD not in metrics:
-            return super().shows_gain()
-        if self._failures(self.monitor.review(self.plan.run_length.steps, metrics)):
+        if self.failures():
             return False
-        return super().shows_gain() or shows_learning(metrics, self.monitor.initial_metrics())
+        metrics = last_values(self.directory, f"{Validation.name}/")
+        return super().shows_gain() or shows_learning(metrics, self._initial_metrics())
+
+    def can_show_gain(self) -> bool:
+        return super().can_show_gain() or ERROR in self._initial_metrics()
+
+    def failures(self) -> list[str]:
+        review = self._last_review()
+        return [] if review is None else self._failures(review)
+
+    def findings(self) -> list[str]:
+        review = self._last_review()
+        return super().findings() + ([] if review is None else [review.summary])
+
+    def _initial_metrics(self) -> dict[str, float]:
+        return self.monitor.initial_metrics() if isinstance(self.monitor, Validation) else {}
+
+    def _last_review(self) -> Review | None:
+        """Review the last validation, if one was logged."""
+        metrics = last_values(self.directory, f"{Validation.name}/")
+        if self.monitor is None or SPREAD not in metrics:
+            return None
+        return self.monitor.review(self.plan.run_length.steps, metrics)
 
     def _failures(self, review: Review) -> list[str]:
         """Return the kinds of a review's warnings. Features whose probe has risen have not collapsed."""
@@ -246,7 +282,7 @@ class Pretraining(TrainingRun[RunConfig]):
         return [kind for kind in review.warnings if not (kind == "collapse" and probe_rose)]
 
     def learned(self) -> str | None:
-        return "; ".join(filter(None, [super().learned(), self._describe_validation()])) or None
+        return "; ".join(filter(None, [*super().findings(), self._describe_validation()])) or None
 
     def _describe_validation(self) -> str | None:
         """Summarise the last validation, or else the probes on held-out synthetic scenes."""

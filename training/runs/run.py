@@ -17,7 +17,7 @@ from midway_hub.training.engine.checkpoint import BEST
 from midway_hub.training.engine.loop import Outcome, train
 from midway_hub.training.engine.numerics import preserved_numerics
 from midway_hub.training.engine.processes import Collectives, Interrupt, make_fabric
-from midway_hub.training.engine.protocol import Derived, Plan, Run, Trainable
+from midway_hub.training.engine.protocol import Derived, Plan, Probe, Run, Trainable, Verdict
 from midway_hub.training.engine.run_directory import check_shared, stored_config
 from midway_hub.training.recipes.configuration import (
     LENGTH,
@@ -58,6 +58,12 @@ _OTHER_RECIPE_KINDS = {
 MIN_TOTAL_LEARNING_RATE = 1e-3
 """Peak learning rate × steps, below which a gain is put down to running statistics, such as those of BatchNorm."""
 
+WARMUP_MULTIPLE = 3
+"""A run should show a gain after this many times the steps of its warm-up."""
+
+MIN_JUDGED_STEPS = 100
+"""A shorter run without a gain counts as a trial, even if it has no warm-up."""
+
 VIDEO_INDEX = "video_index"
 """Subfolder of a run directory that caches the videos' frame indexes; it may be deleted at any time."""
 
@@ -87,6 +93,7 @@ class TrainingRun(Run, Generic[C]):
 
     Attributes:
         config: The configuration. A resumed run keeps the defaults and the recipe that it started with.
+        stored: The configuration that the directory contained, if any.
         resumes: Whether the directory contains a checkpoint.
         plan: Run length, batch sizes and other derived values; set by `open`.
         outcome: How the run ended; set by `run` in every process.
@@ -97,6 +104,7 @@ class TrainingRun(Run, Generic[C]):
     settings: ClassVar[type[Configuration]]
     changeable: ClassVar[tuple[str, ...]]
     """Keys that a resumed run may change, besides paths and the engine's; the data's fingerprint is still compared."""
+    how_to_measure: ClassVar[str] = "a new run with evaluation.every_steps has one"
 
     config: C
     plan: Plan
@@ -105,9 +113,10 @@ class TrainingRun(Run, Generic[C]):
 
     def __init__(self, config: C, directory: Path, *, longer: bool = False) -> None:
         # An unreadable stored configuration is reported later, when the directory is opened
+        self.stored: C | None = None
         with contextlib.suppress(OSError, ValueError):
-            stored = validate(type(config), stored_config(directory), stored=True)
-            config = as_begun(config, stored, config.typed_keys)
+            self.stored = validate(type(config), stored_config(directory), stored=True)
+            config = as_begun(config, self.stored, config.typed_keys)
 
         self.config = config
         self.directory = directory
@@ -155,11 +164,28 @@ class TrainingRun(Run, Generic[C]):
 
     def learned(self) -> str | None:
         """Summarise in one line how well a finished run has learned; None if nothing was evaluated."""
+        return "; ".join(self.findings()) or None
+
+    def findings(self) -> list[str]:
+        """Describe the logged measurements of a finished run, in one line each."""
         parts = [monitor.review(self.plan.run_length.steps, values).summary for monitor, values in self._last_scores()]
-        metrics = last_values(self.directory, "evaluation/")
+        is_outdated = any(isinstance(probe, ScoreMonitor) and probe.has_new_data() for probe in self.probes)
+        metrics = {} if is_outdated else last_values(self.directory, "evaluation/")
         if entries := [f"{name} {value:.3g}" for name, value in metrics.items() if not name.endswith("seconds")]:
             parts.append(f"latest held-out metrics: {', '.join(entries[:4])}")
-        return "; ".join(parts) or None
+        return parts
+
+    def failures(self) -> list[str]:
+        """Return the ways in which a finished run has failed, such as `collapse`."""
+        return []
+
+    def can_show_gain(self) -> bool:
+        """Return whether the run has a score from both before and after training."""
+        return any(monitor.has_initial_value() for monitor, _ in self._last_scores())
+
+    def warmup_steps(self) -> int:
+        """Return the length of the warm-up."""
+        return next((number.value for number in self.plan.derived if number.name == "warm-up steps"), 0)
 
     # Methods shared by all kinds
 
@@ -168,11 +194,40 @@ class TrainingRun(Run, Generic[C]):
         peak = next(number.value for number in self.plan.derived if number.name == "peak learning rate")
         return peak * self.plan.run_length.steps >= MIN_TOTAL_LEARNING_RATE and self.shows_gain()
 
+    def judge(self) -> Verdict:
+        findings = self.findings()
+        steps = self.plan.run_length.steps
+        if failures := self.failures():
+            return Verdict("FAILED", f"it ended with a warning of {' and '.join(failures)}", findings)
+
+        is_short = steps < max(WARMUP_MULTIPLE * self.warmup_steps(), MIN_JUDGED_STEPS)
+        if self.has_learned():
+            caveat = ", although the run is too short to judge it fully" if is_short else ""
+            return Verdict("learned", f"a score is clearly better than before training{caveat}", findings)
+        if is_short:
+            reason = (
+                f"it ended at step {steps:,}, during or soon after the warm-up, when scores may still be worse than at "
+                "the start; train for more steps"
+            )
+            return Verdict("too short to judge", reason, findings)
+        if self.shows_gain():
+            reason = "the learning rate was near zero, so the gain comes from running statistics"
+            return Verdict("no clear gain", reason, findings)
+        if self.can_show_gain():
+            return Verdict("no clear gain", "its scores are not clearly better than before training", findings)
+        return Verdict(
+            "not measured", f"no score can be compared with one before training; {self.how_to_measure}", findings
+        )
+
+    def late_probes(self) -> list[Probe]:
+        scored = [monitor for monitor, _ in self._last_scores()]
+        return [probe for probe in self.probes if isinstance(probe, ScoreMonitor) and probe not in scored]
+
     def _last_scores(self) -> Iterator[tuple[ScoreMonitor, dict[str, float]]]:
-        """Yield each monitor that has scored the last step, with its metrics."""
+        """Yield each monitor that has scored the last step on its present data, with its metrics."""
         record = read_run(self.directory)
         for probe in self.probes:
-            if isinstance(probe, ScoreMonitor):
+            if isinstance(probe, ScoreMonitor) and not probe.has_new_data():
                 value = record.logged(f"{probe.name}/{probe.score.key}").get(self.plan.run_length.steps)
                 if value is not None:
                     yield probe, {probe.score.key: value}

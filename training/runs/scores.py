@@ -53,6 +53,7 @@ class ScoreMonitor:
         self.score = score
         self._probe = probe
         self._file = directory / f"{probe.name}_before.json"
+        self._data_file = directory / f"{probe.name}_data.json"  # exists only if the data are not those of step 0
         self._measured_on = measured_on
 
     def __call__(self, trainable: Trainable) -> dict[str, float]:
@@ -63,6 +64,9 @@ class ScoreMonitor:
         value = metrics[self.score.key]
         if step == 0:
             write_json(self._file, {self.score.key: value, "measured_on": self._measured_on})
+            self._data_file.unlink(missing_ok=True)
+        elif self._last_data() != {"measured_on": self._measured_on}:
+            write_json(self._data_file, {"measured_on": self._measured_on})
 
         before = self._initial_value() if step else math.nan
         if math.isnan(before):
@@ -71,9 +75,23 @@ class ScoreMonitor:
         verdict = "" if self.score.is_gain(before, value) else f" (no clear gain{goal})"
         return Review(summary=f"{self.score.label} {before:#.3g} before, {value:#.3g} after{verdict}", warnings={})
 
+    def has_initial_value(self) -> bool:
+        """Return whether the score was measured before training, on the same data."""
+        return not math.isnan(self._initial_value())
+
     def shows_gain(self, metrics: Mapping[str, float]) -> bool:
         """Return whether the score among the probe's metrics is clearly better than before training."""
         return self.score.is_gain(self._initial_value(), metrics.get(self.score.key, math.nan))
+
+    def has_new_data(self) -> bool:
+        """Return whether the last score is known to be from other data."""
+        return self._last_data() not in (None, {"measured_on": self._measured_on})
+
+    def _last_data(self) -> dict[str, Any] | None:
+        for file in (self._data_file, self._file):
+            with contextlib.suppress(OSError, ValueError):
+                return {"measured_on": read_json(file, keys=("measured_on",))["measured_on"]}
+        return None
 
     def _initial_value(self) -> float:
         with contextlib.suppress(OSError, ValueError):  # runs of earlier releases have no such file

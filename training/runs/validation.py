@@ -35,9 +35,9 @@ from midway_hub.training.evaluation.pretraining import held_out_pairs
 from midway_hub.training.evaluation.probe_labels import ProbeLabels
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, WholeFrameViews
-from midway_hub.training.methods.midway import MidwaySettings
 from midway_hub.training.report.learning import draw_learning
 from midway_hub.training.runs.pretraining_config import RunConfig
+from midway_hub.training.runs.run import WARMUP_MULTIPLE
 from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score
 
 _log = logging.getLogger("midway_hub")
@@ -51,7 +51,6 @@ MAX_DRAWN_PATCHES = 144  # per frame; the peaks cost a pass of the predictor for
 CROP_AREA = (0.4, 1.0)  # of a frame; crops differ so that the features of a fixed camera have a spread too
 PROBE_STEPS = 500  # the shortest interval of the linear probe, unless the run validates more often
 MAX_PROBES = 5  # after the one before training
-WARMUP_MULTIPLE = 3  # the predictor should beat copying after this many times the steps of the warm-up
 
 
 class HeldOutFootage(NamedTuple):
@@ -123,11 +122,7 @@ class Validation:
             write_json(self._file, record | {"transfer": metrics.get(TRANSFER)})
 
         initial = self.initial_metrics() if step else {}
-
-        # Loaded weights start their warm-up when the new ones have had theirs
-        warmup_steps = self._method.continued.alone + self._method.warmup_steps
-        if isinstance(self._config.method, MidwaySettings):  # until then, the dynamics have seen no real motion
-            warmup_steps = max(warmup_steps, self._config.method.shift_only_steps)
+        warmup_steps = total_warmup_steps(self._method)
         warmed_up = step >= max(WARMUP_MULTIPLE * warmup_steps, self._config.validation.every_steps, 1)
 
         warnings = find_failures(metrics, initial, warmed_up=warmed_up, collapsed_spread=self._method.collapsed_spread)
@@ -211,6 +206,11 @@ class LabelProbe:
     def __call__(self, trainable: Trainable) -> dict[str, float]:
         result = self._probe(cast(Method, trainable).readable)
         return {"miou": result.miou, "accuracy": result.accuracy}
+
+
+def total_warmup_steps(method: Method) -> int:
+    """Return the steps until all weights train on all losses. Loaded weights start their warm-up after the new ones."""
+    return max(method.continued.alone + method.warmup_steps, method.detached_steps)
 
 
 def _frame_needs(config: RunConfig) -> Needs:

@@ -124,6 +124,9 @@ class MovingObjectsRun(TrainingRun[MovingObjectsConfig]):
     def learned(self) -> str | None:
         return "; ".join(filter(None, [super().learned(), self._collapse()])) or None
 
+    def failures(self) -> list[str]:
+        return ["collapse"] if self._collapse() else []
+
     def _collapse(self) -> str | None:
         marked = last_values(self.directory, f"{validation.FlowAgreement.name}/").get(validation.MARKED)
         return None if marked is None else validation.describe_collapse(marked)

@@ -1,0 +1,47 @@
+"""Finding losses that do not train what they seem to, from the autograd graph of one step."""
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from torch import Tensor
+
+from midway_hub.media.files import some_of
+
+
+def check_gradients(losses: Mapping[str, Tensor], parameters: Iterable[Tensor]) -> Iterator[str]:
+    """Yield a warning for each loss that reaches none of the optimizer's parameters, or depends on other weights.
+
+    Nothing is computed, so this neither changes the step nor waits for the device.
+
+    Args:
+        losses: The losses of a forward pass, before its backward pass.
+        parameters: Those that the optimizer updates.
+    """
+    trained = set(map(id, parameters))
+    for name, loss in losses.items():
+        leaves = list(_graph_leaves(loss))
+        others = [str(tuple(leaf.shape)) for leaf in leaves if id(leaf) not in trained]
+        if others:
+            yield (
+                f"the loss {name} uses weights that no optimizer updates and no checkpoint saves, of the shapes "
+                f"{some_of(others)}. To train them, make them part of a method's network; if they are meant to be "
+                "fixed, call requires_grad_(False) on them"
+            )
+        if len(others) == len(leaves):
+            yield (
+                f"the loss {name} has no gradient for any trained weight, so it changes nothing. Compute it from the "
+                "outputs of the trained layers, without detach, item, argmax or no_grad"
+            )
+
+
+def _graph_leaves(value: Tensor) -> Iterator[Tensor]:
+    """Yield the tensors to which a backward pass from `value` would give a gradient."""
+    pending = [value.grad_fn]
+    visited = set()
+    while pending:
+        node = pending.pop()
+        if node is None or node in visited:
+            continue
+        visited.add(node)
+        if hasattr(node, "variable"):
+            yield node.variable
+        pending.extend(following for following, _ in node.next_functions)
