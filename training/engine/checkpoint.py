@@ -73,6 +73,31 @@ def checkpoint_steps(run_dir: str | Path) -> list[int]:
     return sorted(int(match[1]) for match in matches if match)
 
 
+def read_last_network(run_dir: Path) -> dict[str, Tensor]:
+    """Read the network's state from a run's newest intact checkpoint.
+
+    Raises:
+        CheckpointError: It has none.
+    """
+    folder = run_dir / "checkpoints"
+    errors = []
+    for step in reversed(checkpoint_steps(run_dir)):
+        try:
+            verify(folder / f"step_{step}")
+        except CheckpointError as error:
+            errors.append(str(error))
+        else:
+            return safetensors.torch.load((folder / f"step_{step}" / "network.safetensors").read_bytes())
+    raise _all_damaged(folder, errors)
+
+
+def _all_damaged(folder: Path, errors: list[str]) -> CheckpointError:
+    return CheckpointError(
+        f"every checkpoint in {folder} is damaged: {'; '.join(errors)}. Restore one from a backup, or remove the "
+        "folder to start over"
+    )
+
+
 class Checkpoints:
     """The `checkpoints/` folder of a run. Only rank 0 writes to it.
 
@@ -150,10 +175,7 @@ class Checkpoints:
         else:
             step = None
             if errors:
-                raise CheckpointError(
-                    f"every checkpoint in {self.folder} is damaged: {'; '.join(errors)}. Restore one from a backup, or "
-                    "remove the folder to start over"
-                )
+                raise _all_damaged(self.folder, errors)
 
         remove_partials(self.folder)
         return step, errors

@@ -1,6 +1,7 @@
 """Finetuning runs for optical flow and segmentation, with evaluation during training."""
 
 import dataclasses
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
@@ -10,6 +11,7 @@ from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.weight_files import PREPROCESSOR
 from midway_hub.media.files import read_json, write_text
+from midway_hub.media.outputs import save_picture
 from midway_hub.models.heads.base import HeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.storage.resolving import resolve
@@ -17,11 +19,15 @@ from midway_hub.processing import read_processor
 from midway_hub.registry import is_encoder
 from midway_hub.training.data.segmentation.cached import CachedExamples
 from midway_hub.training.engine.batch_norm import synchronise_batch_norm
+from midway_hub.training.engine.checkpoint import read_last_network
 from midway_hub.training.engine.processes import processes_wanted
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, Trainable
+from midway_hub.training.engine.step import preserved
 from midway_hub.training.evaluation.flow import flow_probe
 from midway_hub.training.evaluation.segmentation import segmentation_probe
 from midway_hub.training.recipes.configuration import validate
+from midway_hub.training.report.page import LEARNING_IMAGES, TRAINING_PREDICTIONS
+from midway_hub.training.report.predictions import DRAWN_SAMPLES, draw_flow, draw_segmentation
 from midway_hub.training.runs.run import TrainingRun
 from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score, ScoreMonitor
 from midway_hub.training.tasks import base
@@ -34,7 +40,10 @@ from midway_hub.training.tasks.config import (
     make_task_plan,
 )
 from midway_hub.training.tasks.flow import FlowTask
+from midway_hub.training.tasks.folder_classes import warn_of_other_classes, with_folder_classes
 from midway_hub.training.tasks.segmentation import SegmentationTask, head_config
+
+_log = logging.getLogger("midway_hub")
 
 ARCHITECTURE = "architecture.json"
 """File with the network's configuration, so that a run's checkpoints can be loaded without its initial weights."""
@@ -77,6 +86,8 @@ class Finetuning(TrainingRun[AnyConfig]):
 
         # Build the batches, after encoding the images if their features are cached
         if isinstance(self.examples, CachedExamples):
+            if can_restore:  # the rebuilt encoder is random, and the engine loads the checkpoint only later
+                task.network.load_state_dict(read_last_network(self.directory))
             self.examples.encode(task.network.model.to(fabric.device), self.directory / FEATURES)
         normalisation = task.network.model.image_processor.normalisation
         self.batches = config.data.batches(self.examples, normalisation=normalisation, **self.batch_options())
@@ -107,6 +118,33 @@ class Finetuning(TrainingRun[AnyConfig]):
     def on_open(self) -> None:
         super().on_open()
         write_architecture(cast(base.Task, self.trainable).network.model, self.directory)
+
+    def on_finish(self, checkpoint: Path) -> None:
+        super().on_finish(checkpoint)
+        network = cast(base.Task, self.trainable).network
+        was_training = network.training
+        try:
+            with preserved(self.fabric.device):
+                self._draw_predictions(network.eval().model)
+        except (OSError, ValueError, RuntimeError) as error:  # the run has its weights all the same
+            _log.warning("the report shows no new predictions: %s", error)
+        finally:
+            network.train(was_training)
+
+    def _draw_predictions(self, model: MidwayNetwork) -> None:
+        """Save a few predictions on held-out data or, if a segmentation run has none, on its training images."""
+        config = self.config
+        evaluation = config.evaluation
+        draw: Any = draw_flow if isinstance(config, FlowConfig) else draw_segmentation
+        if evaluation.every_steps:
+            held_out = config.data.held_out(evaluation.names()[0], evaluation.root, evaluation.limit)
+            save_picture(draw(model, held_out, evaluation.limit), self.directory / LEARNING_IMAGES["after training"])
+        elif isinstance(config, SegmentationConfig) and config.data.dataset is None:
+            scenes = config.data.held_out("world", None, min(evaluation.limit, DRAWN_SAMPLES))
+            save_picture(draw(model, scenes, len(scenes)), self.directory / LEARNING_IMAGES["after training"])
+        elif isinstance(config, SegmentationConfig):
+            images = cast(Any, self.examples).dataset
+            save_picture(draw(model, images, len(images)), self.directory / TRAINING_PREDICTIONS)
 
     def derived(self) -> Sequence[Derived]:
         return (*self.plan.derived, *explain_initial_weights(self.config))
@@ -148,6 +186,18 @@ class SegmentationFinetuning(Finetuning):
 
     kind = "segmentation"
     settings = SegmentationConfig
+
+    def __init__(self, config: SegmentationConfig, directory: Path, *, longer: bool = False) -> None:
+        super().__init__(config, directory, longer=longer)
+        config = cast(SegmentationConfig, self.config)
+        if not isinstance(self.stored, SegmentationConfig) or self.stored.data.options != config.data.options:
+            self.config = with_folder_classes(config)
+        elif "data.options.classes" not in config.typed_keys:  # a run keeps the classes that it began with
+            warn_of_other_classes(config, "a run keeps its classes, so choose another --run-dir for those")
+
+    @classmethod
+    def forecast(cls, config: AnyConfig) -> Plan:
+        return super().forecast(with_folder_classes(cast(SegmentationConfig, config)))
 
 
 def build_task(config: AnyConfig, run_length: RunLength, *, model: MidwayNetwork | None = None) -> base.Task:

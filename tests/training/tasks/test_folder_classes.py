@@ -1,0 +1,109 @@
+"""A segmentation recipe on a folder that names its own classes."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+from tiny_networks import make_minimal_net
+from training_runs import last_weights
+
+from midway_hub import MidwayNetwork
+from midway_hub.training.configuration.text import dump_yaml
+from midway_hub.training.data.manifests.nano import CAMVID_CLASSES
+from midway_hub.training.runs.finetuning import SegmentationFinetuning
+
+ROOTS = ("data.root=mine/train", "evaluation.root=mine/val")
+MANY = tuple(f"class{number}" for number in range(13))
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write_folder(values, names, class_folders=("train", "val")):
+    """Write one image for each split, whose label map has a stripe for each value."""
+    labels = np.tile(np.repeat(np.uint8(values), 16), (32, 1))
+    for split in ("train", "val"):
+        for folder, image in (("images", np.dstack([labels] * 3)), ("labels", labels)):
+            Path("mine", split, folder).mkdir(parents=True)
+            Image.fromarray(image).save(Path("mine", split, folder, "a.png"))
+    for folder in class_folders:
+        Path("mine", folder, "classes.txt").write_text("\n".join(names))
+
+
+def open_run(*overrides, recipe="nano/segmentation"):
+    return SegmentationFinetuning(SegmentationFinetuning.load(recipe, overrides), Path("run"))
+
+
+@pytest.mark.parametrize("recipe", ["nano/segmentation", "segmentation_finetune"])
+@pytest.mark.parametrize("class_folders", [("train", "val"), ("train",), (".",)])
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [(("table", "brick"), [0, 1]), (("_unlabelled_", "table", "brick"), [255, 0, 1]), (MANY, list(range(13)))],
+)
+def test_folder_names_the_classes(recipe, class_folders, names, expected):
+    write_folder(range(len(names)), names, class_folders)
+    data = open_run(*ROOTS, recipe=recipe).config.data
+    assert data.classes()[0] == tuple(name for name in names if name != "_unlabelled_")
+    for split in ("train", "val"):
+        assert data.held_out("folder", Path("mine", split), 1)[0].labels[0, ::16].tolist() == expected
+
+
+def test_camvid_keeps_the_recipe(caplog):
+    write_folder(range(12), CAMVID_CLASSES, ["."])
+    assert open_run(*ROOTS).config == SegmentationFinetuning.load("nano/segmentation", ROOTS)
+    assert not caplog.text
+
+
+def test_typed_classes_win_and_none_is_void():
+    write_folder(range(13), ["table", "brick"])
+    data = open_run(*ROOTS, f"data.options.classes=[{','.join(MANY)}]").config.data
+    assert data.classes()[0] == MANY
+    assert data.held_out("folder", None, 1)[0].labels[0, ::16].tolist() == list(range(13))
+
+
+def test_camvid_does_not_score_other_classes(caplog):
+    write_folder([0, 1], ["table", "brick"])
+    assert not open_run(ROOTS[0]).config.evaluation.every_steps
+    assert "evaluation.root" in caplog.text
+
+
+@pytest.mark.parametrize("has_begun", [True, False])
+def test_ignored_class_file_is_named(caplog, has_begun):
+    write_folder([0, 1], ["table", "brick"])
+    recipe = "nano/segmentation" if has_begun else "segmentation_frozen"
+    config = SegmentationFinetuning.load(recipe, ROOTS)
+    if has_begun:
+        Path("run").mkdir()
+        Path("run/config.yaml").write_text(dump_yaml(config.to_dict()))
+    assert open_run(*ROOTS, recipe=recipe).config == config
+    assert "classes.txt" in caplog.text
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize(("every", "image"), [(2, "held_out_after.png"), (0, "training_predictions.png")])
+def test_export_and_report(every, image):
+    write_folder([0, 1], ["table", "brick"])
+    make_minimal_net().save_pretrained("net")
+    small = ("start.weights=net", "steps=2", "data.batch_size=2", "task.head.layers=[0]")
+    open_run(*ROOTS, *small, f"evaluation.every_steps={every}").run()
+    assert list(MidwayNetwork.from_pretrained("./run/export").config.id2label.values()) == ["table", "brick"]
+    assert Path("run", image).is_file()
+    assert 'id="predictions"' in Path("run/report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.whole
+def test_run_on_cached_features_resumes_exactly():
+    write_folder([0, 1], ["table", "brick"])
+    make_minimal_net().save_pretrained("net")
+    overrides = (*ROOTS, "start.weights=./net", "steps=3", "data.batch_size=2", "task.head.layers=[0]")
+    open_run(*overrides, "engine.checkpoint_every_steps=2").run()
+    expected = last_weights(Path("run"), 3)
+
+    for folder in ("net", "run/features", "run/checkpoints/step_3"):
+        shutil.rmtree(folder)
+    open_run(*overrides).run()
+    assert last_weights(Path("run"), 3) == expected
