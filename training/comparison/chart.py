@@ -1,6 +1,7 @@
 """The chart of a comparison that plots recognition against motion."""
 
 from collections.abc import Iterable
+from itertools import product
 from typing import NamedTuple
 
 from markupsafe import Markup
@@ -11,14 +12,15 @@ from midway_hub.training.comparison.motion import LATENTS, MATCHING
 from midway_hub.training.comparison.results import COLUMNS, Comparison
 from midway_hub.training.report.page import COLOURS
 
-X_RANGE = (56, 620)  # of the plot area in the SVG's units, from the lowest value to the highest
-Y_RANGE = (310, 14)
+X_RANGE = (52, 484)  # of the plot area in the SVG's units, from the lowest value to the highest
+Y_RANGE = (270, 12)
 MARGIN = 0.04  # around the values, as a share of their range
 REFERENCE_COLOUR = "#7d8590"
 
 _CHART = """
 <figure class="plot scatter"><h3>Recognition and motion <span class="soft">(higher is better)</span></h3>
-<svg viewBox="0 0 640 356" font-size="12" text-anchor="middle" role="img" aria-label="{{ score }} against motion R²">
+<div class="pairs">{% for title, points in panels.items() %}
+<svg viewBox="0 0 500 316" font-size="12" text-anchor="middle" role="img" aria-label="{{ score }} against {{ title }}">
 {% for tick in x.ticks %}
 <path d="M{{ x.position(tick) }} {{ y.start }}V{{ y.end }}" stroke="var(--line)"/>
 <text x="{{ x.position(tick) }}" y="{{ y.start + 18 }}">{{ "%g" % tick }}</text>
@@ -26,19 +28,18 @@ _CHART = """
 <path d="M{{ x.start }} {{ y.position(tick) }}H{{ x.end }}" stroke="var(--line)"/>
 <text x="{{ x.start - 8 }}" y="{{ y.position(tick) + 4 }}" text-anchor="end">{{ "%g" % tick }}</text>
 {% endfor %}
-<text x="{{ (x.start + x.end) / 2 }}" y="{{ y.start + 40 }}">motion: R² of the flow</text>
+<text x="{{ (x.start + x.end) / 2 }}" y="{{ y.start + 40 }}">motion: {{ title }}</text>
 <text transform="translate(14 {{ (y.start + y.end) / 2 }}) rotate(-90)">recognition: {{ score }}</text>
-{% for point in points %}
-<g transform="translate({{ x.position(point.motion) }} {{ y.position(point.recognition) }})" fill="{{ point.colour }}"
- stroke="var(--card)"><title>{{ point.name }}</title>
-{% if point.is_latents %}<rect x="-8" y="-8" width="16" height="16"/>{% else %}<circle r="9"/>{% endif %}
-<text y="4" fill="#fff" stroke="none" font-size="11">{{ point.row }}</text></g>
+{% for point in points | reverse %}
+<g transform="translate({{ x.position(point.motion) }} {{ y.position(point.recognition) }})">
+<title>{{ point.name }}</title><circle r="7" fill="{{ point.colour }}" stroke="var(--card)"/>
+<text y="3.5" fill="#fff" font-size="10">{{ point.row }}</text></g>
 {% endfor %}</svg>
+{% endfor %}</div>
 <ul class="legend">{% for name, colour in rows %}
 <li><b style="color: {{ colour }}">{{ loop.index }}</b> {{ name }}</li>
 {% endfor %}</ul>
-<figcaption>Each seed has its own marks. A circle scores the matching of features, and a square the motion latents.
-</figcaption></figure>
+<figcaption>Each seed has its own point. Only networks with dynamics have motion latents.</figcaption></figure>
 """
 
 
@@ -48,7 +49,6 @@ class Point(NamedTuple):
     colour: str
     motion: float
     recognition: float
-    is_latents: bool
 
 
 class Axis:
@@ -70,19 +70,18 @@ class Axis:
 def recognition_and_motion(comparison: Comparison) -> Markup:
     """Plot each network's score for recognition against its scores for motion; empty without the latter."""
     rows = []
-    points = []
+    panels: dict[str, list[Point]] = {}
     for index, row in enumerate(comparison.rows):
         colour = REFERENCE_COLOUR if row.is_reference else COLOURS[index % len(COLOURS)]
         rows.append((row.name, colour))
-        points += [
-            Point(entry.name, index + 1, colour, entry.values[key], entry.values[comparison.score], key == LATENTS)
-            for entry in row.entries
-            for key in (MATCHING, LATENTS)
-            if key in entry.values
-        ]
-    if not points:
+        for entry, key in product(row.entries, (MATCHING, LATENTS)):
+            if key in entry.values:
+                point = Point(entry.name, index + 1, colour, entry.values[key], entry.values[comparison.score])
+                panels.setdefault(COLUMNS[key][0], []).append(point)
+    if not panels:
         return Markup()
 
+    points = [point for panel in panels.values() for point in panel]
     x = Axis((point.motion for point in points), *X_RANGE)
     y = Axis((point.recognition for point in points), *Y_RANGE)
-    return html(_CHART, points=points, rows=rows, x=x, y=y, score=COLUMNS[comparison.score][0])
+    return html(_CHART, panels=panels, rows=rows, x=x, y=y, score=COLUMNS[comparison.score][0])

@@ -39,8 +39,9 @@ class CropPair:
     flow: np.ndarray  # (2, 2, 2): x and y of the mean flow of each quarter, as a share of S
 
     @property
-    def is_moving(self) -> bool:
-        return bool(np.hypot(*self.flow).max() >= MIN_MOTION)
+    def motion(self) -> float:
+        """The length of the longest of these flows."""
+        return float(np.hypot(*self.flow).max())
 
 
 @dataclass(frozen=True)
@@ -86,7 +87,7 @@ def label_pairs(record: RunRecord, progress: Callable[[str, int, int], None]) ->
 
     # Crops and their flow
     train, test = (_crop_pairs(frames, generator) for frames in (train_frames, test_frames))
-    moving_share = min(np.mean([crop.is_moving for crop in crops]) for crops in (train, test))
+    moving_share = min(np.mean([crop.motion >= MIN_MOTION for crop in crops]) for crops in (train, test))
     if moving_share < MIN_MOVING_SHARE:
         raise ValueError(
             f"its footage hardly moves; {moving_share:.0%} of the crops do, and {MIN_MOVING_SHARE:.0%} are needed"

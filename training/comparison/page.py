@@ -23,7 +23,7 @@ from midway_hub.training.report.page import COLOURS, REFERENCES, Curve, Plot, dr
 from midway_hub.training.report.record import PROBE_MIOU
 
 SIGNATURE = "by midway-hub train compare"  # ends the page, and tells it from other files
-NUM_PAIRS = 4  # that the page shows
+NUM_PAIRS = 3  # that the page shows, from the half that moves most
 PAIR_SIDE = 160  # pixels of each of their crops
 CURVES = {
     PROBE_MIOU: "Linear probe, on each run's validation.labels",
@@ -39,10 +39,10 @@ th, td { overflow-wrap: normal; }
 .bars { display: grid; grid-template-columns: fit-content(40%) 1fr auto; gap: .4rem .8rem; align-items: center;
   font-size: .87rem; margin: .5rem 0; }
 .plot .bars svg { height: 1.2rem; }
-.scatter { max-width: 46rem; margin: 0 0 .75rem; }
+.scatter { margin: 0 0 .75rem; }
+.plot.scatter svg { max-width: 42rem; }
 .previews { display: grid; grid-template-columns: repeat(auto-fit, minmax(9rem, 1fr)); gap: .5rem; }
-.previews figure { display: flex; flex-direction: column-reverse; }
-.previews figcaption { color: var(--ink); }
+.previews .sheets { align-content: end; }
 </style>
 <h1>Comparison</h1>
 {{ table }}
@@ -129,7 +129,8 @@ def _stack(images: Sequence[Image.Image]) -> np.ndarray:
 
 
 def _pairs(pairs: MotionPairs) -> Markup:
-    crops = evenly_spaced([crop for crop in pairs.test if crop.is_moving], NUM_PAIRS)
+    by_motion = sorted(pairs.test, key=lambda crop: crop.motion)
+    crops = evenly_spaced(by_motion[len(by_motion) // 2 :], NUM_PAIRS + 1)[1:]
     return html(_PAIRS, pairs=[embed([("first frame, second frame, flow", _draw_pair(crop))]) for crop in crops])
 
 

@@ -100,6 +100,7 @@ def compare(
         return Entry(name=candidate.name, values=values, predictions=predictions, record=candidate.record)
 
     # The candidates
+    progress("scoring", 0, total)
     rows = []
     for group in groups:
         entries = []

@@ -77,7 +77,7 @@ def test_motion_is_scored_and_plotted():
     assert len({row["motion_matching"] for row in (run, start, filters)}) == 3
     assert [row["motion_latents"] is None for row in (run, start, filters)] == [False, False, True]
     page = Path("comparison.html").read_text(encoding="utf-8")
-    assert (page.count('<circle r="9"/>'), page.count('<rect x="-8"')) == (3, 2)
+    assert [panel.count('<circle r="7"') for panel in page.split('role="img"')[1:]] == [3, 2]
     assert 'id="pairs"' in page
 
 
