@@ -311,7 +311,7 @@ def write_label_video(
         elif fps is None:
             done = clip.write_video(out, map(draw, results), report)
         else:
-            done = write_video(out, map(draw, results), fps=fps, progress=report)
+            done = write_video(out, map(draw, results), fps=fps, pixel_aspect=clip.pixel_aspect, progress=report)
     written = {"out": str(out), "labels": _optional_path(labels_out), "frames": done, "fps": round(fps or clip.fps, 3)}
     return {**written, **joined_notes(clip.note), **meaning}
 
