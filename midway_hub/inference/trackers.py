@@ -12,6 +12,7 @@ from midway_hub.inference.loading import Device, Dtype, Model, get_model, model_
 from midway_hub.inference.results import SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.media.clip import size_of
+from midway_hub.media.transitions import TransitionFinder
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
@@ -114,6 +115,7 @@ class ObjectTracker:
         short_side(size)
         self._net, self._model = model_for("propagate", model, device=device, dtype=dtype, offline=offline)
         self._flow = ObjectFlow(get_model(auxiliary_of(self._net).flow_model, self._net.device)[0])
+        self._transitions = TransitionFinder()
         self._size = size
         self._offline = offline
         self._bgr = bgr
@@ -197,7 +199,10 @@ class ObjectTracker:
         segment = PromptSegmenter(scene.frame, self._net.device, offline=self._offline)
         prompted = {object_id: segment(prompt) for object_id, prompt in self._pending.items()}
         previous = self._flow.advance(scene.frame)
-        if self._tracks and previous is not None and not scene.continues(previous):
+        if self._tracks and self._transitions.update(scene.frame):
+            for track in self._tracks.values():
+                track.dissolve(scene)
+        elif self._tracks and previous is not None and not scene.continues(previous):
             for track in self._tracks.values():
                 track.cut(scene, previous)
         claims = {key: track.detect(scene) for key, track in self._tracks.items() if key not in prompted}

@@ -1,18 +1,38 @@
-"""What editing leaves in published video: blank frames, and an opening that fades in from them."""
+"""What editing leaves in published video: blank frames, an opening that fades in from them, and black bars."""
 
 import logging
+from contextlib import suppress
+from typing import NamedTuple
 
 import numpy as np
 
-from midway_hub.media.clip import Clip, Frame
-from midway_hub.media.video.depth import as_float
+from midway_hub.media.clip import Clip, Frame, Pixels, size_of
+from midway_hub.media.video import FrameReader, VideoError
+from midway_hub.media.video.depth import as_float, evenly_spaced
 
 BLOCK = 8  # pixels along the side of the blocks that are averaged, which removes noise but not a small, bright object
 BLANK_CONTRAST = 8 / 255  # between the brightest and the darkest block of a blank frame, at most
 FADE_START = 1.1  # factor by which the contrast grows from the first frame of a fade to the second, at least
 FADE_STEP = 1.01  # the same between its later frames
+BAR_LEVEL = 24 / 255  # that no pixel of a black bar exceeds; compression and video's own black level stay below it
+BAR_SAMPLES = (108, 192)  # rows and columns in which bars are sought
+BAR_FRAMES = 8  # spread over a video, which must all have its bars
+MIN_BAR = 0.03  # thickness of a bar, as a share of the frame's side
+MAX_BAR_DIFFERENCE = 0.02  # between the thicknesses of opposite bars
 
 logger = logging.getLogger("midway_hub")
+
+
+class Box(NamedTuple):
+    """A part of a frame, as shares of its height and its width."""
+
+    top: float = 0.0
+    bottom: float = 1.0
+    left: float = 0.0
+    right: float = 1.0
+
+
+WHOLE_FRAME = Box()
 
 
 def is_blank(frame: Frame) -> bool:
@@ -78,6 +98,58 @@ def first_full_frame(clip: Clip) -> int:
         if not opening.is_blank:
             number = frame.origin.frame
     return number
+
+
+def find_picture(video: FrameReader) -> Box:
+    """Return where a video's picture lies between bars. These come in equal pairs, unlike the edges of a dark scene."""
+    lit = None
+    for number in evenly_spaced(len(video), BAR_FRAMES):
+        with suppress(VideoError):
+            lit = lit_box(video.get_frames([number])[0], including=lit)
+        if lit == WHOLE_FRAME:
+            break
+    if lit is None:
+        return WHOLE_FRAME
+
+    def between_bars(start: float, end: float) -> tuple[float, float]:
+        has_bars = start >= MIN_BAR and abs(start - (1 - end)) <= MAX_BAR_DIFFERENCE
+        return (start, end) if has_bars else (0.0, 1.0)
+
+    return Box(*between_bars(lit.top, lit.bottom), *between_bars(lit.left, lit.right))
+
+
+def lit_box(pixels: Pixels, including: Box | None = None) -> Box | None:
+    """Return the box around all of a frame that is not black; None if there is none.
+
+    The edge of a dark scene is black too, so pass the box of a video's earlier frames as `including`.
+    """
+    if including == WHOLE_FRAME:
+        return including
+    is_lit = (sample_pixels(pixels, BAR_SAMPLES) > BAR_LEVEL).any(axis=2)
+    if not is_lit.any():
+        return including
+
+    rows, columns = (np.flatnonzero(is_lit.any(axis=axis)).tolist() for axis in (1, 0))
+    height, width = BAR_SAMPLES
+    box = Box(rows[0] / height, (rows[-1] + 1) / height, columns[0] / width, (columns[-1] + 1) / width)
+    if including is None:
+        return box
+    return Box(
+        top=min(box.top, including.top),
+        bottom=max(box.bottom, including.bottom),
+        left=min(box.left, including.left),
+        right=max(box.right, including.right),
+    )
+
+
+def sample_pixels(pixels: Pixels, grid: tuple[int, int], box: Box = WHOLE_FRAME) -> np.ndarray:
+    """Return the pixels (rows, columns, 3) from 0 to 1 on a grid over a box. The cost is the same for any frame."""
+    height, width = size_of(pixels)
+    rows = (height * np.linspace(box.top, box.bottom, 2 * grid[0] + 1)[1::2]).astype(int)
+    columns = (width * np.linspace(box.left, box.right, 2 * grid[1] + 1)[1::2]).astype(int)
+    if isinstance(pixels, np.ndarray):
+        return as_float(pixels.take(rows, axis=0).take(columns, axis=1))
+    return as_float(pixels.numpy(force=True).take(rows, axis=1).take(columns, axis=2).transpose(1, 2, 0))
 
 
 def _block_colours(frame: Frame) -> np.ndarray:

@@ -19,6 +19,7 @@ from midway_hub._utils.batching import Batcher, Row, gather, mark_first
 from midway_hub._utils.parallel import interruptible
 from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.media.clip import Frame, FrameOrigin, size_of
+from midway_hub.media.transitions import TransitionFinder
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, FlowStream
 from midway_hub.models.frames import Encode, EncodedFrame, Network, Tokens
@@ -201,6 +202,8 @@ class FlowTracker:
         self._tracker: OnlineTracker | None = None
         self._frame_size: Size | None = None  # the original height and width
         self._frames_read = 0
+        self._transitions = TransitionFinder()
+        self._transition_ends: set[int] = set()  # the numbers of those frames
         self._previous = LoadedFrame(torch.empty(0))
         self._has_points = False
         self._age = 0  # frames since the first point joined
@@ -241,7 +244,12 @@ class FlowTracker:
         if self._has_points and flow is None:
             flow = self._flow.advance(self._previous.pixels, loaded.pixels)
         is_keyframe = age % self.interval == 0
-        self._tracker.step(loaded.pixels, flow, motion=loaded.motion, features=loaded.features, is_keyframe=is_keyframe)
+        if self._tracker.number + 1 in self._transition_ends:
+            self._tracker.step_after_transition(loaded.pixels, features=loaded.features)
+        else:
+            self._tracker.step(
+                loaded.pixels, flow, motion=loaded.motion, features=loaded.features, is_keyframe=is_keyframe
+            )
         self._age = age
         self._previous = loaded
         if self._tracker.at_cut:
@@ -294,6 +302,8 @@ class FlowTracker:
                 f"frame {self._frames_read} is {now} pixels (height×width), the first {first}; all frames must have "
                 "the same size"
             )
+        if self._transitions.update(pixels):
+            self._transition_ends.add(self._frames_read)
         self._frames_read += 1
         return Frame(FrameOrigin(file=None, frame=self._frames_read - 1, time=0.0), pixels)
 

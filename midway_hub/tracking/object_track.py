@@ -113,6 +113,16 @@ class ObjectTrack:
         self._detection = None
         self._rejected.clear()
 
+    def dissolve(self, scene: Scene) -> None:
+        """Note that its shot has faded into that of `scene`, before `detect`. Only the prompts still describe it."""
+        for tracked in (self._recent, self._earlier, self._templates, self._look_alikes, self._rejected):
+            tracked.clear()
+        self._histograms = self._prompts[0].histograms
+        self._usual_likeness = 0.0
+        self._own_shot = torch.zeros_like(scene.frame)  # no frame that is kept shows that shot alone
+        self._frames_hidden += 1
+        self._detection = None
+
     def detect(self, scene: Scene) -> Region | None:
         """Return the object's mask in the next frame, and how strongly it claims each cell; None if it is hidden."""
         carried = self._carry(scene)

@@ -125,6 +125,15 @@ class OnlineTracker:
             self._update(self._points, self._status, motion)
 
     @torch.inference_mode()
+    def step_after_transition(self, frame: Tensor, *, features: FeatureMap | None = None) -> None:
+        """Advance as at a cut, after a dissolve or a fade. What the points saw last is partly of the new shot."""
+        if self._points is not None:
+            self._points = self._points.without_history()
+        self.step(frame, None, features=features)
+        if self._shot is not None and self._shot.number == self.number - 1:
+            self._shot = None  # flow would lead from that frame into the new shot
+
+    @torch.inference_mode()
     def join(self, points: np.ndarray) -> None:
         """Add points (P, 2) of the current frame after the others; a ValueError refuses those outside the frame."""
         if not len(points):

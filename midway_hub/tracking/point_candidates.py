@@ -94,6 +94,16 @@ class Points:
         for field in fields(self):
             getattr(self, field.name)[index] = getattr(points, field.name)
 
+    def without_history(self) -> Self:
+        """Return the points where they are, knowing only how they looked in their query frame."""
+        return replace(
+            self,
+            velocity=torch.zeros_like(self.velocity),
+            templates=self.templates[:, QUERY, None].repeat(1, 3, 1, 1, 1),
+            warp=identity_warp(self.warp.device).repeat(len(self), 1, 1),
+            memory=torch.zeros_like(self.memory),
+        )
+
     def set_adrift(self) -> Self:
         """Return the points lost where they are, as at a cut."""
         lost = torch.ones_like(self.lost)

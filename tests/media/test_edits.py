@@ -1,4 +1,4 @@
-"""Blank frames and openings, and what the tasks make of them."""
+"""Blank frames, openings and bars, and what the tasks make of them."""
 
 import numpy as np
 import pytest
@@ -6,7 +6,7 @@ from tiny_networks import make_minimal_net
 
 import midway_hub as mh
 from midway_hub.inference.inputs import open_clip
-from midway_hub.media.edits import first_full_frame, is_blank
+from midway_hub.media.edits import WHOLE_FRAME, find_picture, first_full_frame, is_blank
 from midway_hub.media.video.writer import write_video
 
 FLOW = "midway_pico_flow_v3"
@@ -57,6 +57,23 @@ def test_other_clips_start_with_their_first_frame(shot):
     assert first_full_frame(open_clip(shot)) == 0
     assert first_full_frame(open_clip(black(shot, 4))) == 0
     assert first_full_frame(open_clip(np.concatenate([shot[:1] // 2, shot]))) == 0
+
+
+@pytest.mark.parametrize(
+    ("padding", "box"),
+    [
+        (((17, 17), (0, 0)), (0.1, 0.9, 0, 1)),
+        (((0, 0), (80, 80)), (0, 1, 0.25, 0.75)),
+        (((34, 0), (0, 0)), WHOLE_FRAME),
+        (((0, 0), (0, 0)), WHOLE_FRAME),
+    ],
+    ids=["letterbox", "pillarbox", "night sky", "none"],
+)
+def test_picture_lies_between_equal_bars(shot, tmp_path, padding, box):
+    frames = np.pad(np.concatenate([black(shot, 1), shot]), ((0, 0), *padding, (0, 0)))
+    write_video(tmp_path / "clip.mp4", frames, fps=25)
+    with mh.open_video(tmp_path / "clip.mp4") as video:
+        assert find_picture(video) == pytest.approx(box, abs=0.011)
 
 
 def test_grid_of_track_starts_after_the_opening(shot, caplog):

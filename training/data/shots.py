@@ -7,6 +7,7 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image
 
+from midway_hub.media.transitions import TransitionFinder
 from midway_hub.training.data.clip import TIME_TOLERANCE
 
 MIN_CHANGE = 8  # grey levels by which a pixel has to change to count as moving; more than noise does
@@ -42,7 +43,7 @@ def shows_motion(first: np.ndarray, second: np.ndarray, min_change: int = MIN_CH
 
 
 def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float) -> Scan:
-    """Find hard cuts and motion. Fades and dissolves count as motion.
+    """Find cuts and motion. Each frame of a dissolve or of a fade between two shots counts as a cut.
 
     Args:
         frames: The number, time and pixels (H, W, 3) uint8 of each frame, in order.
@@ -52,6 +53,8 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
     changes = []
     moving_pairs = []
     clear_changes = []
+    transitions = TransitionFinder()
+    in_transition: list[int] = []
     neighbours = CUT_NEIGHBOURS
     recent: deque[_Frame] = deque()
     for row, (number, time, pixels) in enumerate(frames):
@@ -68,6 +71,7 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
             clear_changes.append(row)
         change = np.abs(frame.coarse - recent[-1].coarse) if recent else np.array(np.nan)
         changes.append((change.mean(), np.median(change)))
+        in_transition += range(row + 1 - transitions.update(pixels), row + 1)
         numbers.append(number)
         neighbours = max(neighbours, len(recent))
         recent.append(frame)
@@ -81,6 +85,7 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
     # Where frames are repeated, every new one stands out from its neighbours, so compare the new ones with each other
     steps = _find_steps(changed, clear_changes)
     is_jump[steps] = is_cut[steps] = is_cut[steps] & _find_cuts(differences[steps], CUT_NEIGHBOURS)
+    is_jump[in_transition] = is_cut[in_transition] = True
 
     is_moving = np.zeros(len(numbers), bool)
     for first, last in moving_pairs:

@@ -1,0 +1,119 @@
+"""Gradual changes of shot: dissolves, and fades through black.
+
+Neighbouring frames of a transition look alike, so it shows only over a span of frames. The two ends of such a span are
+unrelated. In a dissolve, its middle is their blend, with half of their fine detail everywhere. Motion can also give a
+blend of the coarse colours, but it keeps the detail, or blurs it unevenly. A flash or a shadow leaves the ends alike.
+"""
+
+from collections import deque
+from dataclasses import dataclass
+from typing import Self
+
+import numpy as np
+
+from midway_hub.media.clip import Pixels
+from midway_hub.media.edits import Box, lit_box, sample_pixels
+
+SPANS = (4, 6, 8, 12, 16, 24, 34, 48, 68)  # frames from one end to the other
+THUMBNAIL = (36, 64)  # rows and columns, at which detail is measured
+OVERSAMPLING = 3  # pixels of the frame that are averaged along each side of a thumbnail's pixel
+COARSE = (9, 16)  # rows and columns, at which colours are compared
+REGIONS = (3, 4)  # rows and columns, each with its own measure of detail
+NOISE = 1 / 255**2  # added to each measure of detail
+
+MAX_CORRELATION = 0.4  # of the two ends
+MIN_CHANGE = 0.08  # root mean square difference of their colours; an empty sky has less
+MAX_IMBALANCE = 0.2  # by which their weights in the blend may differ from one half
+MAX_RESIDUAL = 0.35  # distance of the middle from that blend, relative to the distance between the ends
+DETAIL_QUANTILES = (0.1, 0.75)  # over the regions, of the middle's detail relative to that of the ends,
+DETAIL_RANGE = (0.3, 0.8)  # which must lie within these limits
+MAX_FADED = 0.3  # brightness and contrast in the middle of a fade, relative to those of the weaker end
+
+
+class TransitionFinder:
+    """Finds transitions in frames that arrive one by one. It looks only between any black bars."""
+
+    def __init__(self) -> None:
+        self._recent: deque[_Thumbnail] = deque(maxlen=max(SPANS) + 1)
+        self._box: Box | None = None  # around all that any frame has shown
+
+    def update(self, pixels: Pixels) -> int:
+        """Take the next frame, and return how many frames ago a transition began, or 0.
+
+        Each transition is reported once, when most of it has passed.
+        """
+        box = lit_box(pixels, including=self._box)
+        if box != self._box:
+            self._box = box
+            self._recent.clear()
+        if box is None:
+            return 0
+
+        last = _Thumbnail.of(pixels, box)
+        self._recent.append(last)
+        for span in SPANS:
+            if span >= len(self._recent):
+                break
+            first = self._recent[-1 - span]
+            middle = self._recent[-1 - span // 2]
+            if _are_unrelated(first, last) and (_is_dissolve(first, middle, last) or _is_fade(first, middle, last)):
+                self._recent.clear()
+                self._recent.append(last)
+                return span
+        return 0
+
+
+@dataclass(frozen=True)
+class _Thumbnail:
+    colours: np.ndarray  # of the coarse cells, flattened
+    pattern: np.ndarray  # the same without their mean, with unit length
+    contrast: float  # their standard deviation
+    detail: np.ndarray  # the mean squared gradient of each region
+
+    @classmethod
+    def of(cls, pixels: Pixels, box: Box) -> Self:
+        rows, columns = THUMBNAIL
+        image = _reduce(sample_pixels(pixels, (OVERSAMPLING * rows, OVERSAMPLING * columns), box), THUMBNAIL)
+        grey = image.mean(axis=2, keepdims=True)
+        gradients = sum(np.diff(grey, axis=axis, append=grey.take([-1], axis)) ** 2 for axis in (0, 1))
+
+        colours = _reduce(image, COARSE)
+        centred = (colours - colours.mean(axis=(0, 1))).ravel()
+        return cls(
+            colours=colours.ravel(),
+            pattern=centred / (np.linalg.norm(centred) + 1e-9),
+            contrast=float(centred.std()),
+            detail=_reduce(gradients, REGIONS).ravel(),
+        )
+
+
+def _reduce(image: np.ndarray, grid: tuple[int, int]) -> np.ndarray:
+    """Average an image (H, W, C) over the cells of a grid whose rows and columns divide H and W."""
+    rows, columns = grid
+    bands = image.reshape(rows, -1, *image.shape[1:]).mean(axis=1)
+    return bands.reshape(rows, columns, -1, image.shape[2]).mean(axis=2)
+
+
+def _are_unrelated(first: _Thumbnail, last: _Thumbnail) -> bool:
+    if first.pattern @ last.pattern >= MAX_CORRELATION:
+        return False
+    return bool(np.mean((last.colours - first.colours) ** 2) > MIN_CHANGE**2)
+
+
+def _is_dissolve(first: _Thumbnail, middle: _Thumbnail, last: _Thumbnail) -> bool:
+    change = last.colours - first.colours
+    halfway = middle.colours - first.colours
+    weight = halfway @ change / (change @ change)
+    residual = np.linalg.norm(halfway - weight * change)
+    if abs(weight - 0.5) > MAX_IMBALANCE or residual >= MAX_RESIDUAL * np.linalg.norm(change):
+        return False
+
+    relative_detail = middle.detail / ((1 - weight) * first.detail + weight * last.detail + NOISE)
+    low, high = np.quantile(relative_detail, DETAIL_QUANTILES)
+    return bool(DETAIL_RANGE[0] < low and high < DETAIL_RANGE[1])
+
+
+def _is_fade(first: _Thumbnail, middle: _Thumbnail, last: _Thumbnail) -> bool:
+    brightness = min(first.colours.mean(), last.colours.mean())
+    contrast = min(first.contrast, last.contrast)
+    return bool(middle.colours.mean() < MAX_FADED * brightness and middle.contrast < MAX_FADED * contrast)
