@@ -302,7 +302,7 @@ def write_moving_objects(
         return result
 
     previews = [folder / OVERLAY, folder / EXPLAINED_PLOT]
-    check_places(clip.files, filter(Path.exists, previews))
+    check_places(clip.files, [path for path in previews if path.exists()])
     with no_empty_folder(folder / MOVING_MASKS), replacing_previews(previews, folder / MOVING_MASKS):
         folder.mkdir(exist_ok=True)
         numbered_files(folder / MOVING_MASKS, names, ".png", clip.files)

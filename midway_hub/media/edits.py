@@ -125,7 +125,7 @@ def lit_box(pixels: Pixels, including: Box | None = None) -> Box | None:
     """
     if including == WHOLE_FRAME:
         return including
-    is_lit = (sample_pixels(pixels, BAR_SAMPLES) > BAR_LEVEL).any(axis=2)
+    is_lit = sample_pixels(pixels, BAR_SAMPLES).max(axis=2) > BAR_LEVEL
     if not is_lit.any():
         return including
 

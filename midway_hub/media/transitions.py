@@ -75,7 +75,8 @@ class _Thumbnail:
         rows, columns = THUMBNAIL
         image = _reduce(sample_pixels(pixels, (OVERSAMPLING * rows, OVERSAMPLING * columns), box), THUMBNAIL)
         grey = image.mean(axis=2, keepdims=True)
-        gradients = sum(np.diff(grey, axis=axis, append=grey.take([-1], axis)) ** 2 for axis in (0, 1))
+        down = np.diff(grey, axis=0, append=grey[-1:])
+        across = np.diff(grey, axis=1, append=grey[:, -1:])
 
         colours = _reduce(image, COARSE)
         centred = (colours - colours.mean(axis=(0, 1))).ravel()
@@ -83,7 +84,7 @@ class _Thumbnail:
             colours=colours.ravel(),
             pattern=centred / (np.linalg.norm(centred) + 1e-9),
             contrast=float(centred.std()),
-            detail=_reduce(gradients, REGIONS).ravel(),
+            detail=_reduce(down**2 + across**2, REGIONS).ravel(),
         )
 
 
