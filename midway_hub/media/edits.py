@@ -10,8 +10,10 @@ from midway_hub.media.clip import Clip, Frame, Pixels, size_of
 from midway_hub.media.video import FrameReader, VideoError
 from midway_hub.media.video.depth import as_float, evenly_spaced
 
-BLOCK = 8  # pixels along the side of the blocks that are averaged, which removes noise but not a small, bright object
-BLANK_CONTRAST = 8 / 255  # between the brightest and the darkest block of a blank frame, at most
+BLOCK = 8  # pixels along the side of the blocks that are averaged, which removes noise
+BLANK_BLOCK_RANGE = 5 / 255  # between the brightest and the darkest block of a blank frame, at most
+BLANK_PIXEL_RANGE = 48 / 255  # the same for its pixels, so that a small light is not taken for noise
+MAX_OPENING = 10.0  # seconds that are searched for the end of a blank opening
 FADE_START = 1.1  # factor by which the contrast grows from the first frame of a fade to the second, at least
 FADE_STEP = 1.01  # the same between its later frames
 BAR_LEVEL = 24 / 255  # that no pixel of a black bar exceeds; compression and video's own black level stay below it
@@ -37,7 +39,10 @@ WHOLE_FRAME = Box()
 
 def is_blank(frame: Frame) -> bool:
     """Return whether a frame has one colour, apart from noise."""
-    return _is_uniform(_block_colours(frame))
+    if np.ptp(_block_colours(frame), axis=0).max() >= BLANK_BLOCK_RANGE:
+        return False
+    pixels = frame.array
+    return bool((as_float(pixels.max(axis=(0, 1))) - as_float(pixels.min(axis=(0, 1)))).max() < BLANK_PIXEL_RANGE)
 
 
 def warn_if_blank(frame: Frame) -> None:
@@ -64,10 +69,8 @@ class Opening:
         """Take the next frame. This is true up to and including that first full frame, and false afterwards."""
         if self._has_ended:
             return False
-        colours = _block_colours(frame)
-        contrast = float(colours.std(axis=0).mean())
-
-        if self._contrast is None and _is_uniform(colours):
+        contrast = float(_block_colours(frame).std(axis=0).mean())
+        if self._contrast is None and is_blank(frame):
             self._opens_blank = True
         elif self._contrast is None:
             self.is_blank = False
@@ -85,15 +88,16 @@ class Opening:
 def first_full_frame(clip: Clip) -> int:
     """Return the number of a clip's first frame, or of the first one after a blank opening and its fade.
 
-    An iterator cannot be read ahead, so it always gets its first frame. So does a clip that is blank throughout.
+    An iterator cannot be read ahead, so it always gets its first frame. So does a clip that stays blank for long.
     """
     number = clip.numbers[0]
     if clip.count is None or not is_blank(clip.frame(0)):
         return number
 
     opening = Opening()
+    deadline = clip.time(number) + MAX_OPENING
     for frame in clip:
-        if not opening.includes(frame):
+        if frame.origin.time > deadline or not opening.includes(frame):
             break
         if not opening.is_blank:
             number = frame.origin.frame
@@ -143,7 +147,7 @@ def lit_box(pixels: Pixels, including: Box | None = None) -> Box | None:
 
 
 def sample_pixels(pixels: Pixels, grid: tuple[int, int], box: Box = WHOLE_FRAME) -> np.ndarray:
-    """Return the pixels (rows, columns, 3) from 0 to 1 on a grid over a box. The cost is the same for any frame."""
+    """Return the pixels (rows, columns, 3) from 0 to 1 on a grid over a box."""
     height, width = size_of(pixels)
     rows = (height * np.linspace(box.top, box.bottom, 2 * grid[0] + 1)[1::2]).astype(int)
     columns = (width * np.linspace(box.left, box.right, 2 * grid[1] + 1)[1::2]).astype(int)
@@ -159,7 +163,3 @@ def _block_colours(frame: Frame) -> np.ndarray:
     rows, columns = (length // side for length in pixels.shape[:2])
     bands = as_float(pixels[: rows * side, : columns * side]).reshape(rows, side, columns * side, 3).mean(axis=1)
     return bands.reshape(rows * columns, side, 3).mean(axis=1)
-
-
-def _is_uniform(colours: np.ndarray) -> bool:
-    return bool(np.ptp(colours, axis=0).max() < BLANK_CONTRAST)

@@ -1,8 +1,10 @@
-"""Gradual changes of shot: dissolves, and fades through black.
+"""Dissolves from one shot into another.
 
-Neighbouring frames of a transition look alike, so it shows only over a span of frames. The two ends of such a span are
-unrelated. In a dissolve, its middle is their blend, with half of their fine detail everywhere. Motion can also give a
-blend of the coarse colours, but it keeps the detail, or blurs it unevenly. A flash or a shadow leaves the ends alike.
+Neighbouring frames of a dissolve look alike, so it shows only over a span of frames. The two ends of such a span are
+unrelated, and its middle is their blend, with half of their fine detail everywhere. Motion can also give a blend of the
+coarse colours, but it keeps the detail, or blurs it unevenly. A flash or a shadow changes the brightness of the middle.
+
+A fade through black needs no such test, because its darkest frames do not continue each other, as at a hard cut.
 """
 
 from collections import deque
@@ -23,24 +25,24 @@ NOISE = 1 / 255**2  # added to each measure of detail
 
 MAX_CORRELATION = 0.4  # of the two ends
 MIN_CHANGE = 0.08  # root mean square difference of their colours; an empty sky has less
+MAX_CONTRAST_RATIO = 3.0  # between them; a fade to black may lead back to the same shot
 MAX_IMBALANCE = 0.2  # by which their weights in the blend may differ from one half
 MAX_RESIDUAL = 0.35  # distance of the middle from that blend, relative to the distance between the ends
 DETAIL_QUANTILES = (0.1, 0.75)  # over the regions, of the middle's detail relative to that of the ends,
 DETAIL_RANGE = (0.3, 0.8)  # which must lie within these limits
-MAX_FADED = 0.3  # brightness and contrast in the middle of a fade, relative to those of the weaker end
 
 
 class TransitionFinder:
-    """Finds transitions in frames that arrive one by one. It looks only between any black bars."""
+    """Finds dissolves in frames that arrive one by one. It looks only between any black bars."""
 
     def __init__(self) -> None:
         self._recent: deque[_Thumbnail] = deque(maxlen=max(SPANS) + 1)
         self._box: Box | None = None  # around all that any frame has shown
 
     def update(self, pixels: Pixels) -> int:
-        """Take the next frame, and return how many frames ago a transition began, or 0.
+        """Take the next frame, and return how many frames ago a dissolve began, or 0.
 
-        Each transition is reported once, when most of it has passed.
+        Each dissolve is reported once, when most of it has passed.
         """
         box = lit_box(pixels, including=self._box)
         if box != self._box:
@@ -56,7 +58,7 @@ class TransitionFinder:
                 break
             first = self._recent[-1 - span]
             middle = self._recent[-1 - span // 2]
-            if _are_unrelated(first, last) and (_is_dissolve(first, middle, last) or _is_fade(first, middle, last)):
+            if _show_two_scenes(first, last) and _is_blend(first, middle, last):
                 self._recent.clear()
                 self._recent.append(last)
                 return span
@@ -95,13 +97,14 @@ def _reduce(image: np.ndarray, grid: tuple[int, int]) -> np.ndarray:
     return bands.reshape(rows, columns, -1, image.shape[2]).mean(axis=2)
 
 
-def _are_unrelated(first: _Thumbnail, last: _Thumbnail) -> bool:
-    if first.pattern @ last.pattern >= MAX_CORRELATION:
+def _show_two_scenes(first: _Thumbnail, last: _Thumbnail) -> bool:
+    weaker, stronger = sorted((first.contrast, last.contrast))
+    if first.pattern @ last.pattern >= MAX_CORRELATION or stronger >= MAX_CONTRAST_RATIO * weaker:
         return False
     return bool(np.mean((last.colours - first.colours) ** 2) > MIN_CHANGE**2)
 
 
-def _is_dissolve(first: _Thumbnail, middle: _Thumbnail, last: _Thumbnail) -> bool:
+def _is_blend(first: _Thumbnail, middle: _Thumbnail, last: _Thumbnail) -> bool:
     change = last.colours - first.colours
     halfway = middle.colours - first.colours
     weight = halfway @ change / (change @ change)
@@ -112,9 +115,3 @@ def _is_dissolve(first: _Thumbnail, middle: _Thumbnail, last: _Thumbnail) -> boo
     relative_detail = middle.detail / ((1 - weight) * first.detail + weight * last.detail + NOISE)
     low, high = np.quantile(relative_detail, DETAIL_QUANTILES)
     return bool(DETAIL_RANGE[0] < low and high < DETAIL_RANGE[1])
-
-
-def _is_fade(first: _Thumbnail, middle: _Thumbnail, last: _Thumbnail) -> bool:
-    brightness = min(first.colours.mean(), last.colours.mean())
-    contrast = min(first.contrast, last.contrast)
-    return bool(middle.colours.mean() < MAX_FADED * brightness and middle.contrast < MAX_FADED * contrast)

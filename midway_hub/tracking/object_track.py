@@ -114,7 +114,7 @@ class ObjectTrack:
         self._rejected.clear()
 
     def dissolve(self, scene: Scene) -> None:
-        """Note that its shot has faded into that of `scene`, before `detect`. Only the prompts still describe it."""
+        """Note that its shot has dissolved into that of `scene`, before `detect`. Only its prompts still hold."""
         for tracked in (self._recent, self._earlier, self._templates, self._look_alikes, self._rejected):
             tracked.clear()
         self._histograms = self._prompts[0].histograms

@@ -126,7 +126,7 @@ class OnlineTracker:
 
     @torch.inference_mode()
     def step_after_transition(self, frame: Tensor, *, features: FeatureMap | None = None) -> None:
-        """Advance as at a cut, after a dissolve or a fade. What the points saw last is partly of the new shot."""
+        """Advance as at a cut, after a dissolve. What the points saw last is partly of the new shot."""
         if self._points is not None:
             self._points = self._points.without_history()
         self.step(frame, None, features=features)

@@ -39,9 +39,10 @@ def test_one_colour_with_noise_is_blank(colour):
 
 def test_dark_scenes_and_small_lights_are_not_blank(shot):
     night = np.zeros((720, 1280, 3), np.uint8)
-    night[300:303, 500:503] = 255
+    night[300:302, 500:502] = 60
     assert not blank(night)
     assert not blank(shot[0] // 12)
+    assert not blank(20_000 + 8 * shot[0, ..., 1].astype(np.uint16))  # a thermal camera's 3% of the scale
     assert not blank(shot[0, :5, :7] * np.arange(7, dtype=np.uint8)[:, None])
 
 

@@ -1,5 +1,7 @@
 """Dissolves and fades between shots of the sample clip, and what the trackers and the training data make of them."""
 
+import pickle
+
 import numpy as np
 import pytest
 
@@ -36,9 +38,9 @@ def transitions(frames):
 
 
 @pytest.mark.parametrize("bars", [(0, 0), (24, 0), (0, 50)], ids=["plain", "letterbox", "pillarbox"])
-@pytest.mark.parametrize(("length", "through_black"), [(12, False), (50, False), (24, True)])
-def test_transition_is_reported_once(sample, length, through_black, bars):
-    frames = join_shots(sample, length, through_black=through_black)
+@pytest.mark.parametrize("length", [12, 50])
+def test_dissolve_is_reported_once(sample, length, bars):
+    frames = join_shots(sample, length)
     (number,) = transitions(np.pad(frames, ((0, 0), *[(bar, bar) for bar in bars], (0, 0))))
     assert BEFORE + length / 2 - 1 <= number < BEFORE + length + AFTER / 2
 
@@ -64,6 +66,12 @@ def test_changes_within_a_shot_are_no_transition(sample, edit):
     assert transitions(edit(sample[187:217].copy())) == []
 
 
+@pytest.mark.parametrize("gain", [0, 0.2, 0.5, 0.7])
+def test_darkening_during_a_pan_is_no_transition(sample, gain):
+    gains = np.interp(np.arange(30), [6, 11, 17, 22], [1, gain, gain, 1])[:, None, None, None]
+    assert transitions((gains * pan(sample[187:217])).astype(np.uint8)) == []
+
+
 def test_hard_cuts_are_no_transition(sample):
     assert transitions(sample) == []
 
@@ -73,8 +81,18 @@ def test_no_training_pair_spans_a_transition(sample, length, through_black):
     frames = join_shots(sample, length, through_black=through_black)
     scan = scan_frames(((number, number / 25, frame) for number, frame in enumerate(frames)), max_gap=0.7)
     middle = BEFORE + length // 2
-    assert scan.is_cut[middle - 3 : middle].all()
+    assert scan.is_cut[middle - 2 : middle].all()
     assert not scan.is_cut[-AFTER // 2 :].any()
+
+
+@pytest.mark.parametrize("kind", [mh.ObjectTracker, mh.PointTracker])
+def test_tracker_from_before_transitions_continues(sample, kind):
+    tracker = kind("midway_pico")
+    tracker.add(mask=np.tri(*sample.shape[1:3], dtype=bool)) if kind is mh.ObjectTracker else tracker.add((50, 50))
+    tracker.step(sample[187])
+    for name in ("_transitions", "_transition_ends"):
+        vars(getattr(tracker, "_backend", tracker)).pop(name, None)
+    assert pickle.loads(pickle.dumps(tracker)).step(sample[188]).visible.all()
 
 
 @pytest.mark.whole

@@ -18,6 +18,7 @@ CUT_RATIO = 1.4  # at a cut, the image changes this many times as much as around
 CUT_MARGIN = 4.0  # and by this many grey levels more
 LOCAL_CUT_RATIO = 4.0  # the same if the background stays, as between a robot's episodes
 CUT_NEIGHBOURS = 3  # frames on either side that show how much change is usual, at least
+MAX_FADED = 0.15  # brightness of a frame that has faded out, relative to that of the frame a pair's gap before
 MIN_STEP_CHANGE = 24  # as `MIN_CHANGE`, between repeated frames; more than a key frame of a still scene changes
 MIN_STEP_CORRELATION = 0.4  # of two images of one scene; the slides of a slide show have less
 
@@ -43,7 +44,7 @@ def shows_motion(first: np.ndarray, second: np.ndarray, min_change: int = MIN_CH
 
 
 def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float) -> Scan:
-    """Find cuts and motion. Each frame of a dissolve or of a fade between two shots counts as a cut.
+    """Find cuts and motion. Each frame of a dissolve counts as a cut, and so do the darkest frames of a fade.
 
     Args:
         frames: The number, time and pixels (H, W, 3) uint8 of each frame, in order.
@@ -72,6 +73,8 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
         change = np.abs(frame.coarse - recent[-1].coarse) if recent else np.array(np.nan)
         changes.append((change.mean(), np.median(change)))
         in_transition += range(row + 1 - transitions.update(pixels), row + 1)
+        if recent and frame.coarse.sum() < MAX_FADED * recent[0].coarse.sum():
+            in_transition.append(row)
         numbers.append(number)
         neighbours = max(neighbours, len(recent))
         recent.append(frame)
