@@ -28,7 +28,7 @@ def data_settings(record: RunRecord) -> DataSettings:
 
 
 def open_footage(record: RunRecord) -> RunFootage:
-    """Open the frames that a run has cached, or else its data.
+    """Open a run's cached frames if some of them are held out, or else its data.
 
     Raises:
         OSError: The data are no longer where the run found them.
@@ -47,8 +47,8 @@ def open_footage(record: RunRecord) -> RunFootage:
             DecodedVideos(run_dir / DECODED, frames, data.gap, {}, cuts=footage.cuts)
             for frames in (footage.training, footage.held_out)
         )
-        if len(training):
-            return RunFootage(training, held_out if len(held_out) else None)
+        if len(held_out):
+            return RunFootage(training, held_out)
     elif (run_dir / HELD_OUT_FRAMES).is_file():
         first_held_out = read_json(run_dir / HELD_OUT_FRAMES)
 

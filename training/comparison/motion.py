@@ -98,7 +98,7 @@ def r_squared(inputs: Tensor, flow: Tensor, *, num_train: int) -> float:
 
     def squared_error(fitted: slice, scored: slice, penalty: float) -> float:
         x = inputs[fitted]
-        weight = torch.linalg.solve(x.T @ x + penalty * torch.eye(x.shape[1]), x.T @ flow[fitted])
+        weight = x.T @ torch.linalg.solve(x @ x.T + penalty * torch.eye(len(x)), flow[fitted])  # C may be far above N
         return (inputs[scored] @ weight - flow[scored]).square().sum().item()
 
     num_val = round(VALIDATION_SHARE * num_train)

@@ -71,7 +71,7 @@ def compare(
             motion_probe = MotionProbe(label_pairs(runs[0], progress))
         else:
             caveats.append("Motion is not scored, because there is no pretraining run to take footage from.")
-    except (ImportError, OSError, ValueError) as error:
+    except (ImportError, OSError, RuntimeError, ValueError) as error:  # the other scores need no footage
         caveats.append(f"Motion is not scored on {runs[0].directory}: {str(error).rstrip('.')}.")
 
     run_settings = RunSettings(candidates)

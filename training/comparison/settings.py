@@ -75,12 +75,13 @@ class RunSettings:
 
     def redraws_encoder(self) -> bool:
         """Return whether runs from scratch differ in their dynamics, and therefore also in their encoder's start."""
-        return any(key in DYNAMICS_SETTINGS for key in self.differing) and any(
-            settings.get("method.name") == "midway"
-            and settings.get("start.weights") is None
-            and not settings.get("method.initial.independent_encoder")
+        runs = [
+            settings
             for settings in self._settings.values()
-        )
+            if settings.get("method.name") == "midway" and settings.get("start.weights") is None
+        ]
+        dynamics_differ = any(run.get(key) != runs[0].get(key) for run in runs for key in DYNAMICS_SETTINGS)
+        return dynamics_differ and not all(run.get("method.initial.independent_encoder") for run in runs)
 
     def _differ_in_seed_only(self, first: Candidate, second: Candidate) -> bool:
         if first.record is None or second.record is None:

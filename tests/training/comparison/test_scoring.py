@@ -81,16 +81,17 @@ def test_motion_is_scored_and_plotted():
     assert 'id="pairs"' in page
 
 
-def test_missing_footage_gives_a_reason_and_the_other_scores():
+@pytest.mark.parametrize("source", ["videos", "pack"])
+def test_missing_footage_gives_a_reason_and_the_other_scores(source):
     shutil.rmtree("a/frames")
     config = read_run("a").config
-    config["data"]["path"] = "moved.mp4"
+    config["data"] |= {"source": source, "path": "moved"}
     Path("a/config.yaml").write_text(yaml.safe_dump(config))
     code, out, err = command("compare", "a", "--labels", "scenes", "--json")
     assert code == 0, err
     result = json.loads(out)
     assert result["motion"] is None
-    assert "moved.mp4" in result["caveats"][0]
+    assert "moved" in result["caveats"][0]
     assert "probe" in result["rows"][0]
     assert "motion_matching" not in result["rows"][0]
 

@@ -71,6 +71,10 @@ def test_method_without_dynamics_shows_none_of_their_settings():
     assert "data.fingerprint" not in dino
 
 
+def test_another_method_is_no_ablation():
+    assert not RunSettings([run("a", recipe="smoke"), run("b", recipe="nano/dino")]).redraws_encoder()
+
+
 @pytest.mark.parametrize(
     ("recipe", "override", "is_redrawn"),
     [("nano/midway", "model.gating=false", False), ("smoke", "model.gating=false", True), ("smoke", "steps=9", False)],
