@@ -13,13 +13,12 @@ import numpy as np
 from midway_hub.media.splits import SPLITS
 from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import open_label_folder
-from midway_hub.segmentation.labels.class_files import CLASS_FILE, UNLABELLED, Colour
+from midway_hub.segmentation.labels.class_files import CLASS_FILE, UNLABELLED, VOID_NAMES, Colour
 
 MAX_IMAGES = 128  # per split, so that a large dataset costs no more time and memory
 MAX_SCORED_PIXELS = 25_000_000  # of all validation images
 MIN_SCORED_IMAGES = 8  # however large they are
 TRAIN_SHARE = 2 / 3  # of images that come without a split
-VOID_NAMES = ("void", "unlabelled", "unlabeled", "ignore")
 
 _SPLIT_NAME = re.compile(rf"(?P<split>{'|'.join(SPLITS)})(?P<suffix>[\d_-].*)?")
 

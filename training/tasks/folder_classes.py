@@ -8,7 +8,7 @@ from typing import Any
 from midway_hub.media.files import some_of
 from midway_hub.media.finding import files_in
 from midway_hub.media.splits import SPLITS
-from midway_hub.segmentation.labels.class_files import CLASS_FILE, ClassFile, is_class, read_classes
+from midway_hub.segmentation.labels.class_files import CLASS_FILE, VOID_NAMES, ClassFile, is_class, read_classes
 from midway_hub.segmentation.labels.folder import CLASS_FILES
 from midway_hub.training.data.segmentation.datasets import AUTO, is_export
 from midway_hub.training.tasks.config import SegmentationConfig
@@ -74,15 +74,17 @@ def _folder_options(config: SegmentationConfig, root: Path, typed: Mapping[str, 
     evaluation_root = config.evaluation.root if "evaluation.root" in config.typed_keys else None
     can_detect = _class_files(root) and not typed.keys() - {"palette"}
     numbered = _numbered_options(listed)
-    if can_detect and (numbered is None or evaluation_root is None or _class_files(evaluation_root)):
+    names_void = any(each.name.lower() in VOID_NAMES for each in listed.classes)  # which `auto` would learn
+    can_detect_all = evaluation_root is None or _class_files(evaluation_root)
+    if can_detect and (numbered is None or (can_detect_all and not names_void)):
         return {**typed, "encoding": AUTO}
     return None if numbered is None else numbered | dict(typed)
 
 
 def _numbered_options(listed: ClassFile) -> dict[str, Any] | None:
     """Return the options for label maps whose classes are numbered from 0 or from 1; None for any other class file."""
-    values = [each.value for each in listed.classes if is_class(each.name)]
-    ignore = tuple(each.value for each in listed.classes if not is_class(each.name))
+    values = [each.value for each in listed.classes if _is_learned(each.name)]
+    ignore = tuple(each.value for each in listed.classes if not _is_learned(each.name))
     for first, encoding in enumerate(("train_ids", "zero_is_ignored")):
         if values == list(range(first, first + len(values))):
             return {"classes": _names(listed), "encoding": encoding, "ignore": ignore}
@@ -125,4 +127,8 @@ def _class_files(root: Path) -> list[Path]:
 
 
 def _names(listed: ClassFile) -> tuple[str, ...]:
-    return tuple(each.name for each in listed.classes if is_class(each.name))
+    return tuple(each.name for each in listed.classes if _is_learned(each.name))
+
+
+def _is_learned(name: str) -> bool:
+    return is_class(name) and name.lower() not in VOID_NAMES

@@ -27,6 +27,7 @@ YOLO_CLASS_FILES = ("data.yaml", "data.yml", "dataset.yaml", "dataset.yml")
 UNLABELLED = "_unlabelled_"  # stands for the pixels that nobody painted: 0, black, or outside all shapes
 IGNORED = "__ignore__"  # labelme's name for regions that are no class
 BACKGROUND = "background"
+VOID_NAMES = ("void", "unlabelled", "unlabeled", "ignore")  # of values that training and scoring leave out
 GOLDEN_RATIO = 0.618034  # hues this far apart stay distinct
 
 _COMMENT = re.compile(r"#(\s|$|label:)")
@@ -40,10 +41,11 @@ _COLUMN_HEADERS = {  # in order of precedence
     "blue": ("b", "blue"),
     "colour": ("color", "colour", "hex", "rgb"),
 }
+_VALUE_PREFIXES = ("class", "label", "pixel", "mask", "train", "grey", "gray")
 _MORE_VALUE_HEADERS = (  # after those above, from left to right, and only over numbers
-    *map("".join, product(("", "class", "label", "pixel", "mask", "train"), ("value", "id", "index", "idx", "code"))),
-    *map("".join, product(("grey", "gray"), ("", "value", "level"))),
-    *("class", "label", "class number", "label number"),
+    *map("".join, product(("", *_VALUE_PREFIXES), ("value", "val", "id", "index", "idx", "code"))),
+    *map("".join, product(_VALUE_PREFIXES, ("number", "no", "level"))),
+    *("class", "label", "grey", "gray"),
 )
 _GROUP_HEADERS = ("supercategory", "superclass", "group", "parent")
 _CHANNELS = ("red", "green", "blue")
@@ -276,7 +278,8 @@ def _value_column(path: Path, header: _Header, contents: Sequence[Sequence[str]]
     title = _folded(titles[column])
     if title == "categoryid" and 0 in listed and "category" not in _folded(titles[name]):  # it numbers groups
         return 0
-    begins_with_value = 0 in listed and _is_header(titles[0]) and name == 1
+    numbers_rows = _folded(titles[0]) == "index" and list(first) == [*map(str, range(len(first)))]  # as pandas does
+    begins_with_value = 0 in listed and _is_header(titles[0]) and name == 1 and not numbers_rows
     if begins_with_value and first != contents[column] and title != "pixelvalue":
         raise ValueError(
             f"The columns {titles[0]!r} and {titles[column]!r} of {path} have different numbers, and either may be "

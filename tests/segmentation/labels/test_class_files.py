@@ -127,6 +127,10 @@ def read_table(tmp_path, text):
         ("Wert,Name\n7,road\n4,car", (7, 4)),
         ("idx,term,class\n7,road,flat\n4,car,vehicle", (7, 4)),
         ("id,title,class\n7,road,flat\n4,car,vehicle", (7, 4)),
+        ("index,name,id\n0,road,7\n1,car,4", (7, 4)),
+        ("name,val,color\nroad,7,#804080\ncar,4,#00008e", (7, 4)),
+        ("name,class_no,r,g,b\nroad,7,1,2,3\ncar,4,0,0,9", (7, 4)),
+        ("class,gray_id,color\nroad,7,#804080\ncar,4,#00008e", (7, 4)),
         ("id,name,train_id\n7,road,0\n4,car,1", (7, 4)),
         ("value,name,id\n7,road,0\n4,car,1", (7, 4)),
         ("identifier,name,color\n7,road,#804080\n4,car,#00008e", (7, 4)),
@@ -158,7 +162,7 @@ def test_values_by_position_are_named(tmp_path):
         assert read_table(tmp_path, "Wert;Class;Color\n1;road;#804080\n4;car;#00008e") == [(1, "road"), (4, "car")]
 
 
-@pytest.mark.parametrize(("first", "other"), [("id", "value"), ("index", "id"), ("idx", "class_id")])
+@pytest.mark.parametrize(("first", "other"), [("id", "value"), ("idx", "class_id")])
 def test_two_columns_of_values_must_agree(tmp_path, first, other):
     with pytest.raises(ValueError, match=f"'{first}'.*'{other}'"):
         read_table(tmp_path, f"{first},name,{other}\n0,road,7\n1,car,4")

@@ -52,6 +52,16 @@ def test_folder_names_the_classes(recipe, class_folders, names, expected):
         assert data.held_out("folder", Path("mine", split), 1)[0].labels[0, ::16].tolist() == expected
 
 
+@pytest.mark.parametrize(
+    ("names", "expected"), [(("table", "brick", "Unlabelled"), [0, 1, 255]), (("void", "table", "brick"), [255, 0, 1])]
+)
+def test_void_is_no_class(names, expected):
+    write_folder(range(3), names)
+    data = open_run(*ROOTS).config.data
+    assert data.classes()[0] == ("table", "brick")
+    assert data.held_out("folder", Path("mine/val"), 1)[0].labels[0, ::16].tolist() == expected
+
+
 def test_camvid_keeps_the_recipe(caplog):
     write_folder(range(12), CAMVID_CLASSES, ["."])
     assert open_run(*ROOTS).config == SegmentationFinetuning.load("nano/segmentation", ROOTS)
