@@ -73,7 +73,8 @@ def recognition_and_motion(comparison: Comparison) -> Markup:
     panels: dict[str, list[Point]] = {}
     for index, row in enumerate(comparison.rows):
         colour = REFERENCE_COLOUR if row.is_reference else COLOURS[index % len(COLOURS)]
-        rows.append((row.name, colour))
+        method = row.settings.get("method.name")
+        rows.append((row.name if method is None else f"{method}: {row.name}", colour))
         for entry, key in product(row.entries, (MATCHING, LATENTS)):
             if key in entry.values:
                 point = Point(entry.name, index + 1, colour, entry.values[key], entry.values[comparison.score])
