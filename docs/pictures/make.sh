@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Draws the documentation's pictures from the sample clip, with the default models unless one is named.
-#   docs/pictures/make.sh                 all but `nano` and `methods`, which need runs
+#   docs/pictures/make.sh                 all but `nano` and `comparison`, which need runs
 #   docs/pictures/make.sh flow tracks     only these
-# It needs `midway-hub`: from `make demo`, or on the PATH.
+# It needs `midway-hub`: from `make demo`, or on the PATH. `comparison` also needs `chromium`.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 export PATH="$here/../../.venv/bin:$PATH"
@@ -171,41 +171,28 @@ PY
   keep moving.png
 }
 
-# The README's chart. COMPARISON is the output of the command of docs/baselines.md with --json, as an absolute path.
-draw_methods() {
-  python - "${COMPARISON:?set it to a file with the output of compare --json}" "$here/methods.png" <<'PY'
-import json
+# The README's chart. COMPARISON is the page that the experiment of docs/training.md writes, as an absolute path.
+draw_comparison() {
+  python - "${COMPARISON:?set it to the comparison.html of the experiment}" <<'PY'
+import re
 import sys
 from pathlib import Path
 
-from matplotlib.figure import Figure
+page = Path(sys.argv[1]).read_text(encoding="utf-8")
+parts = re.findall(r'<style>.*?</style>|<figure class="plot scatter">.*?</figure>', page, re.DOTALL)
+Path("chart.html").write_text('<!doctype html><meta charset="utf-8">' + "".join(parts), encoding="utf-8")
+PY
+  sandbox=$([ "$(id -u)" != 0 ] || echo --no-sandbox)  # Chromium refuses to run as root without that
+  chromium --headless --disable-gpu --disable-background-networking --disable-component-update --no-first-run \
+    --hide-scrollbars $sandbox --user-data-dir=profile --window-size=1000,600 --screenshot=chart.png chart.html
+  python - "$here/comparison.png" <<'PY'
+import sys
 
-NAMES = {
-    **{"midway": "Midway", "dino": "DINO", "dynamo": "DynaMo", "dynamo_window": "DynaMo on windows", "croco": "CroCo"},
-    **{"tdv": "TDV", "tcore": "T-CoRe", "dora": "DoRA", "densecl": "DenseCL", "flowe": "FlowE", "poodle": "PooDLe"},
-    "cmp": "CMP",
-}
-SCORES = {"probe": "Linear probe on CamVid (mIoU)", "masks": "Mask propagation on DAVIS (J)"}
+from PIL import Image, ImageChops
 
-*runs, start, filters = json.loads(Path(sys.argv[1]).read_text())["rows"]
-labels = {NAMES[row["settings"]["method.name"]]: row for row in runs} | {"fixed filters": filters, "untrained": start}
-rows = dict(sorted(labels.items(), key=lambda item: item[1]["probe"]))
-colours = ["0.7" if row["reference"] else "C0" for row in rows.values()]
-
-figure = Figure(figsize=(8, 0.6 + 0.27 * len(rows)), layout="constrained")
-for axes, (key, title) in zip(figure.subplots(1, 2, sharey=True), SCORES.items()):
-    # The whiskers reach from the worst seed to the best
-    spans = [
-        [abs(extreme(entry[key] for entry in row["entries"]) - row[key]) for row in rows.values()]
-        for extreme in (min, max)
-    ]
-    bars = axes.barh(list(rows), [row[key] for row in rows.values()], xerr=spans, color=colours)
-    axes.bar_label(bars, fmt="%.1f", padding=3)
-    axes.set_title(title, loc="left", fontsize=10)
-    axes.set_xticks([])
-    axes.margins(x=0.12)
-    axes.spines[["top", "right", "bottom"]].set_visible(False)
-figure.savefig(sys.argv[2], dpi=110)
+image = Image.open("chart.png").convert("RGB")
+background = Image.new("RGB", image.size, image.getpixel((0, image.height - 1)))
+image.crop(ImageChops.difference(image, background).getbbox()).save(sys.argv[1], optimize=True)
 PY
 }
 
