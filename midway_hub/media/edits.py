@@ -63,17 +63,22 @@ class Opening:
         self._opens_blank = False
         self._contrast: float | None = None  # of the latest frame, once the blank ones are over
         self._growth = FADE_START
-        self.is_blank = True  # whether all frames so far are
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether all frames so far are blank."""
+        return self._contrast is None
 
     def includes(self, frame: Frame) -> bool:
         """Take the next frame. This is true up to and including that first full frame, and false afterwards."""
         if self._has_ended:
             return False
-        contrast = float(_block_colours(frame).std(axis=0).mean())
-        if self._contrast is None and is_blank(frame):
+        if self.is_blank and is_blank(frame):
             self._opens_blank = True
-        elif self._contrast is None:
-            self.is_blank = False
+            return True
+
+        contrast = float(_block_colours(frame).std(axis=0).mean())
+        if self._contrast is None:
             self._contrast = contrast
             self._has_ended = not self._opens_blank
         elif contrast > self._growth * self._contrast:

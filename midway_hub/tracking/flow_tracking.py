@@ -203,7 +203,7 @@ class FlowTracker:
         self._frame_size: Size | None = None  # the original height and width
         self._frames_read = 0
         self._transitions = TransitionFinder()
-        self._transition_ends: set[int] = set()  # the numbers of those frames
+        self._transition_ends: set[int] = set()  # the numbers of the frames at which a dissolve was found
         self._previous = LoadedFrame(torch.empty(0))
         self._has_points = False
         self._age = 0  # frames since the first point joined

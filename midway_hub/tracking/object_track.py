@@ -87,9 +87,7 @@ class ObjectTrack:
         self._own_shot = None
         self._is_scattered = not is_one_thing and is_scattered(mask)
 
-        # The frames before a correction may show another object
-        for tracked in (self._recent, self._earlier, self._templates, self._look_alikes, self._rejected):
-            tracked.clear()
+        self._forget_tracked_frames()  # those before a correction may show another object
 
         view = scene.view(scene.whole, WHOLE_FRAME) if self._is_scattered else scene.view(self._window(scene))
         self._frame = scene.frame  # the last one in which the object was visible
@@ -115,8 +113,7 @@ class ObjectTrack:
 
     def dissolve(self, scene: Scene) -> None:
         """Note that its shot has dissolved into that of `scene`, before `detect`. Only its prompts still hold."""
-        for tracked in (self._recent, self._earlier, self._templates, self._look_alikes, self._rejected):
-            tracked.clear()
+        self._forget_tracked_frames()
         self._histograms = self._prompts[0].histograms
         self._usual_likeness = 0.0
         self._own_shot = torch.zeros_like(scene.frame)  # no frame that is kept shows that shot alone
@@ -175,6 +172,11 @@ class ObjectTrack:
         self._recent = [Sample.of(detection.view, mask.maps)]
         self._histograms = self._histograms.lerp(self._recent[0].histograms, COLOUR_ADAPTATION)
         self._look_alikes.extend(detection.look_alikes)
+
+    def _forget_tracked_frames(self) -> None:
+        """Discard what was learned from any frame but those of the prompts."""
+        for tracked in (self._recent, self._earlier, self._templates, self._look_alikes, self._rejected):
+            tracked.clear()
 
     def _window(self, scene: Scene, centre: np.ndarray | None = None, *, margins: float = 1, zoom: float = 1) -> Window:
         shape = self._shape
