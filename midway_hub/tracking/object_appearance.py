@@ -36,6 +36,17 @@ TEMPERATURE = 0.05  # of their similarities
 MAX_GAIN = 2.5  # by which weak responses are amplified
 
 
+def encode_images(net: MidwayNetwork, images: Tensor) -> Tensor:
+    """Return the features (B, N, blocks, D) of images (B, 3, H, W) in [0, 1], of unit length and on the device.
+
+    An early block gives outlines, and later ones tell things apart.
+    """
+    blocks = sorted({outline_block(net), *feature_blocks(net)})
+    inputs = to_device(net.image_processor.normalisation(images), net.device).to(net.dtype)
+    layers = net.encode(EncodedFrame(net, inputs), layers=blocks).layers  # checking a tensor would wait for a GPU
+    return F.normalize(torch.stack([layer.flatten(2).mT for layer in layers], 2).float(), dim=3).contiguous()
+
+
 @dataclass(frozen=True)
 class View:
     """An encoded window of a frame, on the CPU."""
@@ -47,15 +58,12 @@ class View:
 
     @classmethod
     def encode(cls, net: MidwayNetwork, frame: Tensor, window: Window, num_patches: float) -> Self:
-        """Encode a window of a frame (3, H, W). An early block gives outlines, and later ones tell things apart."""
+        """Encode a window of a frame (3, H, W)."""
         image = window.crop(frame, window.grid(num_patches, net.config.patch_size))
-        blocks = sorted({outline_block(net), *feature_blocks(net)})
-        inputs = to_device(net.image_processor.normalisation(image), net.device).to(net.dtype)
-        layers = net.encode(EncodedFrame(net, inputs), layers=blocks).layers  # checking a tensor would wait for a GPU
-        features = F.normalize(torch.cat(layers).float().cpu(), dim=1).flatten(2).permute(2, 0, 1)
+        features = encode_images(net, image)[0].cpu()
         need_finite(features, "a frame's feature map")
         pixels = F.interpolate(image, window.grid(num_patches, CELLS), mode="bilinear", antialias=True)
-        return cls(window, window.grid(num_patches), features.contiguous(), pixels)
+        return cls(window, window.grid(num_patches), features, pixels)
 
     @property
     def size(self) -> tuple[int, int]:

@@ -30,6 +30,7 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.training.__main__ import app as training
 from midway_hub.training.data import manifests
 from midway_hub.training.evaluation import objects
+from midway_hub.training.refiner import training as refiner
 from midway_hub.training.tracker import clips
 from midway_hub.training.tracker.training import TrackerSettings
 
@@ -85,6 +86,7 @@ WRITERS = {
         "seed=1",
     ),
     "train reproduce": ("chain.yaml --scale tiny -o OUT", "seed=1"),
+    "train reproduce-refiner": ("--data things -o OUT", "--data things --data things"),
     "train reproduce-tracker": ("--photographs photographs --things things -o OUT", "--photographs things/images"),
     "train resume": ("OUT steps=3", "steps=4"),
     "train segment-motion": (f"small/segment_motion data.size=[32,32] evaluation.limit=1 {SCENES} -o OUT", "seed=1"),
@@ -154,7 +156,9 @@ def _inputs(tmp_path_factory):
         patch.setattr(constants, "HF_ASSETS_CACHE", folder / "cache")
         patch.setattr(manifests, "FOLDER", folder)
 
-        # `reproduce-tracker` has no option for its length.
+        # `reproduce-refiner` and `reproduce-tracker` have no option for their length.
+        brief = refiner.RefinerSettings(windows=1, held_out_windows=1, steps=2, batch_size=1)
+        patch.setattr(refiner, "RefinerSettings", lambda: brief)
         short = TrackerSettings(clips=4, rounds=1, rollouts=2, points=16, steps=2, batch_size=16, encoder="midway_pico")
         patch.setattr(TrackerSettings, "for_folder", lambda out: short)
         patch.setattr(clips, "SIZE", (64, 96))

@@ -103,6 +103,7 @@ def test_bundled_weights_and_their_golden_outputs_never_change_under_a_name() ->
         "all_pairs_flow_head/model.safetensors": "581328fa98d13b1258241860e096bb5410fa7d7867b8f729183ebfa30f0fd1d4",
         "all_pairs_flow_head_v3/model.safetensors": "aee29ec87c35f186eed79a1f05d75fdf358078f1d2aba4c52ccd9207c1b3797a",
         "coco_segmentation_head/model.safetensors": "ce106295d4af65e19748dfe79372597ab0c2db180a5c62f2c85f19c8fa6978d0",
+        "mask_refiner/model.safetensors": "1e5233cc6b51ec50fb74187d5af25b55afb6b3c0f763b93d2fdaa4634aa87f77",
         "midway_dino_s16/golden.safetensors": "e94356f7314684c9f764111147a5b9eb5f6d0cd7a75806075ab004726a7cceec",
         "midway_dino_s16/model.safetensors": "ef949c797a9c1b722bd4097d3a78c214c8029fd8b801b95cf30766b0f58bd4a3",
         "midway_dinov2/golden.safetensors": "0705929ea2cce9fe3a3abea72b13f8de5d88a9d791458b50dc31c9ba5335d7f1",

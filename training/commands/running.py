@@ -26,6 +26,7 @@ MAX_MISSING_IMAGES = 10  # of about 700; `complete` trains without a few that ar
 TRACKER_THINGS = Path("data/coco133")
 THING_CLASSES = 80  # the first of its classes
 EARLIER_TRACKER_THINGS = Path("data/coco_things")
+REFINER_DATA = (Path("data/coco133"), Path("data/coco133_things"))
 
 START_HERE = (
     ("Check the installation (CPU, minutes)", "pretrain smoke"),
@@ -345,6 +346,38 @@ def reproduce_tracker(
     with console.step_bars() as bars:
         weights = train_tracker(materials, out, settings, progress=bars)
     console.say(f"{weights}: to track with it, copy it to midway_hub/{release.point_tracker}")
+
+
+@command(more, panel="More")
+def reproduce_refiner(
+    data: Annotated[
+        list[Path] | None,
+        typer.Option(
+            help="Folder with images/ and labels/, whose values are COCO's 133 classes; may be repeated.",
+            show_default=" and ".join(map(str, REFINER_DATA)),
+        ),
+    ] = None,
+    out: Annotated[Path, typer.Option("--out", "-o", help="Output folder.")] = Path("runs/mask_refiner"),
+) -> None:
+    """Train the small network that completes the masks of `segment-motion` and `propagate`.
+
+    Takes about 70 minutes on one CPU core, and 4.3 GB of disk. If interrupted, run the same command to resume.
+    `prepare-data midway_dinov2_v3` gets the images of the bundled weights.
+
+    Example: reproduce-refiner -o runs/mask_refiner
+    """
+    from midway_hub.tracking.mask_refiner import WEIGHTS as BUNDLED
+    from midway_hub.training.refiner.training import WEIGHTS, RefinerSettings, train_refiner
+    from midway_hub.training.runs.run import last_values
+
+    with console.step_bars() as bars:
+        outcome = train_refiner(data or REFINER_DATA, out, RefinerSettings(), progress=bars)
+    if outcome.state != "finished":
+        console.say(f"{outcome.state} at step {outcome.step}: run the same command to resume")
+        raise typer.Exit(outcome.exit_code)
+    if scores := last_values(out, "held_out/"):
+        console.say(f"J of held-out masks: {scores['rough_j']:.3f} rough, {scores['refined_j']:.3f} refined")
+    console.say(f"{out / WEIGHTS}: to use it, copy it to midway_hub/{BUNDLED}")
 
 
 @command(more, panel="More")

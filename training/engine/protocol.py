@@ -73,9 +73,13 @@ class Trainable(ABC):
         """Map the name of each loss that reveals a collapse to its value at collapse and advice for the user."""
         return {}
 
-    @abstractmethod
     def export(self) -> PreTrainedModel:
-        """Return the trained weights as a hub model, on the CPU in fp32."""
+        """Return the trained weights as a hub model, on the CPU in fp32.
+
+        Raises:
+            TypeError: The network is no hub model, so its run writes the weights itself.
+        """
+        raise TypeError(f"{type(self).__name__} trains no network that can be exported as a hub model")
 
     def heads(self) -> dict[str, Tensor]:
         """Return the trained weights that `export` omits, by their name in `network`, to initialize later runs."""

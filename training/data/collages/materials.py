@@ -34,12 +34,8 @@ class Materials:
 
     def __init__(self, photographs: Path, things: Path, thing_classes: int = BACKGROUND) -> None:
         self._thing_classes = thing_classes
-        images = _images_in(things / "images")
-        self._photographs = (*_images_in(photographs), *images)
-        self._labelled = [(image, things / "labels" / f"{image.stem}.png") for image in images]
-        for image, labels in self._labelled:
-            if not labels.is_file():
-                raise FileNotFoundError(f"{image} has no labels; expected {labels}")
+        self._labelled = labelled_images(things)
+        self._photographs = (*_images_in(photographs), *(image for image, _ in self._labelled))
 
     def photograph(self, generator: np.random.Generator) -> np.ndarray:
         """Draw a photograph (H, W, 3) uint8."""
@@ -74,10 +70,23 @@ class Materials:
         }
 
 
+def labelled_images(folder: Path) -> list[tuple[Path, Path]]:
+    """Return each file of a folder's `images/` with its label map in `labels/`.
+
+    Raises:
+        FileNotFoundError: There are no images, or an image has no labels.
+    """
+    pairs = [(image, folder / "labels" / f"{image.stem}.png") for image in _images_in(folder / "images")]
+    for image, labels in pairs:
+        if not labels.is_file():
+            raise FileNotFoundError(f"{image} has no labels; expected {labels}")
+    return pairs
+
+
 def _images_in(folder: Path) -> tuple[Path, ...]:
     images = files_in(folder)
     if not images:
-        raise FileNotFoundError(f"collages need images in {folder}, but there are none")
+        raise FileNotFoundError(f"expected images in {folder}, but there are none")
     return images
 
 

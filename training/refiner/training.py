@@ -1,0 +1,204 @@
+"""The run that trains the mask refiner: it encodes windows of labelled images once, and then uses the engine's loop."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from safetensors.torch import save_file
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import default_collate
+
+from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.reuse import IDENTITY, claim, files_identity, network_identity
+from midway_hub.media.clip import check_integer
+from midway_hub.media.files import whole_file
+from midway_hub.media.outputs import refuse_existing
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import DEFAULT_CHECKPOINT
+from midway_hub.tracking.object_appearance import CELLS
+from midway_hub.tracking.refiner_network import RefinerNetwork
+from midway_hub.training.data.collages.materials import labelled_images
+from midway_hub.training.data.sampler import generator
+from midway_hub.training.data.supervised import LoadingSettings, SupervisedBatches
+from midway_hub.training.engine.loop import Outcome, train
+from midway_hub.training.engine.processes import make_fabric
+from midway_hub.training.engine.protocol import Run, RunLength, StepOutput, Trainable
+from midway_hub.training.engine.settings import ConfigurationChangedError, EngineSettings
+from midway_hub.training.methods.optimization import Muon, OptimizationSettings, clip_total_norm, parameter_groups
+from midway_hub.training.refiner.examples import RefinerExamples, overlap
+from midway_hub.training.refiner.windows import Things, make_window
+
+# Contents of the output folder, besides those of any run directory
+RECORD = "refiner.json"
+WINDOWS = "windows"
+WEIGHTS = "model.safetensors"
+
+HELD_OUT_INTERVAL = 20  # every so many images are held out
+OPTIMIZATION = OptimizationSettings(
+    lr=6e-3, schedule="poly", warmup_epochs=None, warmup_steps=50, weight_decay=0.1, clip=1.0
+)
+
+
+@dataclass(frozen=True)
+class RefinerSettings:
+    """Hyperparameters of the training. The defaults made the bundled weights."""
+
+    windows: int = 6000
+    held_out_windows: int = 192
+    steps: int = 12_000
+    batch_size: int = 8
+
+    def __post_init__(self) -> None:
+        for name, value in asdict(self).items():
+            check_integer(name, value, minimum=1)
+
+
+class RefinerLoss(nn.Module):
+    """The refiner with its losses, on batches of `RefinerExamples`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.refiner = RefinerNetwork()
+
+    def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
+        truth = batch["truth"]
+        logits, patch_logits = self.refiner(batch["features"], batch["pixels"], batch["masks"], batch["is_tracked"])
+        masks = logits.sigmoid()
+        intersections = (masks * truth).sum((2, 3))
+        patch_truth = F.avg_pool2d(truth, CELLS).expand_as(patch_logits)
+        losses = {
+            "overlap": 1 - (intersections / ((masks + truth).sum((2, 3)) - intersections + 1)).mean(),
+            "cells": 2 * F.binary_cross_entropy_with_logits(logits, truth),
+            "patches": F.binary_cross_entropy_with_logits(patch_logits, patch_truth),
+        }
+        scores = {"rough_j": overlap(batch["masks"], truth).mean(), "refined_j": overlap(masks, truth).mean()}
+        return StepOutput(losses, scores)
+
+
+class RefinerTask(Trainable):
+    """Optimizes the refiner with Muon."""
+
+    network: RefinerLoss
+
+    def __init__(self, run_length: RunLength) -> None:
+        self._run_length = run_length
+        with torch.random.fork_rng(devices=()):
+            torch.manual_seed(0)
+            self.network = RefinerLoss()
+
+    def make_optimizer(self) -> Optimizer:
+        groups = [
+            group | {"weight_decay": OPTIMIZATION.weight_decay if group["params"][0].ndim > 1 else 0.0}
+            for group in parameter_groups(self.network)
+        ]
+        return Muon(groups, lr=OPTIMIZATION.lr, betas=OPTIMIZATION.betas, foreach=True)
+
+    def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
+        lr = OPTIMIZATION.learning_rate(step, self._run_length)
+        for group in optimizer.param_groups:
+            group["lr"] = lr
+        return {"lr": lr}
+
+    def before_update(self, step: int) -> dict[str, Tensor]:
+        gradients = [parameter.grad for parameter in self.network.parameters() if parameter.grad is not None]
+        return clip_total_norm(gradients, OPTIMIZATION.clip)
+
+
+class HeldOutProbe:
+    """Measures the overlap J of the rough and of the refined masks, on windows of images that are not trained on."""
+
+    name = "held_out"
+
+    def __init__(self, examples: RefinerExamples, every: int) -> None:
+        self.every = every
+        self._examples = examples
+
+    @torch.no_grad()
+    def __call__(self, trainable: Trainable) -> dict[str, float]:
+        device = next(trainable.network.parameters()).device
+        scores: dict[str, float] = {}
+        for index in range(len(self._examples)):
+            batch = default_collate([self._examples.example(index, generator(0, "held-out errors", index))])
+            output = trainable.network({name: values.to(device) for name, values in batch.items()})
+            for name, score in output.diagnostics.items():
+                scores[name] = scores.get(name, 0.0) + float(score) / len(self._examples)
+        return scores
+
+
+class RefinerRun(Run):
+    """Trains on stored windows, and writes the weights in the format that the package bundles."""
+
+    trainable: RefinerTask
+
+    def __init__(self, out: Path, settings: RefinerSettings, examples: RefinerExamples, held_out: RefinerExamples):
+        self._settings = settings
+        self.directory = out
+        self.engine = EngineSettings(devices=1, checkpoint_every_minutes=2, log_every=200)
+        self.fabric = make_fabric(self.engine)
+        self.run_length = RunLength(
+            steps=settings.steps,
+            steps_per_epoch=max(1, len(examples) // settings.batch_size),
+            batch_size=settings.batch_size,
+            visits_per_step=settings.batch_size,
+        )
+        self.trainable = RefinerTask(self.run_length)
+        self.batches = SupervisedBatches(examples, LoadingSettings(workers=0), seed=0, run_length=self.run_length)
+        self.probes = [HeldOutProbe(held_out, every=max(1, settings.steps // 4))]
+
+    def values(self) -> dict[str, Any]:
+        return {"kind": "mask_refiner", **asdict(self._settings)}
+
+    def on_finish(self, checkpoint: Path) -> None:
+        if not (self.directory / WEIGHTS).exists():
+            state = self.trainable.network.refiner.state_dict()
+            with whole_file(self.directory / WEIGHTS) as partial:
+                save_file({name: values.half().contiguous() for name, values in state.items()}, partial)
+
+
+def train_refiner(
+    folders: Sequence[Path], out: Path, settings: RefinerSettings, *, progress: Progress = no_progress
+) -> Outcome:
+    """Encode windows, train the refiner on them, and write its weights to `out / WEIGHTS`. The same call resumes.
+
+    Args:
+        folders: Each has `images/` and `labels/`, whose values are COCO's panoptic classes.
+        out: The run directory.
+        settings: The size of the run.
+        progress: Called while windows are encoded.
+
+    Raises:
+        ConfigurationChangedError: `out` was made with other settings or images.
+        FileNotFoundError: A folder has no images, or an image has no labels.
+        ValueError: The training images or the held-out ones show no things.
+    """
+    files = [pair for folder in folders for pair in labelled_images(folder)]
+    held_out_files = files[::HELD_OUT_INTERVAL]
+    things = Things([pair for pair in files if pair not in held_out_files])
+    held_out_things = Things(held_out_files)
+
+    encoder = MidwayNetwork.from_pretrained(DEFAULT_CHECKPOINT)
+    images, labels = zip(*files, strict=True)
+    identity = {
+        "network": network_identity(encoder),
+        "files": {"images": files_identity(images), "labels": files_identity(labels)},
+    }
+    if not (out / RECORD).exists():
+        refuse_existing([out / WEIGHTS, out / WINDOWS])
+    request = {"settings": asdict(settings), IDENTITY: identity}
+    claim(out / RECORD, request, error=ConfigurationChangedError, advice="restore them, or choose another --out")
+
+    def encode(split: str, source: Things, count: int) -> RefinerExamples:
+        (out / WINDOWS).mkdir(exist_ok=True)
+        windows = [out / WINDOWS / f"{split}_{number}.safetensors" for number in range(count)]
+        for number, file in enumerate(windows):
+            if not file.is_file():
+                make_window(source, encoder, generator(0, split, number)).save(file)
+                progress(f"encoding {split.replace('_', '-')} windows", number + 1, count)
+        return RefinerExamples(windows, {"images": len(files), "things": len(source)})
+
+    held_out = encode("held_out", held_out_things, settings.held_out_windows)
+    return train(RefinerRun(out, settings, encode("training", things, settings.windows), held_out))
