@@ -55,6 +55,13 @@ class ExposureChange:
     def to(self, device: torch.device) -> Self:
         return type(self)(to_device(self.gain, device), to_device(self.offset, device))
 
+    def then(self, later: Self) -> Self:
+        """Return this change followed by another."""
+        return type(self)(later.gain * self.gain, later.gain * self.offset + later.offset)
+
+    def inverse(self) -> Self:
+        return type(self)(1 / self.gain, -self.offset / self.gain)
+
     def __call__(self, images: Tensor) -> Tensor:
         """Return images (B, C, H, W) as they appear after the change."""
         return self.gain * images + self.offset[:, None, None]

@@ -12,7 +12,7 @@ from midway_hub._utils.parallel import parallel_map
 from midway_hub._utils.transfer import to_device
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FIRST_RELEASE, Release
-from midway_hub.tracking.frame_motion import FrameMotion
+from midway_hub.tracking.frame_motion import ExposureChange, FrameMotion
 from midway_hub.tracking.point_candidates import Points
 from midway_hub.tracking.point_features import CarriedFeatures, FeatureMap
 from midway_hub.tracking.point_filter import advance
@@ -22,6 +22,7 @@ from midway_hub.tracking.tracks import TrackedFrame, checked_inside
 CHUNK = 512  # points that are updated at a time; bounds memory
 ACCELERATOR_CHUNK = 4096  # the same on a GPU, where each chunk costs as many kernels, whatever its size
 SURE = 0.9  # confidence from which a point that was found after a cut no longer waits for its shot
+MAX_FADED_GAIN = 0.5  # of the exposure from the start of a shot to its end, if it has faded out
 RESUME_PERIOD = 4  # frames between attempts to resume from the shot before a cut
 
 
@@ -68,6 +69,8 @@ class OnlineTracker:
         number: Of the current frame, from 0.
         at_cut: Whether the current frame does not continue the previous one.
     """
+
+    _exposure: ExposureChange | None = None  # since the start of the shot
 
     def __init__(
         self,
@@ -176,7 +179,9 @@ class OnlineTracker:
         """Bring the points from the previous frame to the current one."""
         if motion.is_cut:
             self._remember_shot(before, status, motion.source)
-        points = self._advance(before.set_adrift() if motion.is_cut else before, motion, status.lost | motion.is_cut)
+        elif motion.exposure is not None:
+            self._exposure = motion.exposure if self._exposure is None else self._exposure.then(motion.exposure)
+        points = self._advance(self._end_shot(before) if motion.is_cut else before, motion, status.lost | motion.is_cut)
 
         if self._when_lost == "stop":
             stopped = self._indices(status.lost)
@@ -184,6 +189,13 @@ class OnlineTracker:
         self._set_points(points)
         if self._when_lost != "stop" and self._shot is not None:
             self._resume_shot(self._shot)
+
+    def _end_shot(self, points: Points) -> Points:
+        """Set points adrift. If their shot has faded out, undo that, since dark templates would match anything dark."""
+        if self._exposure is not None and self._exposure.gain < MAX_FADED_GAIN:
+            points = points.exposed(self._exposure.inverse()).without_history()
+        self._exposure = None
+        return points.set_adrift()
 
     def _advance(self, points: Points, motion: FrameMotion, lost: np.ndarray) -> Points:
         """Return the state of points in the current frame; `lost` is the host's copy of their field of that name."""

@@ -11,7 +11,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from midway_hub.tracking.frame_motion import FrameMotion
+from midway_hub.tracking.frame_motion import ExposureChange, FrameMotion
 from midway_hub.tracking.patch_matching import (
     CORE_RADIUS,
     NOISE,
@@ -93,6 +93,11 @@ class Points:
     def __setitem__(self, index: Tensor, points: Self) -> None:
         for field in fields(self):
             getattr(self, field.name)[index] = getattr(points, field.name)
+
+    def exposed(self, change: ExposureChange) -> Self:
+        """Return the points as they appear after a change of exposure, unless they were lost in another shot."""
+        is_kept = self.adrift.view(-1, 1, 1, 1, 1)
+        return replace(self, templates=torch.where(is_kept, self.templates, change(self.templates)))
 
     def without_history(self) -> Self:
         """Return the points where they are, knowing only how they looked in their query frame."""

@@ -29,7 +29,7 @@ def advance(
         lost: (L,) int64, the indices of the lost points. Finding them here would wait for a GPU.
     """
     if motion.exposure is not None and not motion.is_cut:
-        points = replace(points, templates=motion.exposure(points.templates))
+        points = points.exposed(motion.exposure)
     if motion.roll is not None and not motion.is_cut:
         points = replace(points, warp=motion.roll @ points.warp)
     candidates = propose(points, motion, features, lost)
