@@ -5,7 +5,7 @@ import pickle
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any
@@ -217,7 +217,8 @@ class Recent:
                 progress("frames", number + 1, len(views))
 
         files = [folder / "live.mp4"]
-        write_video(files[0], render(), fps=NOMINAL_FPS, shown_at=[view.seconds for view in views])
+        times = [view.seconds for view in views]
+        write_video(files[0], render(), fps=NOMINAL_FPS, shown_at=times, pixel_aspect=views[0].pixel_aspect)
 
         # The files of all watchers but the first have the watcher's name as a suffix.
         size = Image.open(io.BytesIO(jpegs[-1][0])).size[::-1]
@@ -309,8 +310,14 @@ def write_live(
             live.flow = False  # it would not be shown
             deque(views(spool), maxlen=0)
         else:
+            images = render(spool)
+            first = next(images)  # its view has the shape of the pixels
             write_video(
-                out, render(spool), fps=NOMINAL_FPS, shown_at=lambda _: endpoints[-1].seconds - endpoints[0].seconds
+                out,
+                chain([first], images),
+                fps=NOMINAL_FPS,
+                shown_at=lambda _: endpoints[-1].seconds - endpoints[0].seconds,
+                pixel_aspect=endpoints[0].pixel_aspect,
             )
         if tracks_out is not None:
             spool.seek(0)

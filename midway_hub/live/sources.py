@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from dataclasses import dataclass
+from fractions import Fraction
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub.media.video import open_video
+from midway_hub.media.video.writer import SQUARE
 
 DEVICES = {"linux": ("v4l2", "/dev/video{}"), "darwin": ("avfoundation", "{}:none")}
 """FFmpeg's input format for cameras and the pattern of their device names, by `sys.platform`."""
@@ -41,6 +43,7 @@ class TimedFrame:
     seconds: float  # time since the first frame
     frame: np.ndarray  # (H, W, 3) uint8
     take: int = 0  # how often a looped video has restarted; frames of different takes are not consecutive
+    pixel_aspect: Fraction = SQUARE  # width over height at which players show a pixel
 
 
 class FrameSource:
@@ -195,7 +198,7 @@ def play_video(
                             return
                         take_start += max(0.0, time.monotonic() - due)
 
-                        yield TimedFrame(number, time.monotonic() - started, frame, take)
+                        yield TimedFrame(number, time.monotonic() - started, frame, take, video.index.pixel_aspect)
                         number += 1
                 take_start = time.monotonic() + 1 / video.fps
 

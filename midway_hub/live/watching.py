@@ -6,6 +6,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Any, Literal, Self, get_args
 
 import numpy as np
@@ -16,6 +17,7 @@ from torch import Tensor
 from midway_hub._utils.device_lock import device_lock
 from midway_hub.live.sources import FrameSource, TimedFrame
 from midway_hub.media.clip import as_pixels
+from midway_hub.media.video.writer import SQUARE
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.flow_peers import FlowPeer
@@ -261,6 +263,7 @@ class View:
     watched: tuple[Watched, ...]  # results of all watchers; points are in pixels of `frame`
     rate: float  # recent frame rate
     dropped: float  # recent fraction of dropped frames
+    pixel_aspect: Fraction = SQUARE  # width over height at which players show a pixel
 
 
 class Live(FrameSource):
@@ -421,6 +424,7 @@ class Live(FrameSource):
             watched=results,
             rate=rate,
             dropped=dropped,
+            pixel_aspect=incoming.pixel_aspect,
         )
 
 

@@ -5,6 +5,7 @@ import logging
 import math
 from collections.abc import Sequence
 from dataclasses import asdict, replace
+from fractions import Fraction
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,7 +35,7 @@ from midway_hub.media.backups import Backup
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
 from midway_hub.media.files import need_folder, need_keys, read_json, whole_file, write_json
 from midway_hub.media.outputs import refuse_existing
-from midway_hub.media.video.writer import write_video
+from midway_hub.media.video.writer import SQUARE, write_video
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.network import MidwayNetwork
@@ -103,7 +104,15 @@ def fit_video(
         about = {"video": Path(video).name, "fps": source.fps, "frames": list(numbers)}
         images = FrameSequence(source)
         return fit_frames(
-            flow, images, out, settings=settings, size=size, about=about, times=source.times, progress=progress
+            flow,
+            images,
+            out,
+            settings=settings,
+            size=size,
+            about=about,
+            times=source.times,
+            pixel_aspect=source.pixel_aspect,
+            progress=progress,
         )
 
 
@@ -116,6 +125,7 @@ def fit_frames(
     size: int = DEFAULT_SIZE,
     about: dict[str, Any] | None = None,
     times: np.ndarray | None = None,
+    pixel_aspect: Fraction = SQUARE,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
     """Fit a motion field to frames in memory. See `fit_video` for the other arguments, the result and the errors.
@@ -124,6 +134,7 @@ def fit_frames(
         frames: (H, W, 3) arrays of one size, uint8 or float in [0, 1].
         about: Additional entries for the record of the fit, such as `video`, `fps` and `frames`.
         times: Timestamps of the frames in the preview.
+        pixel_aspect: Width over height of its pixels.
     """
     _check_count(len(frames))
     if isinstance(flow, MidwayNetwork):
@@ -161,6 +172,7 @@ def fit_frames(
         draw_tracks(frames, tracks, f"step {fit.step}", DEFAULT_LOOK),
         fps=about["fps"],
         shown_at=times,
+        pixel_aspect=pixel_aspect,
         progress=lambda done: progress("drawing the preview", done, len(frames)),
     )
     if not finished:

@@ -5,8 +5,9 @@ from fractions import Fraction
 import av
 import numpy as np
 import pytest
+from commands import run_cli
+from editing import shown_pixel_aspect, walking_man
 
-import midway_hub as mh
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
@@ -14,12 +15,6 @@ from midway_hub.training.data.contrast import needs_stretch
 
 WIDE = Fraction(64, 45)  # of PAL's 16:9
 RAMP = np.linspace(0, 1, 256)[None, :, None] * np.ones((32, 1, 3))
-
-
-def shown_pixel_aspect(path):
-    with av.open(str(path)) as container:
-        ratio = container.streams.video[0].sample_aspect_ratio
-        return Fraction(ratio.numerator, ratio.denominator) if ratio else 1
 
 
 @pytest.fixture
@@ -41,8 +36,18 @@ def test_output_has_the_inputs_pixel_aspect(anamorphic, tmp_path, suffix):
     assert float(shown_pixel_aspect(tmp_path / f"out{suffix}")) == pytest.approx(float(WIDE), rel=0.01)
 
 
-def test_saved_result_has_the_inputs_pixel_aspect(anamorphic, tmp_path):
-    assert shown_pixel_aspect(mh.flow(anamorphic, model="midway_pico_flow_v3").save(tmp_path / "flow.mp4")) == WIDE
+@pytest.mark.whole
+@pytest.mark.parametrize(
+    ("arguments", "output"),
+    [("live {} --headless -o out.mp4", "out.mp4"), ("fit-video {} -o out --steps 1 --size 32", "out/preview.mp4")],
+    ids=["live", "fit-video"],
+)
+def test_commands_keep_the_pixel_aspect(tmp_path, monkeypatch, arguments, output):
+    monkeypatch.chdir(tmp_path)
+    write_video("dvd.mp4", walking_man(4), fps=10, pixel_aspect=WIDE)
+    ran = run_cli(*arguments.format("dvd.mp4").split())
+    assert ran.exit_code == 0, ran.output
+    assert shown_pixel_aspect(output) == WIDE
 
 
 def test_cached_index_keeps_the_pixel_aspect(anamorphic, tmp_path):
