@@ -353,7 +353,7 @@ def segment_motion(
     runtime: opt.PrecisionRuntime,
     as_json: opt.Json = False,
 ) -> None:
-    """Segment the moving objects in a video, without labels.
+    """Segment the moving objects in a video, without a prompt.
 
     With a fixed camera, it subtracts the background. Otherwise optical flow shows roughly what moves in a few frames,
     and the model's features find it in all of them. explained.png shows how much of the flow the masks explain.

@@ -19,6 +19,7 @@ from midway_hub.inference.loading import Estimator, FlowNetwork, is_network, mod
 from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
+from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, as_pixels, check_integer, size_of
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, FlowStream, check_options
 from midway_hub.models.flow_peers import FlowPeer
@@ -105,6 +106,7 @@ class FrameAfterGap(Frame):
 def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:
     """Yield the flow of every pair of consecutive frames; the errors are those of `estimate_flow`."""
     options.check(net)
+    frames = without_bars(frames) if isinstance(frames, Clip) else frames
     batcher = Batcher.for_frames(frames, _device(net), options.batch, [net])
     results = _results(model_name(net), batcher.map_clip(_stages(net, options, batcher), of_one_clip(frames)))
     if isinstance(frames, Clip) and _suits_workers(net, options):
@@ -190,15 +192,16 @@ def _results(model: str, estimates: Iterable[tuple[Frame, FlowEstimate | None]])
     for (source, _), (_, estimate) in pairwise(estimates):
         if estimate is None:  # after a gap
             continue
+        frame, bars = uncropped(source)
         yield FlowResult(
-            flow=estimate.flow,
+            flow=bars.pad(estimate.flow),
             reliable=np.array(not estimate.out_of_reach),
-            backward=estimate.backward,
-            occluded=estimate.occluded,
-            uncertainty=estimate.uncertainty,
+            backward=None if estimate.backward is None else bars.pad(estimate.backward),
+            occluded=None if estimate.occluded is None else bars.pad(estimate.occluded),
+            uncertainty=None if estimate.uncertainty is None else bars.pad(estimate.uncertainty, "edge"),
             max_displacement=estimate.reach,
             model=model,
-            _source=source,
+            _source=frame,
             _has_time_axis=False,
         )
 

@@ -522,10 +522,11 @@ def segment_motion(
     stream: bool = False,
     progress: bool | Progress = True,
 ) -> SegmentationResult | Iterator[SegmentationResult]:
-    """Segment the moving objects in a video, without labels. Further arguments are those of `flow`.
+    """Segment the moving objects in a video, without a prompt. Further arguments are those of `flow`.
 
     With a fixed camera, it subtracts the background. Otherwise it learns from optical flow what the moving objects look
-    like. It reads up to 300 frames ahead, also with `stream=True`; 100 of an iterator.
+    like. With DINOv2-small, a refiner that was trained on labelled images then completes their masks. It reads up to
+    300 frames ahead, also with `stream=True`; 100 of an iterator.
 
     Args:
         source: A clip; a segmenter reads an iterator to its end.

@@ -26,6 +26,7 @@ from midway_hub.inference.labels import Labelling, SegmentOptions, restore_label
 from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.sizes import of_one_clip
 from midway_hub.media.clip import Clip, Frame, VideoClip, check_integer, size_of
+from midway_hub.media.edits import Opening
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
 from midway_hub.models.layers.conv import channels_last
@@ -137,7 +138,7 @@ class Segmenter:
             return self._batcher.map(self._label, (frame for _, frame in frames), self._sizes)
         keyframes = partial(self._batcher.map, self._keyframes, sizes=self._sizes)
         steps = partial(_steps, self._batcher, auxiliary_of(self._net))
-        results = _interpolated(frames, self._interval, steps, keyframes, self._between)
+        results = _interpolated(_restarted_in_openings(frames), self._interval, steps, keyframes, self._between)
         return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
 
     def _sizes(self, frame: Frame) -> list[tuple[int, int]]:
@@ -179,6 +180,14 @@ class Segmenter:
             return restore_labellings(classes[winners[:, 0]], confidence, self._net, of_batch)
 
         return self._batcher.map(carry, range(1, len(span) - 1), lambda _: [*geometry.sizes, geometry.model_size])
+
+
+def _restarted_in_openings(frames: Iterable[Marked[Frame]]) -> Iterator[Marked[Frame]]:
+    """Make keyframes of the frames that fade in from a blank opening, so that the later ones are as without it."""
+    opening = Opening()
+    for is_first, frame in frames:
+        opening = Opening() if is_first else opening
+        yield (opening.includes(frame) and not opening.is_blank) or is_first, frame
 
 
 def propagate_by_keyframes(

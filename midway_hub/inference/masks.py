@@ -2,7 +2,7 @@
 
 import logging
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import chain, islice
@@ -20,6 +20,7 @@ from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.trackers import ObjectTracker
 from midway_hub.inference.tracking import query_positions
+from midway_hub.media.bars import bars_of, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
 from midway_hub.media.edits import warn_if_blank
 from midway_hub.models.auxiliary import auxiliary_of
@@ -27,7 +28,7 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.segmentation.labels.prompts import ObjectMask, Planes, read_stored_ids
 from midway_hub.tracking.object_detection import is_scattered
-from midway_hub.tracking.object_prompts import Prompt, checked_mask, load_sam
+from midway_hub.tracking.object_prompts import Prompt, checked_mask, in_picture, is_in_picture, load_sam
 from midway_hub.tracking.propagation import Encoder, FeatureSource, network_features
 from midway_hub.tracking.propagation_protocols import (
     DEFAULT_PROTOCOL,
@@ -157,8 +158,10 @@ def predict_propagated(
             "teacher" if options.features is None else options.features,
             layer=-1 if options.layer is None else options.layer,
         )
+        keyframes = options.resolve_keyframes(net, clip)
+        clip = _picture(clip, options.all_prompts)
         protocol = options.resolve_protocol(net, clip)
-        options = replace(options, mask=mask, keyframes=options.resolve_keyframes(net, clip))
+        options = replace(options, mask=in_picture(Prompt(mask=mask), bars_of(clip)).mask, keyframes=keyframes)
         return propagate_mask(
             encode, clip, options, protocol, device=net.device, model=model_name(net), auxiliary=auxiliary_of(net)
         )
@@ -171,13 +174,30 @@ def predict_propagated(
         prompt.check_inside(clip.size)
     if any(prompt.mask is None for prompt in options.all_prompts):
         load_sam(net.device, options.offline)
-    name = model_name(net)
+
+    clip = _picture(clip, options.all_prompts)
+    schedule = {
+        number: {object_id: in_picture(prompt, bars_of(clip)) for object_id, prompt in prompts.items()}
+        for number, prompts in schedule.items()
+    }
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
     track = partial(_track_objects, net, clip, schedule, options, progress, batcher)
-    return (
-        SegmentationResult(labels=labels, model=name, _head=objects, _source=frame, _has_time_axis=False)
-        for frame, labels in batcher.run_on_clip(track, clip)
-    )
+    return _results(batcher.run_on_clip(track, clip), objects, model_name(net))
+
+
+def _picture(clip: Clip, prompts: Sequence[Prompt]) -> Clip:
+    """Return a clip without its bars, unless a prompt marks something on them."""
+    return without_bars(clip, lambda bars: all(is_in_picture(prompt, bars, clip.size) for prompt in prompts))
+
+
+def _results(
+    labelled: Iterable[tuple[Frame, np.ndarray]], objects: Objects, model: str
+) -> Iterator[SegmentationResult]:
+    for picture, labels in labelled:
+        frame, bars = uncropped(picture)
+        yield SegmentationResult(
+            labels=bars.pad(labels), model=model, _head=objects, _source=frame, _has_time_axis=False
+        )
 
 
 def _track_objects(
@@ -229,6 +249,8 @@ def _track_objects(
 class _ClipTracker(ObjectTracker):
     """An object tracker whose frames and prompts are known in advance."""
 
+    _has_checked_bars = True  # by `without_bars`
+
     def track(
         self, frames: Iterable[Frame], schedule: Schedule, batcher: Batcher
     ) -> Iterator[tuple[Frame, np.ndarray]]:
@@ -270,8 +292,4 @@ def propagate_mask(
             auxiliary=auxiliary,
         )
 
-    propagated = batcher.run_on_clip(partial(with_frames, compute=propagate), clip)
-    return (
-        SegmentationResult(labels=labels, model=model, _head=objects, _source=frame, _has_time_axis=False)
-        for frame, labels in propagated
-    )
+    return _results(batcher.run_on_clip(partial(with_frames, compute=propagate), clip), objects, model)

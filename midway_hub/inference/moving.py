@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -40,7 +40,9 @@ from midway_hub.inference.writers import (
     write_label_video,
 )
 from midway_hub.media.backups import Backup
+from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame
+from midway_hub.media.edits import first_full_frame
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.outputs import check_places, save_picture
 from midway_hub.models.auxiliary import auxiliary_of
@@ -49,6 +51,7 @@ from midway_hub.models.devices import choose_device
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import MOTION_SEGMENTER
 from midway_hub.tracking.explained_flow import shares_explained_by
+from midway_hub.tracking.mask_refiner import can_refine, refine_moving
 from midway_hub.tracking.moving_section import (
     FLOW_SIDE,
     MovingSection,
@@ -166,7 +169,7 @@ def fit_segmentation(
         NothingMovesError: The clip has one frame, or is short and all its frames are the same.
     """
     if isinstance(net, MidwayNetwork):
-        return SectionSegmentation(net, estimator, clip, options, progress)
+        return SectionSegmentation(net, estimator, without_bars(clip), options, progress)
     if options.keyframes not in (None, 1):
         raise ValueError(f"keyframes={options.keyframes} does not apply to a segmenter, which sees every frame")
     adapted = import_module("midway_hub.experimental.adapted_segmentation")
@@ -181,6 +184,11 @@ class _ReadSection(NamedTuple):
 
 def _section_length(frame_size: tuple[int, int], longest: int) -> int:
     return max(MIN_SECTION, min(longest, SECTION_PIXELS // math.prod(frame_size)))
+
+
+def _divide(start: int, end: int, length: int) -> Iterator[tuple[int, int]]:
+    """Divide a range of frames into equal parts of at most `length`, and yield their starts and ends."""
+    return pairwise(np.linspace(start, end, math.ceil((end - start) / length) + 1, dtype=int).tolist())
 
 
 class SectionSegmentation(MotionSegmentation):
@@ -198,19 +206,21 @@ class SectionSegmentation(MotionSegmentation):
         self._clip = clip
         self._size = clip.size
         self._net = net
+        self._method = options.method
         self._flow_options = FlowOptions(batch=options.batch)
         side = short_side(options.size, default=ENCODER_SIDE) or min(self._size)
         self._reduced_size = patch_aligned_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
         input_size = patch_aligned_size(self._size, side, net.config.patch_size)
+        batcher = Batcher(net.device, options.batch)
         self._new_section = partial(
             MovingSection,
             net=net,
             input_size=input_size,
             estimate_flows=self._flows,
             interval=keyframe_interval(net, options.keyframes, every=clip.every),
-            carry=partial(carry_between, Batcher(net.device, options.batch), auxiliary=auxiliary_of(net)),
+            carry=partial(carry_between, batcher, auxiliary=auxiliary_of(net)),
             progress=progress,
-            method=options.method,
+            refine=partial(refine_moving, net, batcher) if can_refine(net) else None,
         )
         self._explained: dict[int, dict[str, np.ndarray]] = {}
 
@@ -232,7 +242,8 @@ class SectionSegmentation(MotionSegmentation):
                     moving = F.interpolate(soft, flows.shape[2:], mode="bilinear")[0] > 0.5
                     sides = torch.cat([moving, ~moving]).float()
                     self._explained[frame.origin.frame] = shares_explained_by([(flows, sides)])
-                yield frame, (F.interpolate(soft, self._size, mode="bilinear")[0, 0] > 0.5).numpy()
+                whole, bars = uncropped(frame)
+                yield whole, bars.pad((F.interpolate(soft, self._size, mode="bilinear")[0, 0] > 0.5).numpy())
             if section.is_doubtful and not has_warned:
                 has_warned = True
                 warn_user(
@@ -249,15 +260,18 @@ class SectionSegmentation(MotionSegmentation):
         return [*by_frame], {name: np.concatenate([each[name] for each in shares]) for name in shares[0]}
 
     def _clip_sections(self, count: int) -> Iterator[_ReadSection]:
-        """Divide a clip into sections of one length. Its frames are read again for their masks."""
+        """Divide a clip into sections of one length, after any blank opening. Its frames are read again for masks."""
         check_length(count)
         length = _section_length(self._reduced_size, MAX_SECTION)
-        for start, end in pairwise(np.linspace(0, count, math.ceil(count / length) + 1, dtype=int).tolist()):
+        opening = self._clip.numbers.index(first_full_frame(self._clip))
+        opening = opening if count - opening > 1 else 0
+        for start, end in chain(_divide(0, opening, length), _divide(opening, count, length)):
             part = self._clip.part(slice(start, end))
             images = [*map(self._reduce, part)]
             if len(images) == count and all(torch.equal(images[0], image) for image in images):
                 raise NothingMovesError(f"nothing moves in the video: its {count} frames are the same")
-            yield _ReadSection(part, self._new_section(images), context=0)
+            method = None if end <= opening else self._method  # a fade has no fixed background
+            yield _ReadSection(part, self._new_section(images, method=method), context=0)
             del images
 
     def _stream_sections(self) -> Iterator[_ReadSection]:
@@ -268,7 +282,7 @@ class SectionSegmentation(MotionSegmentation):
         while frames := list(islice(stream, length)):
             recent.extend(map(self._reduce, frames))
             check_length(len(recent))
-            yield _ReadSection(frames, self._new_section([*recent]), context=len(recent) - len(frames))
+            yield _ReadSection(frames, self._new_section([*recent], method=self._method), len(recent) - len(frames))
             del frames
 
     def _reduce(self, frame: Frame) -> Tensor:

@@ -1,6 +1,7 @@
 """The results on the patch grid: features, and correspondence by perturbation."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -13,22 +14,30 @@ from PIL import Image, ImageDraw
 from midway_hub.analysis.pca import PcaBasis
 from midway_hub.inference.pictures import SAMPLES, Query, perturbation_picture
 from midway_hub.inference.results import Result, _save_npy
-from midway_hub.media.clip import Clip, as_pixels, size_of
+from midway_hub.media.clip import Clip, Frame, as_pixels, size_of
 from midway_hub.media.drawing import MARK, mark_box, mark_ring
-from midway_hub.media.edits import Opening
+from midway_hub.media.edits import Opening, without_blank
+from midway_hub.media.video import VideoError
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.processing.geometry import nearest_from_model, place
 
 
 class SharedColours:
-    """The PCA basis of some frames' features (D, h, w), which is fitted when it is first needed."""
+    """The PCA basis of some frames' features (D, h, w), which is fitted when it is first needed.
 
-    def __init__(self, samples: Sequence[np.ndarray]) -> None:
+    Given the `frames` of the samples too, it leaves out the blank ones, which would take up the first component.
+    """
+
+    def __init__(self, samples: Sequence[np.ndarray], frames: Sequence[Frame] = ()) -> None:
         self._samples = samples
+        self._frames = frames
 
     @cached_property
     def basis(self) -> PcaBasis:
-        return PcaBasis.fit(map(torch.tensor, self._samples))
+        positions: Sequence[int] = ()
+        with suppress(OSError, ValueError, VideoError):  # a result can be pickled after its video is gone
+            positions = without_blank(self._frames)
+        return PcaBasis.fit(map(torch.tensor, [self._samples[position] for position in positions] or self._samples))
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the other frames' features out of the pickle of one frame."""
@@ -69,8 +78,10 @@ class FeatureResult(Result):
 
     @cached_property
     def _shared_colours(self) -> SharedColours:
-        frames = self.features if self._has_time_axis else [np.asarray(self.features)]
-        return self._inherited_colours or SharedColours([frames[index] for index in evenly_spaced(len(self), SAMPLES)])
+        if self._inherited_colours or not self._has_time_axis:
+            return self._inherited_colours or SharedColours([np.asarray(self.features)])
+        positions = evenly_spaced(len(self), SAMPLES)
+        return SharedColours([self.features[each] for each in positions], [*map(self._frame, positions)])
 
     def _save_arrays(self, out: Path, suffix: str, look: bool) -> None:
         if suffix:

@@ -21,6 +21,7 @@ from midway_hub.inference.streaming import FramePairs
 from midway_hub.inference.writers import joined_notes
 from midway_hub.media import drawing
 from midway_hub.media.clip import Reading, VideoClip, as_pixels
+from midway_hub.media.edits import without_blank
 from midway_hub.media.outputs import check_places, checked_picture, save_picture
 from midway_hub.media.video import as_uint8, open_images, open_video
 from midway_hub.media.video.depth import evenly_spaced
@@ -374,9 +375,11 @@ def write_video_features(
     shown = FeatureLook(net, **look)
     with VideoClip.open(video, Reading(every, reader=reader, stretch=stretch)) as clip:
         total, sampled = len(clip.numbers), []
-        for position in evenly_spaced(total, SAMPLES):
-            sampled.append(shown.read(clip.frame(position).pixels))
-            progress("colours", len(sampled), min(SAMPLES, total))
+        samples = [clip.frame(position) for position in evenly_spaced(total, SAMPLES)]
+        positions = without_blank(samples)
+        for position in positions:
+            sampled.append(shown.read(samples[position].pixels))
+            progress("colours", len(sampled), len(positions))
         facts = shown.settle(sampled)
         decimals = max(2, math.ceil(math.log10(clip.fps)))  # enough to tell frames apart
 

@@ -15,6 +15,7 @@ from midway_hub.inference.labels import Labelling, SegmentOptions
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.writers import Facts, write_label_image, write_label_video
+from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.sources import Source
 from midway_hub.models.heads.class_sets import OTHER, ClassSet, ListedClasses
@@ -25,6 +26,7 @@ from midway_hub.visualization.labels import Classes, LabelStyle
 def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
     """Yield the segmentation of every frame; the errors are those of `segment_frames`."""
     options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
+    clip = without_bars(clip)
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
     segmenter = Segmenter(net, options, batcher)
     labellings = batcher.map_clip(segmenter, segmenter.checked(clip))
@@ -49,9 +51,15 @@ def _results(
 ) -> Iterator[SegmentationResult]:
     other = class_set.names.index(OTHER) if isinstance(class_set, ListedClasses) else None
     classes = Classes(class_set.names, class_set.palette, other=other, is_semantic=True)
-    for frame, (labels, confidence) in labellings:
+    for picture, (labels, confidence) in labellings:
+        frame, bars = uncropped(picture)
         yield SegmentationResult(
-            labels=labels, confidence=confidence, model=name, _head=classes, _source=frame, _has_time_axis=False
+            labels=bars.pad(labels, "edge"),  # no class stands for a bar
+            confidence=None if confidence is None else bars.pad(confidence),
+            model=name,
+            _head=classes,
+            _source=frame,
+            _has_time_axis=False,
         )
 
 

@@ -11,14 +11,16 @@ from midway_hub.inference.inputs import read_frame
 from midway_hub.inference.loading import Device, Dtype, Model, get_model, model_for, prepared_for
 from midway_hub.inference.results import SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, check_size, short_side
+from midway_hub.media.bars import warn_if_bars
 from midway_hub.media.clip import size_of
 from midway_hub.media.transitions import TransitionFinder
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
+from midway_hub.tracking.mask_refiner import can_refine
 from midway_hub.tracking.object_flow import ObjectFlow
 from midway_hub.tracking.object_prompts import Prompt, PromptSegmenter, load_sam
-from midway_hub.tracking.object_scene import Scene
+from midway_hub.tracking.object_scene import REFINER_SIDE, Scene
 from midway_hub.tracking.object_track import ObjectTrack, resolve_overlaps, without_others
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.points import BasePointTracker, make_backend
@@ -37,6 +39,8 @@ class PointTracker(BasePointTracker):
         >>> for frame in camera:
         ...     print(tracker.step(frame).tracks)
     """
+
+    _has_checked_bars = False
 
     def __init__(
         self,
@@ -72,6 +76,9 @@ class PointTracker(BasePointTracker):
         size = size_of(loaded.pixels)
         check_size(self._number, size, self._frame_size or size)
         self._set_frame_size(size)
+        if self.ids and not self._has_checked_bars:
+            self._has_checked_bars = True
+            warn_if_bars(loaded.pixels)
         tracked = self.advance(loaded.pixels)
         self._number += 1
         return TrackResult(
@@ -102,6 +109,8 @@ class ObjectTracker:
         ...     print(tracker.step(frame).mask(dog).sum())
     """
 
+    _has_checked_bars = False
+
     def __init__(
         self,
         model: Model = None,
@@ -116,6 +125,7 @@ class ObjectTracker:
         self._net, self._model = model_for("propagate", model, device=device, dtype=dtype, offline=offline)
         self._flow = ObjectFlow(get_model(auxiliary_of(self._net).flow_model, self._net.device)[0])
         self._transitions = TransitionFinder()
+        self._can_refine = can_refine(self._net)
         self._size = size
         self._offline = offline
         self._bgr = bgr
@@ -127,7 +137,7 @@ class ObjectTracker:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Complete the pickle of an earlier release."""
-        self.__dict__.update({"_transitions": TransitionFinder(), **state})
+        self.__dict__.update({"_transitions": TransitionFinder(), "_can_refine": False, **state})
 
     @property
     def ids(self) -> list[int]:
@@ -189,7 +199,12 @@ class ObjectTracker:
         loaded = read_frame(frame, self._number, bgr=self._bgr)
         size = size_of(loaded.pixels)
         check_size(self._number, size, self._frame_size or size)
-        side = None if self._size is None else short_side(self._size) or min(size)
+        if self.ids and not self._has_checked_bars:
+            self._has_checked_bars = True
+            warn_if_bars(loaded.pixels)
+        side = REFINER_SIDE if self._can_refine else None
+        if self._size is not None:
+            side = short_side(self._size) or min(size)
         with torch.autocast(self._net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
             labels = self._label(Scene(as_image(loaded.pixels), self._net, self._flow, side))
         self._frame_size = size
@@ -210,6 +225,10 @@ class ObjectTracker:
             for track in self._tracks.values():
                 track.cut(scene, previous)
         claims = {key: track.detect(scene) for key, track in self._tracks.items() if key not in prompted}
+        for key, claim in claims.items():
+            rivals = [each for other, each in claims.items() if other != key and each is not None]
+            if claim is not None and self._tracks[key].is_behind(rivals):
+                claims[key] = None
 
         # A pixel belongs to one object. Prompts come first, and small ones before those that may contain them.
         labels = resolve_overlaps({key: each for key, each in claims.items() if each is not None}, scene.size)
@@ -225,12 +244,14 @@ class ObjectTracker:
                 )
 
         for object_id, claim in claims.items():
-            self._tracks[object_id].update(scene, claim and without_others(claim, labels, object_id))
+            self._tracks[object_id].update(scene, None if claim is None else without_others(claim, labels, object_id))
         for object_id, prompt in self._pending.items():
             mask = labels == object_id if object_id in labels else prompted[object_id]
             unknown = None if prompt.mask is None else prompt.mask.labels == IGNORE
             track = self._tracks.setdefault(object_id, ObjectTrack())
             track.prompt(scene, mask, unknown, is_one_thing=prompt.mask is None)
+            if self._can_refine:
+                track.try_refiner(scene, others=(labels != 0) & ~mask)
         self._pending.clear()
         return labels
 

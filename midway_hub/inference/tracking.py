@@ -1,8 +1,9 @@
 """Point tracks of a clip."""
 
 import logging
-from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass, field
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from numbers import Integral
 from typing import Any
 
@@ -14,13 +15,14 @@ from midway_hub.inference.loading import model_name
 from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.inference.results import TrackResult
 from midway_hub.inference.sizes import Size, short_side
+from midway_hub.media.bars import Bars, bars_of, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.flow_tracking import flow_network
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import checked_query_frames, track_points
-from midway_hub.tracking.tracks import TrackedFrame
+from midway_hub.tracking.tracks import TrackedFrame, checked_inside
 
 logger = logging.getLogger("midway_hub")
 
@@ -71,13 +73,17 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
     tracker = options.tracker.for_network(net)
     side = short_side(options.size)
     positions = query_positions(query_frames, clip)
+    clip = without_bars(clip, lambda bars: bool(bars.contains(points, (height, width)).any()))
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net, options.encoder])
 
     def track(frames: Iterable[Any]) -> Iterator[TrackedFrame]:
-        queries: dict[str, Any] = {"query_frames": positions, "backward": options.backward, "batcher": batcher}
         if options.backward and clip.count is not None:  # read in either direction, instead of keeping the frames
             frames = FrameSequence(clip, forward=frames)
-        return track_points(net, frames, points, size=side, encoder=options.encoder, **queries, **asdict(tracker))
+        shared = {"size": side, "encoder": options.encoder, "backward": options.backward, "batcher": batcher}
+        follow = partial(track_points, net, frames, **shared, **asdict(tracker))
+        if not any(bars := bars_of(clip)):
+            return follow(points, query_frames=positions)
+        return _between_bars(follow, points, np.array(positions), bars, (height, width), backward=options.backward)
 
     steps: Iterator[tuple[Frame, TrackedFrame]] = batcher.run_on_clip(lambda frames: with_frames(frames, track), clip)
     if tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
@@ -102,11 +108,36 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
             confidence=step.confidence,
             model=name,
             _about=about,
-            _source=frame,
+            _source=uncropped(frame)[0],
             _has_time_axis=False,
         )
         for frame, step in _warning_of_blank(steps, set(query_frames.tolist()))
     )
+
+
+def _between_bars(
+    follow: Callable[..., Iterator[TrackedFrame]],
+    points: np.ndarray,
+    query_frames: np.ndarray,
+    bars: Bars,
+    size: tuple[int, int],
+    *,
+    backward: bool,
+) -> Iterator[TrackedFrame]:
+    """Follow the points that lie in the picture, in its own coordinates. Those on a bar stay where they are."""
+    checked_inside(points, size)
+    inside = bars.contains(points, size)
+
+    def with_bars(step: TrackedFrame) -> TrackedFrame:
+        positions = points.astype(np.float32)
+        lost = (step.number < query_frames) & (not backward)
+        confidence = (~lost).astype(np.float32)
+        positions[inside] = step.positions + bars.corner
+        confidence[inside] = step.confidence
+        lost[inside] = step.lost
+        return replace(step, positions=positions, confidence=confidence, lost=lost)
+
+    return map(with_bars, follow(points[inside] - bars.corner, query_frames=query_frames[inside]))
 
 
 def _default_frame(clip: Clip, options: TrackingOptions) -> int:

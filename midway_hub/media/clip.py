@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias, TypeVar
 
 import numpy as np
 
@@ -93,6 +93,13 @@ class FrameOrigin:
     time: float
 
 
+class Crop(NamedTuple):
+    """What a frame was cut from."""
+
+    frame: Frame
+    bars: tuple[int, int, int, int]  # pixels that were removed at its top, bottom, left and right
+
+
 @dataclass(frozen=True)
 class Frame:
     """One frame of a clip.
@@ -102,12 +109,14 @@ class Frame:
         content: Its pixels, or a function that reads them.
         stem: The name of its image file without the extension, if that is unique in the clip.
         files: The files of the whole clip, which no output may replace.
+        crop: Set if it is only the picture between the bars of a frame.
     """
 
     origin: FrameOrigin
     content: Pixels | Callable[[], Pixels]
     stem: str | None = None
     files: Sequence[Path] = ()
+    crop: Crop | None = None
 
     @property
     def pixels(self) -> Pixels:

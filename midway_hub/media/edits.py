@@ -1,14 +1,13 @@
-"""What editing leaves in published video: blank frames, an opening that fades in from them, and black bars."""
+"""What editing leaves in published video: blank, repeated and faded frames. See also `bars` and `transitions`."""
 
 import logging
-from contextlib import suppress
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from midway_hub.media.clip import Clip, Frame, Pixels, size_of
-from midway_hub.media.video import FrameReader, VideoError
-from midway_hub.media.video.depth import as_float, evenly_spaced
+from midway_hub.media.video.depth import as_float
 
 BLOCK = 8  # pixels along the side of the blocks that are averaged, which removes noise
 BLANK_BLOCK_RANGE = 5 / 255  # between the brightest and the darkest block of a blank frame, at most
@@ -16,11 +15,11 @@ BLANK_PIXEL_RANGE = 48 / 255  # the same for its pixels, so that a small light i
 MAX_OPENING = 10.0  # seconds that are searched for the end of a blank opening
 FADE_START = 1.1  # factor by which the contrast grows from the first frame of a fade to the second, at least
 FADE_STEP = 1.01  # the same between its later frames
-BAR_LEVEL = 24 / 255  # that no pixel of a black bar exceeds; compression and video's own black level stay below it
-BAR_SAMPLES = (108, 192)  # rows and columns in which bars are sought
-BAR_FRAMES = 8  # spread over a video, which must all have its bars
-MIN_BAR = 0.03  # thickness of a bar, as a share of the frame's side
-MAX_BAR_DIFFERENCE = 0.02  # between the thicknesses of opposite bars
+MAX_FADED = 0.15  # brightness of a frame that has faded out, relative to that of an earlier one
+MIN_CHANGE = 8  # grey levels by which a pixel has to change to count as moving; more than noise does
+MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: 0.4 of a patch, in a grid of 14×14
+BLACK_LEVEL = 24 / 255  # that no black pixel exceeds; compression and video's own black level stay below it
+BOX_SAMPLES = (108, 192)  # rows and columns at which `lit_box` looks
 
 logger = logging.getLogger("midway_hub")
 
@@ -43,6 +42,17 @@ def is_blank(frame: Frame) -> bool:
         return False
     pixels = frame.array
     return bool((as_float(pixels.max(axis=(0, 1))) - as_float(pixels.min(axis=(0, 1)))).max() < BLANK_PIXEL_RANGE)
+
+
+def shows_motion(first: np.ndarray, second: np.ndarray, min_change: int = MIN_CHANGE) -> bool:
+    """Return whether two frames (H, W, 3) uint8 differ by more than noise, so that the second is no repeat."""
+    changed = np.abs(first.astype(np.int16) - second) >= min_change
+    return bool((changed[..., 0] | changed[..., 1] | changed[..., 2]).mean() >= MIN_MOVING_SHARE)
+
+
+def has_faded(earlier: np.ndarray, frame: np.ndarray) -> bool:
+    """Return whether a frame has faded to black since an earlier one of the same shape."""
+    return bool(frame.sum() < MAX_FADED * earlier.sum())
 
 
 def warn_if_blank(frame: Frame) -> None:
@@ -109,22 +119,9 @@ def first_full_frame(clip: Clip) -> int:
     return number
 
 
-def find_picture(video: FrameReader) -> Box:
-    """Return where a video's picture lies between bars. These come in equal pairs, unlike the edges of a dark scene."""
-    lit = None
-    for number in evenly_spaced(len(video), BAR_FRAMES):
-        with suppress(VideoError):
-            lit = lit_box(video.get_frames([number])[0], including=lit)
-        if lit == WHOLE_FRAME:
-            break
-    if lit is None:
-        return WHOLE_FRAME
-
-    def between_bars(start: float, end: float) -> tuple[float, float]:
-        has_bars = start >= MIN_BAR and abs(start - (1 - end)) <= MAX_BAR_DIFFERENCE
-        return (start, end) if has_bars else (0.0, 1.0)
-
-    return Box(*between_bars(lit.top, lit.bottom), *between_bars(lit.left, lit.right))
+def without_blank(frames: Sequence[Frame]) -> Sequence[int]:
+    """Return the positions of the frames that are not blank; of all, if all are."""
+    return [position for position, frame in enumerate(frames) if not is_blank(frame)] or range(len(frames))
 
 
 def lit_box(pixels: Pixels, including: Box | None = None) -> Box | None:
@@ -134,12 +131,12 @@ def lit_box(pixels: Pixels, including: Box | None = None) -> Box | None:
     """
     if including == WHOLE_FRAME:
         return including
-    is_lit = sample_pixels(pixels, BAR_SAMPLES).max(axis=2) > BAR_LEVEL
+    is_lit = sample_pixels(pixels, BOX_SAMPLES).max(axis=2) > BLACK_LEVEL
     if not is_lit.any():
         return including
 
     rows, columns = (np.flatnonzero(is_lit.any(axis=axis)).tolist() for axis in (1, 0))
-    height, width = BAR_SAMPLES
+    height, width = BOX_SAMPLES
     box = Box(rows[0] / height, (rows[-1] + 1) / height, columns[0] / width, (columns[-1] + 1) / width)
     if including is None:
         return box

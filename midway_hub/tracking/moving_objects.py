@@ -206,10 +206,14 @@ class MovingObjectModel:
         by_patch = torch.tensordot(self.feature_weights.T, frame.features, dims=1)
         return F.pixel_shuffle(by_patch, TARGET_CELLS)[0].clamp(0, self.ceiling)
 
+    def rough_mask(self, frame: Appearance) -> Tensor:
+        """Return a map (1, 1, 4h, 4w) that is above one half on the moving objects."""
+        return (self.scores(frame) / (2 * self.threshold)).clamp(max=1)[None, None]
+
     def soft_mask(self, frame: Appearance) -> Tensor:
-        """Return a map (1, 1, 8h, 8w) that is above one half on the moving objects."""
-        mask = (self.scores(frame) / (2 * self.threshold)).clamp(max=1)[None, None]
-        return smooth_along_edges(F.interpolate(mask, scale_factor=2, mode="bilinear"), frame.pixels, DILATIONS)
+        """Return the rough mask, smoothed along the edges of the image: (1, 1, 8h, 8w)."""
+        mask = F.interpolate(self.rough_mask(frame), scale_factor=2, mode="bilinear")
+        return smooth_along_edges(mask, frame.pixels, DILATIONS)
 
 
 def otsu_threshold(values: np.ndarray) -> float:

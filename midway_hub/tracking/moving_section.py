@@ -49,6 +49,7 @@ class MovingSection:
         carry: Maps spans to the masks between their first and their last frame; to None where it fails.
         progress: Called for the steps `flow` and `learning`.
         method: As for `midway_hub.segment_motion`.
+        refine: Maps keyframes and their soft masks to better ones. None: the masks are smoothed along edges.
 
     Attributes:
         distinct: The positions of the frames that do not repeat the one before.
@@ -66,7 +67,9 @@ class MovingSection:
         carry: Callable[[Iterable[Span]], Iterator[list[Tensor] | None]],
         progress: Progress,
         method: str | None = None,
+        refine: Callable[[Sequence[Tensor], Sequence[Tensor]], list[Tensor]] | None = None,
     ) -> None:
+        self._refine = refine
         self._method = method
         self._frames = frames
         self._net = net
@@ -157,12 +160,18 @@ class MovingSection:
     ) -> Iterator[Tensor]:
         """Yield a model's masks. The frames that it was fitted to are keyframes, and include the first and the last."""
 
-        def mask_at(index: int) -> tuple[int, Tensor]:
-            return index, model.soft_mask(appearances.get(positions[index]) or self._encode(positions[index]))
+        def soft_mask(position: int) -> Tensor:
+            appearance = appearances.get(position) or self._encode(position)
+            return model.soft_mask(appearance) if self._refine is None else model.rough_mask(appearance)
+
+        def masks_at(indices: Iterable[int]) -> list[Tensor]:
+            chosen = [positions[index] for index in indices]
+            masks = [*parallel_map(soft_mask, chosen)]
+            return masks if self._refine is None else self._refine([self._frames[each] for each in chosen], masks)
 
         fitted = [*map(positions.index, appearances), len(positions)]
         indices = [index for start, end in pairwise(fitted) for index in range(start, end, self._interval)]
-        keyframes = list(parallel_map(mask_at, indices))
+        keyframes = list(zip(indices, masks_at(indices), strict=True))
         carried = self._carry(
             ([self._flow_frame(each) for each in positions[start : end + 1]], first, last)
             for (start, first), (end, last) in pairwise(keyframes)
@@ -172,7 +181,7 @@ class MovingSection:
         yield keyframes[0][1]
         for (start, _), (end, last) in pairwise(keyframes):
             if end - start > 1:
-                yield from next(carried) or (mask for _, mask in parallel_map(mask_at, range(start + 1, end)))
+                yield from next(carried) or masks_at(range(start + 1, end))
             yield last
 
     def _fit(self, cues: dict[int, MotionCues]) -> tuple[MovingObjectModel, dict[int, Appearance]]:

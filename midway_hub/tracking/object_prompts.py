@@ -1,6 +1,6 @@
 """Prompts, which say what to follow: a mask, or a box and clicks, which SAM 2.1 turns into a mask."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import Any
 
@@ -12,6 +12,7 @@ from torch import Tensor
 
 from midway_hub.hub.connection import WeightsError
 from midway_hub.hub.repository import Repository
+from midway_hub.media.bars import Bars
 from midway_hub.media.clip import check_integer
 from midway_hub.media.files import shown
 from midway_hub.models.global_state import quiet_loading
@@ -20,7 +21,7 @@ from midway_hub.registry import SAM, SAM_REVISION
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS, ObjectMask, Planes, read_objects
 from midway_hub.tracking.object_detection import nearby_parts
 from midway_hub.tracking.points import checked_points
-from midway_hub.tracking.regions import Window, box_extent
+from midway_hub.tracking.regions import Window, box_centre, box_extent
 from midway_hub.tracking.tracks import checked_inside, warn_of_fractions
 
 SAM_SIDE = 1024  # pixels of its square input
@@ -85,6 +86,25 @@ class Prompt:
         for clicks in (self.points, self.exclude):
             if clicks is not None:
                 checked_inside(clicks, size)
+
+
+def is_in_picture(prompt: Prompt, bars: Bars, size: tuple[int, int]) -> bool:
+    """Return whether a prompt marks nothing on the bars of a frame of a height and width. A box may reach into them."""
+    if prompt.mask is not None:
+        foreground = prompt.mask.foreground
+        return foreground.shape == size and foreground[bars.slices(size)].sum() == foreground.sum()
+    marked = [each for each in (prompt.points, prompt.exclude) if each is not None]
+    marked += [] if prompt.box is None else [box_centre(prompt.box)[None]]
+    return bool(bars.contains(np.concatenate(marked), size).all())
+
+
+def in_picture(prompt: Prompt, bars: Bars) -> Prompt:
+    """Return a prompt in the coordinates of the picture between bars."""
+    if prompt.mask is not None:
+        return replace(prompt, mask=replace(prompt.mask, labels=bars.crop(prompt.mask.labels)))
+    offsets = {"box": np.tile(bars.corner, 2), "points": bars.corner, "exclude": bars.corner}
+    given = {name: getattr(prompt, name) for name in offsets if getattr(prompt, name) is not None}
+    return replace(prompt, **{name: values - offsets[name] for name, values in given.items()})
 
 
 def checked_mask(mask: Any, *, binary: bool = False, planes: Planes | None = None) -> ObjectMask:

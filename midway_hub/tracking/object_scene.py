@@ -12,6 +12,7 @@ from midway_hub.tracking.object_flow import FLOW_CELL, FLOW_CELLS, FRAME_CELLS, 
 from midway_hub.tracking.regions import Region, Window
 
 DEFAULT_ROWS = 13  # patches along the side of a small, square window
+REFINER_SIDE = 314  # the `side` for 14 rows of DINOv2's patches; the mask refiner can use the further detail
 MIN_ROWS = 6
 MAX_ROWS = 26
 FRAME_ROWS = 1.6  # patches along a frame's short side, relative to those
@@ -31,6 +32,7 @@ class Scene:
     """
 
     def __init__(self, frame: Tensor, encoder: MidwayNetwork, flow: ObjectFlow, side: int | None) -> None:
+        self.device = encoder.device
         self.frame = frame
         self.size = (frame.shape[1], frame.shape[2])
         self.whole = Window(0, 0, frame.shape[2], frame.shape[1])

@@ -1,10 +1,13 @@
 """One object from frame to frame: optical flow says where it went, and its appearance gives the outline.
 
-The encoder sees a window around the object, so small objects get as many patches as large ones.
+The encoder sees a window around the object, so small objects get as many patches as large ones. The mask refiner then
+completes the mask. The tracker takes over only its safe additions, and learns nothing where the two still differ. So a
+leg that it has missed does not become background, and neither do the refiner's mistakes add up from frame to frame.
 """
 
 import math
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -13,7 +16,8 @@ import torch.nn.functional as F
 from scipy import ndimage
 from torch import Tensor
 
-from midway_hub.tracking.object_appearance import CELLS, AppearanceModel, Sample, Template
+from midway_hub.tracking.mask_refiner import is_whole, refine_tracked
+from midway_hub.tracking.object_appearance import CELLS, AppearanceModel, Sample, Template, View
 from midway_hub.tracking.object_detection import Detection, Shape, is_scattered
 from midway_hub.tracking.object_scene import LARGE_WINDOW, WHOLE_FRAME, Scene
 from midway_hub.tracking.regions import Region, Window, box_centre, box_extent, box_of
@@ -34,6 +38,8 @@ COLOUR_ADAPTATION = 0.04  # per frame, of those colours
 MIN_AREA = 0.08
 MIN_SCORE = 0.25
 MIN_PART_SCORE = 0.4  # of less than half of the object, or after it was hidden
+MAX_COVERED = 0.6  # share of its mask that other objects may claim as well
+MIN_COVERED_LIKENESS = 0.75  # with which it is visible even so
 
 # Searching
 SEARCH_ZOOMS = (2.5, 2.5, 6.0, math.inf)  # windows in which a hidden object is sought in turn, relative to its own
@@ -59,6 +65,8 @@ class ObjectTrack:
     """The state of one object. `prompt` starts it; every later frame needs `detect`, then `update`."""
 
     _own_shot: Tensor | None = None  # while another shot is shown, the last frame of the object's own
+    _is_refined = False  # whether the mask refiner completes its masks
+    _refined: Region | None = None  # the result of that for its last mask
 
     def __init__(self) -> None:
         self._prompts: deque[Sample] = deque(maxlen=MAX_PROMPT_SAMPLES)
@@ -85,6 +93,7 @@ class ObjectTrack:
         self._rival_likeness = 0.0  # the highest of any look-alike
         self._num_samples = self._frames_hidden = 0
         self._own_shot = None
+        self._refined = None
         self._is_scattered = not is_one_thing and is_scattered(mask)
 
         self._forget_tracked_frames()  # those before a correction may show another object
@@ -98,6 +107,14 @@ class ObjectTrack:
         self._prompts.append(Sample.of(view, self._mask.maps, is_prompt=True, unknown=ignored))
         self._histograms = self._prompts[-1].histograms
         self._prompts.extend(self._surroundings(scene))
+
+    def try_refiner(self, scene: Scene, others: np.ndarray) -> None:
+        """After `prompt`, use the mask refiner if it agrees with the mask; `others` (H, W) are the other objects."""
+        self._is_refined = False
+        if not self._is_scattered:
+            view = scene.view(self._mask.window)
+            covered = view.window.crop(torch.from_numpy(others)[None].float(), view.size)
+            self._is_refined = is_whole(view, self._mask.maps, covered, scene.device)
 
     def cut(self, scene: Scene, previous: Tensor) -> None:
         """Note that `scene` begins another shot than the previous frame, before `detect`."""
@@ -121,11 +138,15 @@ class ObjectTrack:
         self._detection = None
 
     def detect(self, scene: Scene) -> Region | None:
-        """Return the object's mask in the next frame, and how strongly it claims each cell; None if it is hidden."""
-        carried = self._carry(scene)
+        """Return the object's claim to the next frame; None if it is hidden.
+
+        Its maps are the mask, how strongly the object claims each cell, and the mask that the tracker goes on from.
+        """
+        carried = self._carry(scene, self._mask)
         if carried is not None and self._detection is not None and self._flow_suffices(carried):
             self._detection = None
-            return _claim(carried.window, carried.maps[:, :1], carried.maps[:, :1], carried)
+            refined = (self._refined and self._carry(scene, self._refined)) or carried
+            return _claim(carried.window, refined.maps[:, :1], carried.maps[:, :1], carried.maps[:, :1], carried)
 
         model = AppearanceModel(self._prompts, [*self._earlier, *self._recent, *self._look_alikes])
         detection: Detection | None
@@ -138,14 +159,32 @@ class ObjectTrack:
         self._detection = detection
         if detection is None:
             return None
-        return _claim(detection.view.window, detection.mask, detection.response.mask, carried)
+        mask = detection.mask
+        if self._is_refined:
+            mask = refine_tracked(detection.view, mask, scene.device)
+            self._detection = detection = replace(detection, mask=self._with_safe_additions(detection, mask))
+        return _claim(detection.view.window, mask, detection.response.mask, detection.mask, carried)
 
-    def update(self, scene: Scene, mask: Region | None) -> None:
-        """Learn from the mask of `detect`, less the pixels that went to other objects."""
-        box = None if mask is None else mask.box
-        if mask is None or box is None:
+    def is_behind(self, claims: Sequence[Region]) -> bool:
+        """After `detect`, return whether it has only found a piece of another object, which hides it.
+
+        That is known only of a whole object, since a part such as a face may always lie within another mask.
+        """
+        detection = self._detection
+        if detection is None or not self._is_refined or not claims:
+            return False
+        view = detection.view
+        others = torch.cat([claim.resampled(view.window, view.size)[:, :1] for claim in claims]).amax(0, keepdim=True)
+        is_unlike = self._likeness(detection) < MIN_COVERED_LIKENESS * self._usual_likeness
+        return is_unlike and detection.mean(others) > MAX_COVERED
+
+    def update(self, scene: Scene, masks: tuple[Region, Region] | None) -> None:
+        """Learn from the masks of `detect`, as `without_others` returns them."""
+        box = None if masks is None else masks[1].box
+        if masks is None or box is None:
             self._frames_hidden += 1
             return
+        refined, mask = masks
 
         # The window shrinks slowly, since the rest of the object may be behind an occluder
         usual = self._shape
@@ -154,6 +193,7 @@ class ObjectTrack:
         self._velocity = (self._velocity + box_centre(box) - usual.centre) / 2 * (not self._frames_hidden)
         self._frame = scene.frame
         self._mask = mask
+        self._refined = refined if self._is_refined else None
         self._frames_hidden = 0
         self._own_shot = None
         self._rejected.clear()
@@ -169,7 +209,8 @@ class ObjectTrack:
         if self._num_samples % MEMORY_INTERVAL == 0:
             self._templates.append(Template.of(detection.view, mask.maps))
             self._earlier = [*self._recent, *self._earlier[:1], *self._surroundings(scene)]
-        self._recent = [Sample.of(detection.view, mask.maps)]
+        agreed = mask.maps.minimum(refined.maps)
+        self._recent = [Sample.of(detection.view, agreed, unknown=mask.maps.maximum(refined.maps) - agreed)]
         self._histograms = self._histograms.lerp(self._recent[0].histograms, COLOUR_ADAPTATION)
         self._look_alikes.extend(detection.look_alikes)
 
@@ -192,14 +233,14 @@ class ObjectTrack:
 
     # Following
 
-    def _carry(self, scene: Scene) -> Region | None:
+    def _carry(self, scene: Scene, mask: Region) -> Region | None:
         """Do as `Scene.carry` from the previous frame, if the object was visible in it."""
         if self._frames_hidden:
             return None
         if self._is_scattered:
-            return scene.carry(self._mask, self._frame, scene.whole, scene.whole)
+            return scene.carry(mask, self._frame, scene.whole, scene.whole)
         target = self._window(scene, self._shape.centre + self._velocity, margins=WIDE_MARGINS)
-        return scene.carry(self._mask, self._frame, self._window(scene, margins=WIDE_MARGINS), target)
+        return scene.carry(mask, self._frame, self._window(scene, margins=WIDE_MARGINS), target)
 
     def _flow_suffices(self, carried: Region) -> bool:
         mask, trust = carried.maps[0]
@@ -231,14 +272,24 @@ class ObjectTrack:
             return detection
 
         # A mask that grows quickly may be spreading to a neighbour, whose colours have long been background
-        counts = self._histograms + 1
-        foreign = (1 - 2 * counts[0] / counts.sum(0)).clamp(min=0)[view.colour_bins].view(response.mask.shape)
-        response = replace(response, mask=response.mask - FOREIGN_WEIGHT * foreign)
+        response = replace(response, mask=response.mask - FOREIGN_WEIGHT * self._foreign(view))
         strict = Detection.of(view, response, carried).one_object(expected, templates, carried)
 
         # If the object only comes closer, that removes its own colours
         colours = torch.stack([template.colours for template in templates]).mean(0)
         return max(detection, strict, key=lambda each: float(colours @ Template.of(view, each.mask).colours))
+
+    def _foreign(self, view: View) -> Tensor:
+        """Return how much more the colour of each cell belongs to the background than to the object, from 0 to 1."""
+        counts = self._histograms + 1
+        return (1 - 2 * counts[0] / counts.sum(0)).clamp(min=0)[view.colour_bins].view(1, 1, *view.size)
+
+    def _with_safe_additions(self, detection: Detection, refined: Tensor) -> Tensor:
+        """Add a refined mask to the tracker's own, except what may be a neighbour: sudden growth, foreign colours."""
+        if Region(detection.view.window, refined).area > MAX_GROWTH * self._shape.area:
+            return detection.mask
+        is_familiar = 1 - F.avg_pool2d(self._foreign(detection.view), 5, stride=1, padding=2)
+        return detection.mask.maximum(refined.minimum(is_familiar))
 
     # Searching
 
@@ -296,11 +347,11 @@ class ObjectTrack:
         return None
 
 
-def _claim(window: Window, mask: Tensor, strength: Tensor, carried: Region | None) -> Region:
-    """Return a mask and the strength of its claim. Between objects that look alike, the flow decides."""
+def _claim(window: Window, mask: Tensor, strength: Tensor, own: Tensor, carried: Region | None) -> Region:
+    """Return the result of `ObjectTrack.detect`. Between objects that look alike, the flow decides."""
     if carried is not None:
         strength = strength + carried.resampled(window, (mask.shape[2], mask.shape[3])).prod(1, keepdim=True)
-    return Region(window, torch.cat([mask, strength], 1))
+    return Region(window, torch.cat([mask, strength, own], 1))
 
 
 def resolve_overlaps(claims: dict[int, Region], size: tuple[int, int]) -> np.ndarray:
@@ -309,16 +360,17 @@ def resolve_overlaps(claims: dict[int, Region], size: tuple[int, int]) -> np.nda
     strongest = np.full(size, -np.inf, np.float32)
     for object_id, claim in claims.items():
         window = claim.window
-        mask, strength = F.interpolate(claim.maps, window.size, mode="bilinear")[0].numpy()
+        mask, strength = F.interpolate(claim.maps[:, :2], window.size, mode="bilinear")[0].numpy()
         wins = (mask > 0.5) & (mask + strength > strongest[window.slices])
         labels[window.slices][wins] = object_id
         strongest[window.slices][wins] = (mask + strength)[wins]
     return labels
 
 
-def without_others(claim: Region, labels: np.ndarray, object_id: int) -> Region:
-    """Return the mask of a claim, less the pixels that other objects have in a label map."""
+def without_others(claim: Region, labels: np.ndarray, object_id: int) -> tuple[Region, Region]:
+    """Return both masks of a claim, less the pixels that other objects have in a label map."""
     cropped = labels[claim.window.slices]
     others = torch.from_numpy((cropped != 0) & (cropped != object_id))[None, None].float()
     free = 1 - F.interpolate(others, claim.maps.shape[2:], mode="bilinear")
-    return Region(claim.window, claim.maps[:, :1].minimum(free))
+    mask, _, own = claim.maps.minimum(free).split(1, 1)
+    return Region(claim.window, mask), Region(claim.window, own)

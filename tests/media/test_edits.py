@@ -1,12 +1,13 @@
-"""Blank frames, openings and bars, and what the tasks make of them."""
+"""Blank frames and openings, and what the tasks make of them."""
 
 import numpy as np
 import pytest
+from editing import black, fade_in, walking_man
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
 from midway_hub.inference.inputs import open_clip
-from midway_hub.media.edits import WHOLE_FRAME, find_picture, first_full_frame, is_blank
+from midway_hub.media.edits import first_full_frame, is_blank
 from midway_hub.media.video.writer import write_video
 
 FLOW = "midway_pico_flow_v3"
@@ -14,17 +15,7 @@ FLOW = "midway_pico_flow_v3"
 
 @pytest.fixture(scope="module")
 def shot():
-    """Ten frames of the sample clip, in which a man walks past a bicycle."""
-    with mh.open_video(mh.sample_clip()) as video:
-        return video.get_frames(range(187, 197))[:, ::2, 100:420:2]
-
-
-def black(shot, count):
-    return np.zeros_like(shot[:1]).repeat(count, axis=0)
-
-
-def fade_in(frame, count):
-    return np.stack([(frame * (number / count)).astype(np.uint8) for number in range(1, count)])
+    return walking_man()
 
 
 def blank(image):
@@ -58,23 +49,6 @@ def test_other_clips_start_with_their_first_frame(shot):
     assert first_full_frame(open_clip(shot)) == 0
     assert first_full_frame(open_clip(black(shot, 4))) == 0
     assert first_full_frame(open_clip(np.concatenate([shot[:1] // 2, shot]))) == 0
-
-
-@pytest.mark.parametrize(
-    ("padding", "box"),
-    [
-        (((17, 17), (0, 0)), (0.1, 0.9, 0, 1)),
-        (((0, 0), (80, 80)), (0, 1, 0.25, 0.75)),
-        (((34, 0), (0, 0)), WHOLE_FRAME),
-        (((0, 0), (0, 0)), WHOLE_FRAME),
-    ],
-    ids=["letterbox", "pillarbox", "night sky", "none"],
-)
-def test_picture_lies_between_equal_bars(shot, tmp_path, padding, box):
-    frames = np.pad(np.concatenate([black(shot, 1), shot]), ((0, 0), *padding, (0, 0)))
-    write_video(tmp_path / "clip.mp4", frames, fps=25)
-    with mh.open_video(tmp_path / "clip.mp4") as video:
-        assert find_picture(video) == pytest.approx(box, abs=0.011)
 
 
 def test_grid_of_track_starts_after_the_opening(shot, caplog):
@@ -111,3 +85,9 @@ def test_stream_takes_its_colours_from_after_the_opening(shot):
 
     edited = np.concatenate([black(shot, 2), fade_in(shot[0], 4), shot[:3]])
     assert np.abs(last_image(edited) - last_image(shot[:3])).max() <= 1
+
+
+def test_blank_frames_do_not_choose_the_colours(shot):
+    net = make_minimal_net()
+    plain, edited = (mh.features(each, model=net, size=64) for each in (shot[:3], [*black(shot, 2), *shot[:3]]))
+    assert np.abs(np.array(edited[-1].plot(), int) - np.array(plain[-1].plot())).max() <= 1

@@ -27,12 +27,14 @@ from training_runs import without_plots
 
 import midway_hub
 from midway_hub import MidwayNetwork, open_video
+from midway_hub._utils.batching import Batcher
 from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
 from midway_hub.analysis.pca import PcaBasis, motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.cli import app as hub_commands
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
+from midway_hub.tracking.mask_refiner import refine_moving
 from midway_hub.training.__main__ import app as training_commands
 from midway_hub.training.engine.numerics import preserved_numerics
 from midway_hub.training.engine.processes import make_fabric
@@ -102,6 +104,22 @@ def analysis():
         assert motion_path(torch.rand(3, 2, 4).cuda()).points.shape == (3, 2)
     assert midway_hub.features("clip.mp4", model=net, size=32).plot().size == (112, 64)
     assert midway_hub.perturb("clip.mp4", at=(20, 20), model=net, size=32, draws=1).peaks.shape == (1, 2)
+
+
+def mask_refiner():
+    """Both of its uses give the masks of the CPU, and the windows of four frames wait for the device once."""
+    clip, labels = disc_frames([{1: (30 + 4 * number, 30)} for number in range(4)])
+    images = [torch.from_numpy(frame).permute(2, 0, 1) for frame in clip]
+    masks = [torch.from_numpy(each)[None, None].float() for each in labels]
+    outputs = {}
+    for device in ("cpu", "cuda"):
+        net = MidwayNetwork.from_pretrained("dinov2_small", device=device)
+        tracked = midway_hub.propagate(clip[:2], labels[0], model=net, size=112, progress=False).labels
+        refine_moving(net, Batcher(net.device), images[:1], masks[:1])  # copies the weights
+        SEEN.waits.clear()
+        outputs[device] = [torch.tensor(tracked).float(), *refine_moving(net, Batcher(net.device), images, masks)]
+    assert sum(SEEN.waits.values()) == 1, SEEN.waits
+    assert all((first - second).abs().mean() < 1e-3 for first, second in zip(*outputs.values(), strict=True))
 
 
 def audit():
@@ -246,6 +264,7 @@ SCENARIOS = {
     **{f"waits of {name}": partial(task_waits, name, options) for name, options in BATCHED_TASKS.items()},
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
+    "mask refiner": mask_refiner,
     "audit": audit,
     "waits of track": partial(tracker_waits, "track", model="midway_pico_flow_v3", features="midway_pico", keyframes=2),
     "waits of propagate": partial(tracker_waits, "propagate", model="midway_pico"),

@@ -6,10 +6,10 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from midway_hub.media.edits import shows_motion
 from midway_hub.training.data.clip import Clip, ClipSource, SampleError, order_of
 from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.needs import Needs
-from midway_hub.training.data.shots import shows_motion
 from midway_hub.training.data.views import apply_views, draw_views, normalise_views
 
 

@@ -7,19 +7,17 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image
 
+from midway_hub.media.edits import has_faded, shows_motion
 from midway_hub.media.transitions import TransitionFinder
 from midway_hub.training.data.clip import TIME_TOLERANCE
 
-MIN_CHANGE = 8  # grey levels by which a pixel has to change to count as moving; more than noise does
-MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: 0.4 of a patch, in a grid of 14×14
 MOTION_SIZE = (128, 96)  # width and height at which frames are searched for motion
 CUT_REDUCTION = 4  # cuts are searched at this much lower a resolution, where motion changes little
 CUT_RATIO = 1.4  # at a cut, the image changes this many times as much as around it,
 CUT_MARGIN = 4.0  # and by this many grey levels more
 LOCAL_CUT_RATIO = 4.0  # the same if the background stays, as between a robot's episodes
 CUT_NEIGHBOURS = 3  # frames on either side that show how much change is usual, at least
-MAX_FADED = 0.15  # brightness of a frame that has faded out, relative to that of the frame a pair's gap before
-MIN_STEP_CHANGE = 24  # as `MIN_CHANGE`, between repeated frames; more than a key frame of a still scene changes
+MIN_STEP_CHANGE = 24  # grey levels, between repeated frames; more than a key frame of a still scene changes
 MIN_STEP_CORRELATION = 0.4  # of two images of one scene; the slides of a slide show have less
 
 
@@ -35,12 +33,6 @@ class Scan(NamedTuple):
     numbers: np.ndarray
     is_cut: np.ndarray
     is_moving: np.ndarray
-
-
-def shows_motion(first: np.ndarray, second: np.ndarray, min_change: int = MIN_CHANGE) -> bool:
-    """Return whether two frames (H, W, 3) uint8 differ by more than noise."""
-    changed = np.abs(first.astype(np.int16) - second) >= min_change
-    return bool((changed[..., 0] | changed[..., 1] | changed[..., 2]).mean() >= MIN_MOVING_SHARE)
 
 
 def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float) -> Scan:
@@ -73,7 +65,7 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
         change = np.abs(frame.coarse - recent[-1].coarse) if recent else np.array(np.nan)
         changes.append((change.mean(), np.median(change)))
         in_transition += range(row + 1 - transitions.update(pixels), row + 1)
-        if recent and frame.coarse.sum() < MAX_FADED * recent[0].coarse.sum():
+        if recent and has_faded(recent[0].coarse, frame.coarse):
             in_transition.append(row)
         numbers.append(number)
         neighbours = max(neighbours, len(recent))

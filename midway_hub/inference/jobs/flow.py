@@ -24,6 +24,7 @@ from midway_hub.inference.results import FlowResult
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
 from midway_hub.media.backups import Backup
+from midway_hub.media.bars import without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.files import as_json, read_json, write_json
 from midway_hub.media.finding import files_in
@@ -196,8 +197,9 @@ class _Pairs:
 
     def frames(self) -> Iterator[Frame]:
         """Yield the frames of all runs as one clip."""
+        picture = without_bars(self.clip) if self.missing else self.clip
         for run in self.missing:
-            for position, frame in enumerate(self.clip.part(slice(run.start, run.stop + 1))):
+            for position, frame in enumerate(picture.part(slice(run.start, run.stop + 1))):
                 yield frame if position else FrameAfterGap(**vars(frame))
 
 

@@ -23,6 +23,7 @@ from midway_hub.inference.segmentation import predict_clips
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import write_label_image, write_label_video
 from midway_hub.media.backups import Backup
+from midway_hub.media.bars import without_bars
 from midway_hub.media.clip import Clip, Reading
 from midway_hub.media.files import as_json, relative_name
 from midway_hub.media.outputs import resumable_folder
@@ -241,7 +242,7 @@ class LabelJob:
             yield from batched_outcomes(
                 [*group],
                 open_task=lambda task: open_source(task.source, self.reading),
-                read=iter,
+                read=lambda clip: iter(without_bars(clip)),
                 compute=partial(predict_clips, self.net, options=options),
                 write=self._write,
             )

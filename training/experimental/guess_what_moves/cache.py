@@ -19,7 +19,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import load_file, save_file
 
 from midway_hub import MidwayNetwork
-from midway_hub.media.edits import Box, find_picture
+from midway_hub.media.bars import Bars, find_bars, sample_frames
 from midway_hub.media.files import whole_file
 from midway_hub.media.video import FrameReader
 from midway_hub.models.parts import Trunk
@@ -77,22 +77,22 @@ class FrameCache:
         samples = sorted([*selection.training, *selection.held_out], key=attrgetter("video", "frame"))
         for name, of_video in groupby(samples, attrgetter("video")):
             with videos.open(name, selection.footage) as video:
-                picture = find_picture(video)  # bars would be taken for the background, since they never move
+                # Bars would be taken for the background, since they never move
+                bars = find_bars(sample_frames(range(len(video)), video.get_frames))
 
                 # Samples overlap. Keeping the last one's frames avoids seeking backwards, which is slow.
                 images: dict[int, np.ndarray] = {}
                 for sample in of_video:
                     numbers = (sample.frame, *sample.neighbours)
-                    images = {n: images[n] if n in images else self._read(video, n, picture) for n in sorted(numbers)}
+                    images = {n: images[n] if n in images else self._read(video, n, bars) for n in sorted(numbers)}
                     yield sample, self._file_of(np.stack([images[number] for number in numbers]))
 
-    def _read(self, video: FrameReader, number: int, picture: Box) -> np.ndarray:
+    def _read(self, video: FrameReader, number: int, bars: Bars) -> np.ndarray:
         short, long = self._sides
         (frame,) = video.get_frames([number])
-        left, right = (video.width * share for share in (picture.left, picture.right))
-        top, bottom = (video.height * share for share in (picture.top, picture.bottom))
-        size = (long, short) if right - left >= bottom - top else (short, long)
-        return np.asarray(Image.fromarray(frame).resize(size, box=(left, top, right, bottom), reducing_gap=2))
+        picture = Image.fromarray(frame[bars.slices((video.height, video.width))])
+        size = (long, short) if picture.width >= picture.height else (short, long)
+        return np.asarray(picture.resize(size, reducing_gap=2))
 
     def _file_of(self, images: np.ndarray) -> Path:
         """Return the file of a frame and its neighbours, (1 + N, H, W, 3) uint8."""

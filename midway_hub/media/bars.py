@@ -1,0 +1,255 @@
+"""Black bars around the picture of a video: finding them, and reading a clip without them.
+
+A task runs on `without_bars(clip)`, and pads its results with the help of `uncropped`. So it answers as it does for the
+picture alone, but in the shapes and coordinates of the input.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain
+from typing import Literal, NamedTuple, Self
+
+import numpy as np
+
+from midway_hub.media.clip import DECODED_TOGETHER, Clip, Crop, Frame, FrameOrigin, Pixels, size_of
+from midway_hub.media.edits import BLACK_LEVEL, is_blank
+from midway_hub.media.video import VideoError
+from midway_hub.media.video.depth import as_float, evenly_spaced
+
+SAMPLED_FRAMES = 8  # spread over a clip, which must all have its bars
+SAMPLED_PIXELS = 128  # of each row and each column
+MIN_FRAMES = 3  # of a clip; an image or a pair is taken as it is
+MIN_BAR = 0.02  # thickness of a bar, as a share of the frame's side
+MAX_BAR = 0.375  # a little more than beside upright video in a wide frame
+MAX_DIFFERENCE = 0.02  # between the thicknesses of opposite bars
+RINGING = 8  # pixels of a bar next to the picture, which compression may light up
+MAX_LIT = 0.01  # share of any other line of a bar that is not black
+MIN_EDGE = 0.6  # the same of the picture's first line, in some frame; an object on a black ground has less
+
+logger = logging.getLogger("midway_hub")
+
+
+class Bars(NamedTuple):
+    """The thickness in pixels of the bar on each side of a frame."""
+
+    top: int = 0
+    bottom: int = 0
+    left: int = 0
+    right: int = 0
+
+    @property
+    def corner(self) -> np.ndarray:
+        """The x and y of the picture's top left pixel."""
+        return np.array([self.left, self.top], np.float32)
+
+    def slices(self, size: tuple[int, int]) -> tuple[slice, slice]:
+        """Return the rows and columns of the picture in a frame of a height and width."""
+        return slice(self.top, size[0] - self.bottom), slice(self.left, size[1] - self.right)
+
+    def crop(self, pixels: Pixels) -> Pixels:
+        """Return the picture of a frame, or that part of a map (H, W)."""
+        rows, columns = self.slices(size_of(pixels))
+        if isinstance(pixels, np.ndarray):
+            return np.ascontiguousarray(pixels[rows, columns])
+        return pixels[:, rows, columns].contiguous()
+
+    def contains(self, points: np.ndarray, size: tuple[int, int]) -> np.ndarray:
+        """Return whether points (P, 2) lie in the picture of a frame of a height and width."""
+        last = [size[1] - self.right - 1, size[0] - self.bottom - 1]
+        return ((points >= self.corner) & (points <= last)).all(axis=1)
+
+    def pad(self, values: np.ndarray, mode: Literal["constant", "edge"] = "constant") -> np.ndarray:
+        """Extend an array (h, w, ...) from the picture to the frame, with zeros or with the values at its edge."""
+        if not any(self):
+            return values
+        return np.pad(values, [self[:2], self[2:], *[(0, 0)] * (values.ndim - 2)], mode)
+
+
+NO_BARS = Bars()
+
+
+def find_bars(frames: Iterable[Pixels]) -> Bars:
+    """Return the bars that some frames of a video all have. It stops reading as soon as there can be none.
+
+    Bars come in equal pairs and have a straight edge, unlike the border of a dark scene.
+    """
+    lit: list[np.ndarray] = []
+    for pixels in frames:
+        shares = _lit_shares(pixels)
+        if lit and [*map(len, lit)] != [*map(len, shares)]:
+            return NO_BARS
+        lit = [np.maximum(*pair) for pair in zip(lit or shares, shares, strict=True)]
+        if not any(map(_has_black_ends, lit)):
+            return NO_BARS
+    return Bars(*chain.from_iterable(map(_bar_pair, lit)))
+
+
+def sample_frames(numbers: Sequence[int], read: Callable[[list[int]], Iterable[Pixels]]) -> Iterator[Pixels]:
+    """Read a few frames for `find_bars`. A damaged one is skipped, since the task reports it when it gets there."""
+    for position in evenly_spaced(len(numbers), SAMPLED_FRAMES):
+        with suppress(OSError, ValueError, VideoError):
+            yield from read([numbers[position]])
+
+
+def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: True) -> Clip:
+    """Return the picture of a clip as a clip. If it has bars that cannot be cropped, a warning says so.
+
+    Args:
+        clip: An iterator cannot be read ahead, so it keeps its bars.
+        can_crop: Whether the task can do without some bars, which it cannot if it was asked to follow something there.
+    """
+    if clip.count is None:
+        return _Stream(clip)
+    if clip.count < MIN_FRAMES:
+        return clip
+
+    # Subtitles in some of the frames hide the bars, but those of the first frame are worth a warning
+    samples = sample_frames(clip.numbers, clip.read)
+    first = [pixels] if (pixels := next(samples, None)) is not None else []
+    bars = find_bars(chain(first, samples))
+    if any(bars) and can_crop(bars):
+        return CroppedClip(clip, bars)
+    if any(bars) or any(find_bars(first)):
+        _warn_of_bars()
+    return clip
+
+
+def bars_of(clip: Clip) -> Bars:
+    """Return what `without_bars` has cropped."""
+    return clip.bars if isinstance(clip, CroppedClip) else NO_BARS
+
+
+def uncropped(frame: Frame) -> tuple[Frame, Bars]:
+    """Return a frame of `without_bars` as the input has it, and the bars that were cropped from it."""
+    return (frame, NO_BARS) if frame.crop is None else (frame.crop.frame, Bars(*frame.crop.bars))
+
+
+def warn_if_bars(pixels: Pixels) -> None:
+    """Log a warning if a frame that is taken as it is has bars."""
+    if any(find_bars([pixels])):
+        _warn_of_bars()
+
+
+class _Wrapper(Clip):
+    """A clip that is like another one, except where a subclass says otherwise."""
+
+    def __init__(self, clip: Clip) -> None:
+        self._clip = clip
+        for name in ("numbers", "every", "fps", "files", "note", "reader", "start_time", "pixel_aspect"):
+            setattr(self, name, getattr(clip, name))
+
+    @property
+    def count(self) -> int | None:
+        return self._clip.count
+
+    @property
+    def size(self) -> tuple[int, int]:
+        return self._clip.size
+
+    def read(self, numbers: Sequence[int]) -> Sequence[Pixels] | np.ndarray:
+        return self._clip.read(numbers)
+
+    def origin(self, number: int) -> FrameOrigin:
+        return self._clip.origin(number)
+
+    def stem(self, number: int) -> str | None:
+        return self._clip.stem(number)
+
+    def time(self, number: int) -> float:
+        return self._clip.time(number)
+
+    def part(self, positions: slice) -> Self:
+        part = copy.copy(self)
+        _Wrapper.__init__(part, self._clip.part(positions))
+        return part
+
+
+class CroppedClip(_Wrapper):
+    """The picture between the bars of a clip. Closing it leaves that clip open."""
+
+    def __init__(self, clip: Clip, bars: Bars) -> None:
+        super().__init__(clip)
+        self.bars = bars
+        self._frame_size = clip.size
+        self._lit_frames: set[int] = set()  # that show something in the bars; its parts share this set
+
+    @property
+    def size(self) -> tuple[int, int]:
+        rows, columns = self.bars.slices(self._frame_size)
+        return rows.stop - rows.start, columns.stop - columns.start
+
+    def read(self, numbers: Sequence[int]) -> list[Pixels]:
+        return [*map(self.bars.crop, self._clip.read(numbers))]
+
+    def frame(self, position: int, pixels: Pixels | None = None) -> Frame:
+        return replace(super().frame(position, pixels), crop=Crop(self._clip.frame(position), self.bars))
+
+    def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
+        for frame in self._clip.iterate(batch):
+            if size_of(frame.pixels) != self._frame_size:  # which only tasks on separate images accept
+                yield frame
+                continue
+            if not self._lit_frames and not self._has_black_bars(frame.pixels):
+                self._lit_frames.add(frame.origin.frame)
+                logger.warning(
+                    "frame %d shows something in the black bars of the video, which are ignored", frame.origin.frame
+                )
+            yield replace(frame, content=self.bars.crop(frame.pixels), crop=Crop(frame, self.bars))
+
+    def _has_black_bars(self, pixels: Pixels) -> bool:
+        rows, columns = _lit_shares(pixels)
+        lines = (rows, rows[::-1], columns, columns[::-1])
+        return all(_is_black(lit, thickness) for lit, thickness in zip(lines, self.bars, strict=True))
+
+
+class _Stream(_Wrapper):
+    """The frames of an iterator, with a warning if the first that is not blank has bars."""
+
+    def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
+        is_opening = True
+        for frame in self._clip.iterate(batch):
+            if is_opening and not is_blank(frame):
+                is_opening = False
+                warn_if_bars(frame.pixels)
+            yield frame
+
+
+def _warn_of_bars() -> None:
+    logger.warning("the black bars around the picture are taken as a part of it; crop them for better results")
+
+
+def _lit_shares(pixels: Pixels) -> list[np.ndarray]:
+    """Return the share of each row (H,) and of each column (W,) that is not black."""
+    image = pixels if isinstance(pixels, np.ndarray) else pixels.movedim(0, -1).numpy(force=True)
+    shares = []
+    for lines in (image, image.swapaxes(0, 1)):
+        samples = lines[:, :: max(1, lines.shape[1] // SAMPLED_PIXELS)]
+        brightest = np.maximum(np.maximum(samples[..., 0], samples[..., 1]), samples[..., 2])
+        shares.append((as_float(brightest) > BLACK_LEVEL).mean(axis=1))
+    return shares
+
+
+def _is_black(lit: np.ndarray, thickness: float) -> bool:
+    """Return whether the first lines of a frame can be a bar, given their `_lit_shares`."""
+    return bool((lit[: int(max(thickness / 2, thickness - RINGING))] <= MAX_LIT).all())
+
+
+def _has_black_ends(lit: np.ndarray) -> bool:
+    return all(_is_black(each, max(2, MIN_BAR * len(lit))) for each in (lit, lit[::-1]))
+
+
+def _bar_pair(lit: np.ndarray) -> tuple[int, int]:
+    """Return the thickness of the bars at both ends of a frame's lines, given their `_lit_shares`."""
+    ends = (lit, lit[::-1])
+    first, last = edges = [int(np.argmax(each >= MIN_EDGE)) for each in ends]
+
+    # Where the picture is dark next to one bar, only the other shows its edge
+    if abs(first - last) > MAX_DIFFERENCE * len(lit) or not all(map(_is_black, ends, edges)):
+        first = last = min(edges)
+    is_pair = max(2, MIN_BAR * len(lit)) <= min(first, last) <= MAX_BAR * len(lit)
+    return (first, last) if is_pair and all(map(_is_black, ends, (first, last))) else (0, 0)

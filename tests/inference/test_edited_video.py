@@ -1,0 +1,138 @@
+"""Every video task, with its default checkpoint, on a real clip that is edited in each of the usual ways.
+
+The files are lossless, so the answers have to agree more closely than those on a clip that was encoded again.
+"""
+
+from fractions import Fraction
+
+import numpy as np
+import pytest
+from editing import (
+    AFTER,
+    BEFORE,
+    FPS,
+    black,
+    fade_in,
+    join_shots,
+    shown_pixel_aspect,
+    to_and_fro,
+    walking_man,
+    with_bars,
+    write_lossless,
+)
+
+import midway_hub as mh
+from midway_hub.media.video.writer import write_video
+from midway_hub.training.data.shots import scan_frames
+
+pytestmark = pytest.mark.whole
+
+FRAMES = 7
+HEIGHT, WIDTH = 136, 160
+POINTS = np.mgrid[20:150:40, 20:130:35].reshape(2, -1).T
+MAN = np.zeros((HEIGHT, WIDTH), bool)
+MAN[:90, :35] = True
+SMALL = {"size": 112, "progress": False}
+TASKS = {
+    "flow": lambda video, **prompts: mh.flow(video, progress=False),
+    "segment": lambda video, **prompts: mh.segment(video, **SMALL),
+    "segment_motion": lambda video, **prompts: mh.segment_motion(video, **SMALL),
+    "propagate": lambda video, mask=MAN, start=0, **_: mh.propagate(video, mask, query_frame=start, **SMALL),
+    "track": lambda video, points=POINTS, start=0, **_: mh.track(video, points, query_frame=start, **SMALL),
+}
+EDITS = {  # the frames before the clip, and the thickness of the bars above it and beside it
+    "black opening": (lambda shot: black(shot, 3), 0, 0),
+    "fade from black": (lambda shot: np.concatenate([black(shot, 1), fade_in(shot[0], 4)]), 0, 0),
+    "letterbox": (lambda shot: shot[:0], 22, 0),
+    "pillarbox": (lambda shot: shot[:0], 0, 42),
+}
+
+
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory):
+    video = write_lossless(tmp_path_factory.mktemp("plain") / "plain.mkv", walking_man(FRAMES))
+    return {task: run(video) for task, run in TASKS.items()}
+
+
+def cuts(frames):
+    return scan_frames(((number, number / FPS, frame) for number, frame in enumerate(frames)), max_gap=0.7).is_cut
+
+
+@pytest.mark.parametrize("task", TASKS)
+@pytest.mark.parametrize("edit", EDITS)
+def test_answers_are_as_without_the_edit(plain, tmp_path, task, edit):
+    make_opening, rows, columns = EDITS[edit]
+    shot = walking_man(FRAMES)
+    start = len(make_opening(shot))
+    frames = with_bars(np.concatenate([make_opening(shot), shot]), rows, columns)
+    prompts = {"mask": with_bars(MAN[None], rows, columns)[0], "points": np.add(POINTS, (columns, rows))}
+    result = TASKS[task](write_lossless(tmp_path / "edited.mkv", frames), start=start, **prompts)
+
+    assert [origin.frame for origin in result.origins] == [*range(start + len(plain[task]))]
+    np.testing.assert_array_equal(result[start].frame, frames[start])
+    picture = np.s_[start:, rows : rows + HEIGHT, columns : columns + WIDTH]
+    if task == "track":
+        np.testing.assert_array_equal(result.visible[start:], plain[task].visible)
+        np.testing.assert_allclose(result.tracks[start:] - (columns, rows), plain[task].tracks, atol=0.1)
+    elif task == "flow":
+        assert result.flow.shape[1:3] == frames.shape[1:3]
+        np.testing.assert_allclose(result.flow[picture], plain[task].flow, atol=0.05)
+    else:
+        assert result.labels.shape == frames.shape[:3]
+        assert plain[task].labels.any()
+        assert (result.labels[picture] != plain[task].labels).mean() < 0.001
+
+
+@pytest.mark.parametrize("task", [mh.features, mh.embed, mh.motion])
+def test_features_keep_the_bars(tmp_path, task):
+    frames = with_bars(walking_man(3), 22, 0)
+    of_video, of_pair = (task(each, **SMALL) for each in (write_lossless(tmp_path / "a.mkv", frames), frames[:2]))
+    first, expected = (np.asarray(getattr(each, "features", each))[0] for each in (of_video, of_pair))
+    np.testing.assert_allclose(first, expected, atol=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("length", "through_black"), [(12, False), (50, False), (24, True)], ids=["short", "long", "through black"]
+)
+def test_objects_points_and_training_pairs_end_with_a_transition(length, through_black):
+    frames = join_shots(length, through_black=through_black)
+    man = np.zeros(frames.shape[1:3], bool)
+    man[:90, 45:85] = True
+    objects = mh.propagate(frames, man, size=200, progress=False).visible[:, 0]
+    assert objects[:BEFORE].all()
+    assert not objects[2 - AFTER :].any()
+
+    points, after_cut = (mh.track(each, **SMALL).visible for each in (frames, join_shots(0)))
+    assert points[BEFORE].mean() > 0.7
+    # In a long dissolve, a few of the 40 points drift to places that resemble them
+    assert points[2 - AFTER :].mean() < after_cut[BEFORE:].mean() + (0.06 if length > FPS else 0.02)
+
+    middle = BEFORE + length // 2
+    assert cuts(frames)[middle - 2 : middle].all()
+    assert not cuts(frames)[-AFTER // 2 :].any()
+
+
+def test_points_survive_a_fade_within_their_shot():
+    gains = np.interp(np.arange(16), [2, 7, 13], [1, 0, 1])[:, None, None, None]
+    visible = mh.track((gains * to_and_fro(walking_man(3), 16)).astype(np.uint8), **SMALL).visible
+    assert not visible[7].any()
+    assert visible[-1].mean() > 0.85
+
+
+def test_repeated_frames_are_no_cuts(plain, tmp_path):
+    frames = walking_man(4).repeat(5, axis=0)
+    video = write_lossless(tmp_path / "repeated.mkv", frames)
+    results = {task: run(video) for task, run in TASKS.items()}
+    assert not cuts(frames).any()
+    assert results["flow"].reliable.all()
+    assert results["propagate"].visible.all()
+    assert results["segment_motion"].labels.any(axis=(1, 2)).all()
+    assert results["track"].visible[-1].mean() >= plain["track"].visible[3].mean() - 0.1
+    assert (results["segment"].labels[0] == plain["segment"].labels[0]).all()
+
+
+@pytest.mark.parametrize("task", [*TASKS, "features"])
+def test_output_has_the_inputs_proportions(tmp_path, task):
+    write_video(tmp_path / "dvd.mp4", walking_man(3), fps=FPS, pixel_aspect=Fraction(32, 27))
+    result = mh.features(tmp_path / "dvd.mp4", **SMALL) if task == "features" else TASKS[task](tmp_path / "dvd.mp4")
+    assert shown_pixel_aspect(result.save(tmp_path / "out.mp4")) == Fraction(32, 27)

@@ -1,0 +1,148 @@
+"""Finding black bars, and what the tasks do with prompts, streams and jobs that have them."""
+
+import numpy as np
+import pytest
+import torch
+from commands import run_cli
+from editing import black, walking_man, with_bars, write_lossless
+from PIL import Image
+
+import midway_hub as mh
+from midway_hub.inference.inputs import open_clip
+from midway_hub.media.bars import NO_BARS, Bars, bars_of, find_bars, without_bars
+from midway_hub.media.video.writer import write_video
+from midway_hub.tracking.object_prompts import in_picture, is_in_picture
+
+FLOW = {"model": "midway_pico_flow_v3", "progress": False}
+TOY = {"model": "midway_pico", "progress": False}
+LETTERBOX = Bars(top=20, bottom=20)
+
+
+@pytest.fixture
+def letterboxed():
+    return with_bars(walking_man(4), 20, 0)
+
+
+@pytest.mark.parametrize("crf", [18, 35])
+@pytest.mark.parametrize("bars", [LETTERBOX, Bars(left=80, right=82), Bars(6, 6, 10, 10), NO_BARS])
+def test_bars_are_found_to_the_pixel(tmp_path, bars, crf):
+    shot = walking_man()
+    write_video(tmp_path / "clip.mp4", map(bars.pad, np.concatenate([black(shot, 1), shot])), fps=25, crf=crf)
+    with open_clip(tmp_path / "clip.mp4") as clip:
+        assert bars_of(without_bars(clip)) == bars
+
+
+def test_one_clear_edge_is_enough(letterboxed):
+    letterboxed[:, 100:] = 0
+    assert find_bars(letterboxed) == LETTERBOX
+
+
+def test_dark_scenes_have_no_bars():
+    night_sky = np.pad(walking_man(), ((0, 0), (34, 0), (0, 0), (0, 0)))
+    square = np.zeros((4, 64, 64, 3), np.uint8)
+    for number, frame in enumerate(square):
+        frame[16:48, 8 * number : 8 * number + 32] = 255
+    y, x = np.mgrid[-1:1:136j, -1:1:160j]
+    fisheye = walking_man() * (x**2 + y**2 < 0.8)[..., None]
+    for frames in (night_sky, square, fisheye, black(square, 3), walking_man() // 12):
+        assert find_bars(frames) == NO_BARS
+
+
+def test_tensors_are_cropped(letterboxed):
+    clip = without_bars(open_clip(torch.from_numpy(letterboxed).permute(0, 3, 1, 2) / 255))
+    np.testing.assert_array_equal([frame.rgb for frame in clip], walking_man(4))
+
+
+def test_subtitles_keep_the_bars_and_warn(letterboxed, caplog):
+    letterboxed[2, -14:-6, 40:120] = 255
+    assert bars_of(without_bars(open_clip(letterboxed))) == NO_BARS
+    assert len(caplog.records) == 1
+
+
+def test_what_the_samples_missed_is_named(letterboxed, caplog):
+    frames = letterboxed.repeat(10, axis=0)
+    frames[2:4, :20] = 200
+    clip = without_bars(open_clip(frames))
+    assert len([*clip.part(slice(1, None)), *clip]) == 79
+    assert [record.args for record in caplog.records] == [(2,)]
+
+
+def test_image_of_another_size_stays_whole(letterboxed):
+    images = [*letterboxed.repeat(5, axis=0)]
+    images[1] = walking_man(1)[0]
+    labels = mh.segment(images, size=32, **TOY).labels
+    assert [each.shape for each in labels] == [each.shape[:2] for each in images]
+
+
+def test_bars_stay_still_and_empty(letterboxed):
+    result = mh.flow(letterboxed, bidirectional=True, uncertainty=True, **FLOW)
+    assert result.backward.shape[:3] == result.uncertainty.shape == result.occluded.shape == (3, 176, 160)
+    assert not result.flow[:, :20].any()
+    assert not mh.segment(letterboxed, confidence=True, **TOY).confidence[:, -20:].any()
+
+
+@pytest.mark.parametrize("backward", [False, True])
+def test_points_on_a_bar_stay_there(letterboxed, backward):
+    result = mh.track(letterboxed, [(30, 5, 2), (30, 60, 1), (30, 170, 0)], backward=backward, **FLOW)
+    plain = mh.track(walking_man(4), [(30, 40, 1)], backward=backward, **FLOW)
+    assert (result.tracks[:, ::2] == [(30, 5), (30, 170)]).all()
+    assert result.visible[:, 0].tolist() == [backward, backward, True, True]
+    np.testing.assert_allclose(result.tracks[:, 1] - (0, 20), plain.tracks[:, 0], atol=0.01)
+    with pytest.raises(ValueError, match="176"):
+        mh.track(letterboxed, [(30, 60), (30, 176)], **FLOW)
+
+
+@pytest.mark.parametrize("options", [{}, {"protocol": "dino", "size": 64}], ids=["tracker", "protocol"])
+def test_mask_on_a_bar_is_kept_with_a_warning(letterboxed, caplog, options):
+    mask = np.zeros(letterboxed.shape[1:3], bool)
+    mask[20:100, :35] = True
+    labels = mh.propagate(letterboxed, mask, **options, **TOY).labels
+    np.testing.assert_array_equal(
+        labels[:, 20:-20], mh.propagate(walking_man(4), mask[20:-20], **options, **TOY).labels
+    )
+    assert "bars" not in caplog.text
+
+    mask[10:20, :35] = True
+    np.testing.assert_array_equal(mh.propagate(letterboxed, mask, **options, **TOY).labels[0], mask)
+    assert caplog.text.count("black bars") == 1
+
+
+def test_prompts_move_into_the_picture():
+    bars = Bars(20, 20, 10, 10)
+    prompt = mh.Prompt(box=(0, 0, 100, 100), points=(50, 60), exclude=(20, 30), frame=3, id=2)
+    assert is_in_picture(prompt, bars, (176, 180))
+    assert not is_in_picture(mh.Prompt(points=(50, 160)), bars, (176, 180))
+    moved = in_picture(prompt, bars)
+    assert [moved.box.tolist(), moved.points.tolist(), moved.exclude.tolist()] == [
+        [-10, -20, 90, 80],
+        [[40, 40]],
+        [[10, 10]],
+    ]
+    assert (moved.frame, moved.id) == (3, 2)
+
+
+def test_iterators_and_trackers_warn_once(letterboxed, caplog):
+    list(mh.flow(iter(np.concatenate([black(letterboxed, 1), letterboxed])), stream=True, **FLOW))
+    points = mh.PointTracker(FLOW["model"])
+    points.add((30, 60))
+    objects = mh.ObjectTracker(TOY["model"])
+    objects.add(mask=letterboxed[0, ..., 0] > 128)
+    for frame in letterboxed[:2]:
+        points.step(frame)
+        objects.step(frame)
+    assert caplog.text.count("black bars") == 3
+
+
+@pytest.mark.whole
+def test_jobs_crop_as_the_functions_do(letterboxed, tmp_path):
+    videos = [write_lossless(tmp_path / f"{name}.mkv", letterboxed) for name in "ab"]
+    ran = run_cli("flow", *videos, "-o", tmp_path / "flow", "--format", "npy", "-m", FLOW["model"])
+    assert ran.exit_code == 0, ran.output
+    flow = np.load(sorted((tmp_path / "flow").rglob("*.npy"))[-2])
+    np.testing.assert_allclose(flow, mh.flow(videos[1], **FLOW).flow[1], atol=0.01)
+    assert not flow[:20].any()
+
+    ran = run_cli("segment", *videos, "-o", tmp_path / "out", "--labels", tmp_path / "labels", "-m", TOY["model"])
+    assert ran.exit_code == 0, ran.output
+    labels = np.array(Image.open(min((tmp_path / "labels").rglob("*.png"))))
+    np.testing.assert_array_equal(labels, mh.segment(videos[1], **TOY).labels[0])
