@@ -31,10 +31,10 @@ PREVIEW_SIDE = 360  # short side in pixels of the copy of a video that browsers 
 PLAYED = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": "webm"}
 """Codecs that browsers play, and their containers."""
 
-# What the demo and the web app show of the sample clip: one shot, in which a man walks past a bicycle.
-SAMPLE_START = 187
+# What the demo and the web app show of the sample clip: one shot, in which a man cycles between cars.
+SAMPLE_START = 30
 SAMPLE_TARGET_GAP = 4  # frames
-SAMPLE_QUERIES = ((0.175, 0.147), (0.24, 0.33), (0.435, 0.42), (0.78, 0.2))  # jacket, thigh, bollard, bicycle
+SAMPLE_QUERIES = ((0.455, 0.16), (0.455, 0.6), (0.34, 0.5), (0.72, 0.55))  # face, tie, arm, and a car's mirror
 
 
 class Clip:
@@ -83,6 +83,8 @@ class Clip:
 class VideoClip(Clip):
     """A video, a folder of frames or a TIFF stack, which every call opens, since a reader belongs to one thread."""
 
+    is_sample = False
+
     def __init__(self, path: Path, name: str) -> None:
         with open_video(path) as video:
             if len(video) < 2:
@@ -119,6 +121,7 @@ def open_sample(path: Path | None = None) -> VideoClip:
     """Open the sample clip, or a copy of it at `path`, at the shot that is shown first."""
     path = path or sample_clip()
     clip = VideoClip(path, path.name)
+    clip.is_sample = True
     clip.source = SAMPLE_START
     clip.far = SAMPLE_TARGET_GAP
     clip.queries = SAMPLE_QUERIES

@@ -26,6 +26,7 @@ from midway_hub.media.drawing import scale_bar, strip
 from midway_hub.media.files import no_empty_folder
 from midway_hub.media.samples import sample_clip as sample_clip  # earlier releases documented it here
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 OVERVIEW = overview.VIDEO_NAME
@@ -117,6 +118,7 @@ def run_demo(
             warnings=[chosen.warning] if chosen.warning else [],
             videos=[file for file in (OVERVIEW, "tracks.mp4") if file in results.files],
             model=name,
+            is_default=model is None or name == DEFAULT_CHECKPOINT,
             description=results.description,
             setup=_setup(name, video),
             examples=results.examples,

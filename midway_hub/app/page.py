@@ -9,14 +9,17 @@ import gradio as gr
 
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import html, results, tabs
-from midway_hub.app.clips import open_sample
+from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
 from midway_hub.app.tabs import Context, steps
 from midway_hub.media.samples import sample_clip
 from midway_hub.registry import best_first, get_entry, list_models
 
 TITLE = "Midway Network"
-INTRO = "Segmentation, flow, tracks and motion latents from one network. Upload a video, or explore the sample clip."
+INTRO = (
+    "Segmentation, flow, tracks and motion latents from one network. Upload a video, or explore the sample clip. "
+    "The default model has heads that were trained with labels, and is not the paper's."
+)
 MAX_LENGTH = 240  # frames of one result
 TRANSFERS_LIVE = 600  # seconds after which Gradio deletes its copies of transferred files
 
@@ -150,7 +153,10 @@ def _film(session: Session) -> str:
         return html.grid([(f"{clip.name}: two images of {width}×{height}{clip.remark}", next(clip.frames([0])))])
     facts = f"{clip.name}: {len(clip)} frames of {width}×{height}, {clip.times[-1]:.2f} s{clip.remark}"
     player = html.video(session.film, f"The clip, {facts}", seconds=clip.times[clip.source])
-    return f'{player}<span class="mw-caption">{html.escape(facts)}</span>'
+    caption = f'<span class="mw-caption">{html.escape(facts)}</span>'
+    if isinstance(clip, VideoClip) and clip.is_sample and clip.files == [clip.name]:
+        caption += html.downloads({"the clip that the commands name": clip.path})
+    return player + caption
 
 
 def build_page(
@@ -164,6 +170,8 @@ def build_page(
         progress: Called while the result that the page opens with is computed.
     """
     sample = open_sample(Path(shutil.copy(sample_clip(), folder)))
+    if options.any_model:  # its users are on this machine, so their commands can name the installed file
+        sample.files = [str(sample_clip())]
     sessions = Sessions(sample, lambda: first, folder, options.limits)
     start = sessions.of("start")
     opening = tabs.LIVE if options.live.first else tabs.OVERVIEW

@@ -8,6 +8,8 @@ from commands import run_cli
 
 from midway_hub.app import commands, html
 from midway_hub.app.clips import Clip, FramePair, VideoClip
+from midway_hub.app.session import LiveOptions, Models, PageOptions
+from midway_hub.media.samples import sample_clip
 from midway_hub.registry import TOY_MODEL
 from midway_hub.tracking.object_prompts import Prompt
 
@@ -27,6 +29,18 @@ def run(lines):
         assert program == "midway-hub"
         result = run_cli(*arguments)
         assert result.exit_code == 0, result.output
+
+
+@pytest.mark.whole
+@pytest.mark.parametrize("is_local", [True, False])
+def test_commands_name_a_sample_clip_that_the_user_has(is_local, tmp_path):
+    page = pytest.importorskip("midway_hub.app.page")
+    models = Models("cpu")
+    options = PageOptions(any_model=is_local, live=LiveOptions(first=True))
+    _, sessions = page.build_page(options, models, models.load_default(TOY_MODEL), tmp_path)
+    (line,) = commands.pca(sessions.bundled, TOY_MODEL)
+    assert shlex.split(line)[2] == (str(sample_clip()) if is_local else "bikes.mp4")
+    assert ('download="bikes.mp4"' in page._film(sessions.of("user"))) is not is_local
 
 
 @pytest.mark.whole
