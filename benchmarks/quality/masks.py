@@ -82,10 +82,11 @@ def score(labels: np.ndarray, truth: np.ndarray, targets: Sequence[np.ndarray], 
 
 
 def table(davis: Path, task: str, builds: dict[str, Path]) -> Table:
-    result = Table("video", *COLUMNS, "seconds", title=f"{task}: {', then '.join(builds)}")
+    result = Table("video", *COLUMNS, "of the truth", "seconds", title=f"{task}: {', then '.join(builds)}")
 
     def add_row(name: str, scores: np.ndarray, seconds: np.ndarray) -> None:
-        columns = [*scores.mean(1).T, seconds]
+        *of_builds, of_truth = scores.mean(1)
+        columns = [*np.transpose(of_builds), of_truth[-1:], seconds]
         result.add_row(name, *(" → ".join(f"{value:.1f}" for value in column) for column in columns))
 
     all_scores = []
@@ -95,7 +96,8 @@ def table(davis: Path, task: str, builds: dict[str, Path]) -> Table:
         truth = (truth > 0).astype(np.uint8) if truth[0].max() == BINARY else truth
         targets = flow_targets(video)
         stored = [dict(np.load(folder / f"{task}_{video.name}.npz")) for folder in builds.values()]
-        all_scores.append(np.stack([score(each["labels"], truth, targets, task) for each in stored]))
+        labels = [*(each["labels"] for each in stored), truth]
+        all_scores.append(np.stack([score(each, truth, targets, task) for each in labels]))
         all_seconds.append(np.array([each["seconds"] for each in stored]))
         add_row(video.name, all_scores[-1], all_seconds[-1])
     add_row("all", np.concatenate(all_scores, 1), np.sum(all_seconds, 0))
@@ -132,7 +134,7 @@ def main() -> None:
         if any(exit_codes):
             raise SystemExit("a build has failed; see above")
         for task in options.tasks:
-            Console(width=120).print(table(options.davis, task, builds))
+            Console(width=140).print(table(options.davis, task, builds))
 
 
 if __name__ == "__main__":

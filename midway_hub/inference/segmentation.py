@@ -26,7 +26,7 @@ from midway_hub.visualization.labels import Classes, LabelStyle
 def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
     """Yield the segmentation of every frame; the errors are those of `segment_frames`."""
     options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
-    clip = without_bars(clip)
+    clip = without_bars(clip, separate=options.keyframes == 1)
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
     segmenter = Segmenter(net, options, batcher)
     labellings = batcher.map_clip(segmenter, segmenter.checked(clip))

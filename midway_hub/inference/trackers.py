@@ -20,7 +20,7 @@ from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
 from midway_hub.tracking.mask_refiner import can_refine
 from midway_hub.tracking.object_flow import ObjectFlow
 from midway_hub.tracking.object_prompts import Prompt, PromptSegmenter, load_sam
-from midway_hub.tracking.object_scene import REFINER_SIDE, Scene
+from midway_hub.tracking.object_scene import Scene
 from midway_hub.tracking.object_track import ObjectTrack, resolve_overlaps, without_others
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.points import BasePointTracker, make_backend
@@ -202,9 +202,7 @@ class ObjectTracker:
         if self.ids and not self._has_checked_bars:
             self._has_checked_bars = True
             warn_if_bars(loaded.pixels)
-        side = REFINER_SIDE if self._can_refine else None
-        if self._size is not None:
-            side = short_side(self._size) or min(size)
+        side = None if self._size is None else short_side(self._size) or min(size)
         with torch.autocast(self._net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
             labels = self._label(Scene(as_image(loaded.pixels), self._net, self._flow, side))
         self._frame_size = size

@@ -22,7 +22,7 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.flow_tracking import flow_network
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import checked_query_frames, track_points
-from midway_hub.tracking.tracks import TrackedFrame, checked_inside
+from midway_hub.tracking.tracks import TrackedFrame
 
 logger = logging.getLogger("midway_hub")
 
@@ -73,14 +73,19 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
     tracker = options.tracker.for_network(net)
     side = short_side(options.size)
     positions = query_positions(query_frames, clip)
-    clip = without_bars(clip, lambda bars: bool(bars.contains(points, (height, width)).any()))
+
+    # A point that the user has put on a bar is on something there; those of a grid are not
+    enough = np.any if _is_grid(options) else np.all
+    clip = without_bars(clip, lambda bars: bool(enough(bars.contains(points, (height, width)))))
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net, options.encoder])
 
     def track(frames: Iterable[Any]) -> Iterator[TrackedFrame]:
         if options.backward and clip.count is not None:  # read in either direction, instead of keeping the frames
             frames = FrameSequence(clip, forward=frames)
-        shared = {"size": side, "encoder": options.encoder, "backward": options.backward, "batcher": batcher}
-        follow = partial(track_points, net, frames, **shared, **asdict(tracker))
+        shared: dict[str, Any] = {"encoder": options.encoder, "backward": options.backward, "batcher": batcher}
+        follow: Callable[..., Iterator[TrackedFrame]] = partial(
+            track_points, net, frames, size=side, **shared, **asdict(tracker)
+        )
         if not any(bars := bars_of(clip)):
             return follow(points, query_frames=positions)
         return _between_bars(follow, points, np.array(positions), bars, (height, width), backward=options.backward)
@@ -125,7 +130,6 @@ def _between_bars(
     backward: bool,
 ) -> Iterator[TrackedFrame]:
     """Follow the points that lie in the picture, in its own coordinates. Those on a bar stay where they are."""
-    checked_inside(points, size)
     inside = bars.contains(points, size)
 
     def with_bars(step: TrackedFrame) -> TrackedFrame:
@@ -140,11 +144,15 @@ def _between_bars(
     return map(with_bars, follow(points[inside] - bars.corner, query_frames=query_frames[inside]))
 
 
+def _is_grid(options: TrackingOptions) -> bool:
+    return options.mask is None and isinstance(options.points, Integral | None)
+
+
 def _default_frame(clip: Clip, options: TrackingOptions) -> int:
     """Return the frame of the points that name none. Only a grid may skip a blank opening: nobody chose its points."""
     if options.query_frame is not None:
         return options.query_frame
-    if options.mask is not None or not isinstance(options.points, Integral | None):
+    if not _is_grid(options):
         return clip.numbers[0]
     number = first_full_frame(clip)
     if number != clip.numbers[0]:

@@ -29,6 +29,7 @@ MAX_BAR = 0.375  # a little more than beside upright video in a wide frame
 MAX_DIFFERENCE = 0.02  # between the thicknesses of opposite bars
 RINGING = 8  # pixels of a bar next to the picture, which compression may light up
 MAX_LIT = 0.01  # share of any other line of a bar that is not black
+MAX_EDGE_MOTION = 2  # pixels between frames, beyond which an edge is that of an object on a black ground
 MIN_EDGE = 0.6  # the same of the picture's first line, in some frame; an object on a black ground has less
 
 logger = logging.getLogger("midway_hub")
@@ -61,7 +62,7 @@ class Bars(NamedTuple):
     def contains(self, points: np.ndarray, size: tuple[int, int]) -> np.ndarray:
         """Return whether points (P, 2) lie in the picture of a frame of a height and width."""
         last = [size[1] - self.right - 1, size[0] - self.bottom - 1]
-        return ((points >= self.corner) & (points <= last)).all(axis=1)
+        return np.asarray(((points >= self.corner) & (points <= last)).all(axis=1))
 
     def pad(self, values: np.ndarray, mode: Literal["constant", "edge"] = "constant") -> np.ndarray:
         """Extend an array (h, w, ...) from the picture to the frame, with zeros or with the values at its edge."""
@@ -76,15 +77,18 @@ NO_BARS = Bars()
 def find_bars(frames: Iterable[Pixels]) -> Bars:
     """Return the bars that some frames of a video all have. It stops reading as soon as there can be none.
 
-    Bars come in equal pairs and have a straight edge, unlike the border of a dark scene.
+    Bars come in equal pairs and have a straight edge that stays in place, unlike the border of a dark scene.
     """
     lit: list[np.ndarray] = []
+    edges: list[set[int]] = [set() for _ in NO_BARS]
     for pixels in frames:
         shares = _lit_shares(pixels)
+        for positions, lines in zip(edges, _from_each_side(shares), strict=True):
+            positions.update(_sharp_edge(lines))
         if lit and [*map(len, lit)] != [*map(len, shares)]:
             return NO_BARS
         lit = [np.maximum(*pair) for pair in zip(lit or shares, shares, strict=True)]
-        if not any(map(_has_black_ends, lit)):
+        if not any(map(_has_black_ends, lit)) or any(max(each) - min(each) > MAX_EDGE_MOTION for each in edges if each):
             return NO_BARS
     return Bars(*chain.from_iterable(map(_bar_pair, lit)))
 
@@ -96,25 +100,31 @@ def sample_frames(numbers: Sequence[int], read: Callable[[list[int]], Iterable[P
             yield from read([numbers[position]])
 
 
-def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: True) -> Clip:
+def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: True, *, separate: bool = False) -> Clip:
     """Return the picture of a clip as a clip. If it has bars that cannot be cropped, a warning says so.
 
     Args:
         clip: An iterator cannot be read ahead, so it keeps its bars.
         can_crop: Whether the task can do without some bars, which it cannot if it was asked to follow something there.
+        separate: The task takes each frame by itself, so that one which lacks the bars can be passed on whole.
     """
     if clip.count is None:
         return _Stream(clip)
     if clip.count < MIN_FRAMES:
         return clip
 
-    # Subtitles in some of the frames hide the bars, but those of the first frame are worth a warning
-    samples = sample_frames(clip.numbers, clip.read)
-    first = [pixels] if (pixels := next(samples, None)) is not None else []
-    bars = find_bars(chain(first, samples))
+    samples: list[Pixels] = []
+
+    def read(numbers: list[int]) -> Sequence[Pixels]:
+        samples.extend(clip.read(numbers))
+        return samples[-1:]
+
+    bars = find_bars(sample_frames(clip.numbers, read))
     if any(bars) and can_crop(bars):
-        return CroppedClip(clip, bars)
-    if any(bars) or any(find_bars(first)):
+        return CroppedClip(clip, bars, separate=separate)
+
+    # Subtitles hide the bars only in some of the frames
+    if any(bars) or (len(samples) > 1 and any(any(find_bars([pixels])) for pixels in samples)):
         _warn_of_bars()
     return clip
 
@@ -172,8 +182,9 @@ class _Wrapper(Clip):
 class CroppedClip(_Wrapper):
     """The picture between the bars of a clip. Closing it leaves that clip open."""
 
-    def __init__(self, clip: Clip, bars: Bars) -> None:
+    def __init__(self, clip: Clip, bars: Bars, *, separate: bool = False) -> None:
         super().__init__(clip)
+        self._separate = separate
         self.bars = bars
         self._frame_size = clip.size
         self._lit_frames: set[int] = set()  # that show something in the bars; its parts share this set
@@ -191,7 +202,7 @@ class CroppedClip(_Wrapper):
 
     def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
         for frame in self._clip.iterate(batch):
-            if size_of(frame.pixels) != self._frame_size:  # which only tasks on separate images accept
+            if size_of(frame.pixels) != self._frame_size or (self._separate and not self._has_black_bars(frame.pixels)):
                 yield frame
                 continue
             if not self._lit_frames and not self._has_black_bars(frame.pixels):
@@ -202,8 +213,7 @@ class CroppedClip(_Wrapper):
             yield replace(frame, content=self.bars.crop(frame.pixels), crop=Crop(frame, self.bars))
 
     def _has_black_bars(self, pixels: Pixels) -> bool:
-        rows, columns = _lit_shares(pixels)
-        lines = (rows, rows[::-1], columns, columns[::-1])
+        lines = _from_each_side(_lit_shares(pixels))
         return all(_is_black(lit, thickness) for lit, thickness in zip(lines, self.bars, strict=True))
 
 
@@ -232,6 +242,17 @@ def _lit_shares(pixels: Pixels) -> list[np.ndarray]:
         brightest = np.maximum(np.maximum(samples[..., 0], samples[..., 1]), samples[..., 2])
         shares.append((as_float(brightest) > BLACK_LEVEL).mean(axis=1))
     return shares
+
+
+def _from_each_side(shares: Sequence[np.ndarray]) -> list[np.ndarray]:
+    """Order the result of `_lit_shares` from each side inwards, as the fields of `Bars` are."""
+    return [lines[::step] for lines in shares for step in (1, -1)]
+
+
+def _sharp_edge(lit: np.ndarray) -> list[int]:
+    """Return the first line that is well lit, if those before it are black; or else nothing."""
+    edge = int(np.argmax(lit >= MIN_EDGE))
+    return [edge] if edge > 1 and (lit[: edge - 1] <= MAX_LIT).all() else []
 
 
 def _is_black(lit: np.ndarray, thickness: float) -> bool:

@@ -15,6 +15,7 @@ BLANK_PIXEL_RANGE = 48 / 255  # the same for its pixels, so that a small light i
 MAX_OPENING = 10.0  # seconds that are searched for the end of a blank opening
 FADE_START = 1.1  # factor by which the contrast grows from the first frame of a fade to the second, at least
 FADE_STEP = 1.01  # the same between its later frames
+MAX_PLAIN = 0.75  # share of the first full frame that may have the colour of the blank ones; bars cover less
 MAX_FADED = 0.15  # brightness of a frame that has faded out, relative to that of an earlier one
 MIN_CHANGE = 8  # grey levels by which a pixel has to change to count as moving; more than noise does
 MIN_MOVING_SHARE = 0.002  # of the pixels, in a pair that is not still: 0.4 of a patch, in a grid of 14×14
@@ -103,7 +104,8 @@ class Opening:
 def first_full_frame(clip: Clip) -> int:
     """Return the number of a clip's first frame, or of the first one after a blank opening and its fade.
 
-    An iterator cannot be read ahead, so it always gets its first frame. So does a clip that stays blank for long.
+    An iterator cannot be read ahead, so it always gets its first frame. So does a clip that stays blank for long,
+    and one whose first frames only show the plain background of what then enters it.
     """
     number = clip.numbers[0]
     if clip.count is None or not is_blank(clip.frame(0)):
@@ -116,7 +118,12 @@ def first_full_frame(clip: Clip) -> int:
             break
         if not opening.is_blank:
             number = frame.origin.frame
-    return number
+
+    blank, full = (_block_colours(clip.frame(position)) for position in (0, clip.numbers.index(number)))
+    is_background = (
+        blank.shape == full.shape and (np.abs(full - blank).max(axis=1) < BLANK_BLOCK_RANGE).mean() > MAX_PLAIN
+    )
+    return clip.numbers[0] if is_background else number
 
 
 def without_blank(frames: Sequence[Frame]) -> Sequence[int]:

@@ -36,6 +36,7 @@ MARGIN = 0.25  # around them, relative to their scale
 FRAME_MARGIN = 0.03  # added to that, relative to the frame's short side
 WINDOW_PATCHES = (256, 144, 100)  # of each window, by how many a frame has
 MIN_AREA = 0.1  # of the regions of a further window, relative to those of the first
+MIN_KEPT = 0.5  # area of a refined mask relative to the rough one; with less, the refiner has found no whole object
 ASPECT_STEP = 1.5  # between the aspect ratios of the grids; there are few, so that windows can share a batch
 
 
@@ -86,7 +87,7 @@ class _Crop:
     frame: int  # its position among the frames
     window: Window
     grid: tuple[int, int]  # rows and columns of patches
-    core: Tensor  # (1, 1, H, W) over the frame, from 0 to 1: the most certain part of what moves in the window
+    rough: Tensor  # (1, 1, H, W) over the frame, from 0 to 1: the soft mask of what moves in the window
 
 
 def refine_moving(
@@ -105,12 +106,12 @@ def refine_moving(
     crops = []
     for position, mask in enumerate(masks):
         soft = F.interpolate(mask, size, mode="bilinear")
-        cores, rest = _split(soft[0, 0].numpy())
+        objects, rest = _split(soft[0, 0].numpy())
         refined.append(soft * torch.from_numpy(rest))
-        for core in cores:
-            window = _window_around(core)
-            grid = _grid(window, WINDOW_PATCHES[len(cores) - 1])
-            crops.append(_Crop(position, window, grid, torch.from_numpy(core)[None, None].float()))
+        for region in objects:
+            rough = soft * torch.from_numpy(region)
+            window = _window_around(_core(rough)[0, 0].numpy())
+            crops.append(_Crop(position, window, _grid(window, WINDOW_PATCHES[len(objects) - 1]), rough))
 
     def input_size(crop: _Crop) -> tuple[int, int]:
         return crop.grid[0] * net.config.patch_size, crop.grid[1] * net.config.patch_size
@@ -119,14 +120,17 @@ def refine_moving(
     def refine(batch: list[_Crop]) -> Sequence[Tensor]:
         cells = (batch[0].grid[0] * CELLS, batch[0].grid[1] * CELLS)
         images = torch.cat([crop.window.crop(frames[crop.frame], input_size(crop)) for crop in batch])
-        cores = torch.cat([crop.window.crop(crop.core[0], cells) for crop in batch])
+        cores = torch.cat([crop.window.crop(_core(crop.rough)[0].float(), cells) for crop in batch])
         pixels = F.interpolate(images, cells, mode="bilinear", antialias=True)
         with interruptible():
             return _refine(encode_images(net, images), pixels, cores, is_tracked=False).split(1)
 
     crops.sort(key=lambda crop: crop.grid)
     for crop, mask in zip(crops, batcher.map(refine, crops, lambda crop: [input_size(crop)]), strict=True):
-        refined[crop.frame] = refined[crop.frame].maximum(Region(crop.window, mask).resampled(whole, size))
+        completed = Region(crop.window, mask).resampled(whole, size)
+        if (completed > 0.5).sum() < MIN_KEPT * (crop.rough > 0.5).sum():
+            completed = completed.maximum(crop.rough)
+        refined[crop.frame] = refined[crop.frame].maximum(completed)
     return refined
 
 
@@ -140,19 +144,17 @@ def _refine(features: Tensor, pixels: Tensor, masks: Tensor, *, is_tracked: bool
 
 
 def _split(soft: np.ndarray) -> tuple[list[np.ndarray], np.ndarray]:
-    """Return the cores (H, W) bool of the largest objects in a soft mask (H, W), and the pixels of the other ones.
-
-    Look-alikes that touch an object reach one half more often than they reach its peak, so they are not in its core.
-    """
+    """Return the surroundings (H, W) bool of each of the largest objects in a soft mask (H, W), and of all others."""
     is_moving = soft > 0.5
     objects, count = ndimage.label(ndimage.maximum_filter(is_moving, round(MAX_GAP * min(soft.shape)) + 1))
     areas = np.bincount(objects[is_moving], minlength=count + 1)
     largest = [number for number in np.argsort(-areas)[: len(WINDOW_PATCHES)] if areas[number] > MIN_AREA * areas.max()]
-    cores = []
-    for number in largest:
-        values = soft * (objects == number)
-        cores.append(values >= 0.5 + CORE * (values.max() - 0.5))
-    return cores, (objects > 0) & ~np.isin(objects, largest)
+    return [objects == number for number in largest], (objects > 0) & ~np.isin(objects, largest)
+
+
+def _core(soft: Tensor) -> Tensor:
+    """Return the most certain part of an object's soft mask. Look-alikes that touch the object seldom reach that."""
+    return soft >= 0.5 + CORE * (soft.max() - 0.5)
 
 
 def _window_around(mask: np.ndarray) -> Window:

@@ -12,7 +12,6 @@ from midway_hub.tracking.object_flow import FLOW_CELL, FLOW_CELLS, FRAME_CELLS, 
 from midway_hub.tracking.regions import Region, Window
 
 DEFAULT_ROWS = 13  # patches along the side of a small, square window
-REFINER_SIDE = 314  # the `side` for 14 rows of DINOv2's patches; the mask refiner can use the further detail
 MIN_ROWS = 6
 MAX_ROWS = 26
 FRAME_ROWS = 1.6  # patches along a frame's short side, relative to those
@@ -43,9 +42,9 @@ class Scene:
         self._views: dict[tuple[Window, float], View] = {}
         self._flows: dict[tuple[int, Window, Window], tuple[Tensor, Tensor]] = {}
 
-    def view(self, window: Window, factor: float | None = None) -> View:
-        """Encode a window with `factor` times the usual patches; by default, with more the larger it is."""
-        factor = factor or min(max(FRAME_ROWS**2 * window.area / min(self.size) ** 2, 1.0), LARGE_WINDOW)
+    def view(self, window: Window, factor: float | None = None, *, detail: float = 1.0) -> View:
+        """Encode a window with `factor` times the usual patches; by default, `detail` times what suits its size."""
+        factor = factor or detail * min(max(FRAME_ROWS**2 * window.area / min(self.size) ** 2, 1.0), LARGE_WINDOW)
         if (window, factor) not in self._views:
             self._views[window, factor] = View.encode(self._encoder, self.frame, window, factor * self._num_patches)
         return self._views[window, factor]

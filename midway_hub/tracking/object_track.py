@@ -27,6 +27,7 @@ MARGIN = 0.25  # around an object, relative to its scale
 FRAME_MARGIN = 0.05  # added to that, relative to the frame's short side
 MAX_MARGIN = 0.9  # of both together, relative to the scale
 WIDE_MARGINS = 1.5  # times that for the flow, and after a jump
+REFINED_DETAIL = 1.16  # times the usual patches for an object whose mask is refined, which gains from them
 
 # Following. Areas and likenesses are relative to the object's usual ones.
 ADAPTATION = 0.1  # per frame, of what is usual
@@ -263,7 +264,9 @@ class ObjectTrack:
         self, scene: Scene, model: AppearanceModel, centre: np.ndarray, carried: Region | None, margins: float = 1
     ) -> Detection:
         """Segment the object in a window around the centre at which it is expected."""
-        view = scene.view(self._window(scene, centre, margins=margins))
+        view = scene.view(
+            self._window(scene, centre, margins=margins), detail=REFINED_DETAIL if self._is_refined else 1.0
+        )
         response = model(view, self._shape.area)
         expected = replace(self._shape, centre=centre)
         templates = [self._template, *self._templates]

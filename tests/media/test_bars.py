@@ -44,7 +44,10 @@ def test_dark_scenes_have_no_bars():
         frame[16:48, 8 * number : 8 * number + 32] = 255
     y, x = np.mgrid[-1:1:136j, -1:1:160j]
     fisheye = walking_man() * (x**2 + y**2 < 0.8)[..., None]
-    for frames in (night_sky, square, fisheye, black(square, 3), walking_man() // 12):
+    sheet = np.zeros((6, 96, 128, 3), np.uint8)
+    for number, frame in enumerate(sheet):
+        frame[18:78, 10 + 3 * number : 100 + 3 * number] = 255
+    for frames in (night_sky, sheet, square, fisheye, black(square, 3), walking_man() // 12):
         assert find_bars(frames) == NO_BARS
 
 
@@ -53,8 +56,9 @@ def test_tensors_are_cropped(letterboxed):
     np.testing.assert_array_equal([frame.rgb for frame in clip], walking_man(4))
 
 
-def test_subtitles_keep_the_bars_and_warn(letterboxed, caplog):
-    letterboxed[2, -14:-6, 40:120] = 255
+@pytest.mark.parametrize("number", [0, 2])
+def test_subtitles_keep_the_bars_and_warn(letterboxed, caplog, number):
+    letterboxed[number, -14:-6, 40:120] = 255
     assert bars_of(without_bars(open_clip(letterboxed))) == NO_BARS
     assert len(caplog.records) == 1
 
@@ -67,11 +71,13 @@ def test_what_the_samples_missed_is_named(letterboxed, caplog):
     assert [record.args for record in caplog.records] == [(2,)]
 
 
-def test_image_of_another_size_stays_whole(letterboxed):
+@pytest.mark.parametrize("rows", [0, 20], ids=["another size", "no bars"])
+def test_unrelated_image_stays_whole(letterboxed, rows):
     images = [*letterboxed.repeat(5, axis=0)]
-    images[1] = walking_man(1)[0]
+    images[1] = np.pad(walking_man(1)[0], ((rows, rows), (0, 0), (0, 0)), "reflect")
     labels = mh.segment(images, size=32, **TOY).labels
     assert [each.shape for each in labels] == [each.shape[:2] for each in images]
+    np.testing.assert_array_equal(labels[1], mh.segment(images[1], size=32, **TOY).labels)
 
 
 def test_bars_stay_still_and_empty(letterboxed):
@@ -82,12 +88,21 @@ def test_bars_stay_still_and_empty(letterboxed):
 
 
 @pytest.mark.parametrize("backward", [False, True])
-def test_points_on_a_bar_stay_there(letterboxed, backward):
-    result = mh.track(letterboxed, [(30, 5, 2), (30, 60, 1), (30, 170, 0)], backward=backward, **FLOW)
-    plain = mh.track(walking_man(4), [(30, 40, 1)], backward=backward, **FLOW)
-    assert (result.tracks[:, ::2] == [(30, 5), (30, 170)]).all()
-    assert result.visible[:, 0].tolist() == [backward, backward, True, True]
-    np.testing.assert_allclose(result.tracks[:, 1] - (0, 20), plain.tracks[:, 0], atol=0.01)
+def test_points_of_a_grid_stay_on_a_bar(letterboxed, backward):
+    result = mh.track(letterboxed, grid=6, query_frame=2, backward=backward, **FLOW)
+    queries = result.tracks[2]
+    inside = (queries[:, 1] >= 20) & (queries[:, 1] <= 155)
+    plain = mh.track(walking_man(4), queries[inside] - (0, 20), query_frame=2, backward=backward, **FLOW)
+    assert (result.tracks[:, ~inside] == queries[~inside]).all()
+    assert result.visible[:, ~inside].T.tolist() == [[backward, backward, True, True]] * 12
+    np.testing.assert_allclose(result.tracks[:, inside] - (0, 20), plain.tracks, atol=0.05)
+
+
+def test_chosen_point_on_a_bar_is_followed(letterboxed, caplog):
+    for number, frame in enumerate(letterboxed):
+        frame[4:14, 20 + 4 * number : 30 + 4 * number] = 22
+    assert mh.track(letterboxed, [(20, 4), (30, 60)], **FLOW).tracks[-1, 0, 0] == pytest.approx(32, abs=2)
+    assert caplog.text.count("black bars") == 1
     with pytest.raises(ValueError, match="176"):
         mh.track(letterboxed, [(30, 60), (30, 176)], **FLOW)
 

@@ -51,6 +51,14 @@ def test_other_clips_start_with_their_first_frame(shot):
     assert first_full_frame(open_clip(np.concatenate([shot[:1] // 2, shot]))) == 0
 
 
+@pytest.mark.parametrize("grey", [0, 128])
+def test_object_that_enters_a_plain_scene_is_no_fade(grey):
+    frames = np.full((12, 120, 200, 3), grey, np.uint8)
+    for number, frame in enumerate(frames[3:]):
+        frame[50:70, : 3 * number + 3] = (255, 0, 0)
+    assert first_full_frame(open_clip(frames)) == 0
+
+
 def test_grid_of_track_starts_after_the_opening(shot, caplog):
     plain = mh.track(shot[:4], model=FLOW)
     assert not caplog.text

@@ -74,6 +74,14 @@ def test_small_objects_stay_and_batches_agree(net):
 
 
 @pytest.mark.whole
+def test_motion_that_is_no_object_keeps_its_mask(net):
+    masks = np.zeros((1, 136, 160), np.float32)
+    masks[:, 100:130, 20:150] = 0.55  # the pavement
+    masks[:, 112:118, 80:90] = 1
+    assert (refine(net, walking_man(1), masks)[masks > 0.5] > 0.5).all()
+
+
+@pytest.mark.whole
 def test_tracker_of_an_earlier_release_continues_without_it(net):
     frames = walking_man(2)
     tracker = mh.ObjectTracker(net, size=112)

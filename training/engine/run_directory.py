@@ -50,7 +50,7 @@ from midway_hub.training.engine.settings import refuse_changes
 
 CONFIG = "config.yaml"
 LOCK = "lock"
-_RUN_FILES = ("run.json", "derived.json", "metrics.jsonl", "report.html")  # which a new run would replace
+RUN_FILES = ("run.json", "derived.json", "metrics.jsonl", "report.html")  # which a new run would replace
 _PACKAGES = ("midway-hub", "torch", "lightning-fabric", "numpy", "transformers", "timm", "safetensors")
 _MAX_INCIDENTS = 1000  # listed in `run.json`; further ones are only counted
 _LOCK_HELD_ERRNOS = {errno.EACCES, errno.EAGAIN}
@@ -116,7 +116,7 @@ class RunDirectory:
             # Run all checks before writing anything.
             old_config = self._check_config()
             if old_config is None and not checkpoint_steps(self.path):
-                refuse_existing(self.path / name for name in _RUN_FILES)
+                refuse_existing(self.path / name for name in RUN_FILES)
             starts_over = self._failed_without_checkpoint()  # for example on a bad file, which may be gone now
             if not starts_over:
                 self._check_data(fingerprint)

@@ -27,6 +27,7 @@ from midway_hub.training.data.supervised import LoadingSettings, SupervisedBatch
 from midway_hub.training.engine.loop import Outcome, train
 from midway_hub.training.engine.processes import make_fabric
 from midway_hub.training.engine.protocol import Run, RunLength, StepOutput, Trainable
+from midway_hub.training.engine.run_directory import CONFIG, RUN_FILES
 from midway_hub.training.engine.settings import ConfigurationChangedError, EngineSettings
 from midway_hub.training.methods.optimization import Muon, OptimizationSettings, clip_total_norm, parameter_groups
 from midway_hub.training.refiner.examples import RefinerExamples, overlap
@@ -187,7 +188,7 @@ def train_refiner(
         "files": {"images": files_identity(images), "labels": files_identity(labels)},
     }
     if not (out / RECORD).exists():
-        refuse_existing([out / WEIGHTS, out / WINDOWS])
+        refuse_existing(out / name for name in (WEIGHTS, WINDOWS, CONFIG, *RUN_FILES))
     request = {"settings": asdict(settings), IDENTITY: identity}
     claim(out / RECORD, request, error=ConfigurationChangedError, advice="restore them, or choose another --out")
 

@@ -135,7 +135,7 @@ def make_window(things: Things, encoder: MidwayNetwork, generator: np.random.Gen
         kind = generator.choice(["twin", "same class", "any"], p=[0.3, 0.45, 0.25])
         neighbour = thing if kind == "twin" else things.draw(generator, thing.label if kind == "same class" else None)
         colours, alpha = _place(neighbour, masks[0], generator)
-        covered = np.minimum(alpha, masks[0]).sum() / np.sum(masks[0])
+        covered = _area(ImageChops.darker(alpha, masks[0])) / _area(masks[0])
         if covered > 0.4 or generator.random() < 0.5:
             alpha = ImageChops.subtract(alpha, masks[0])
         window = Image.composite(colours, window, alpha)
@@ -149,7 +149,7 @@ def make_window(things: Things, encoder: MidwayNetwork, generator: np.random.Gen
         colour = (generator.integers(256) + generator.normal(0, 30, 3)).clip(0, 255).astype(int)
         window = Image.composite(Image.new("RGB", window.size, tuple(colour.tolist())), window, lines)
 
-    masks[1:] = [each for each in masks[1:] if np.mean(each) > 255 * MIN_VISIBLE]
+    masks[1:] = [each for each in masks[1:] if _area(each) > MIN_VISIBLE * SIDE**2]
     window = _degrade(window, generator)
     if generator.random() < 0.5:
         window, group_mask, lines, *masks = map(ImageOps.mirror, (window, group_mask, lines, *masks))
@@ -196,6 +196,10 @@ def _as_image(mask: np.ndarray) -> Image.Image:
     return Image.fromarray(255 * mask.astype(np.uint8))
 
 
+def _area(mask: Image.Image) -> float:
+    return float(np.asarray(mask).sum() / 255)
+
+
 def _cells(mask: Image.Image) -> Tensor:
     return torch.from_numpy(np.array(mask.resize((CELLS * ROWS, CELLS * ROWS), Image.Resampling.BOX)))
 
@@ -211,7 +215,8 @@ def _draw_box(mask: np.ndarray, generator: np.random.Generator) -> tuple[float, 
     sides = np.minimum(sides, MAX_STRETCH * sides.min())
     centre = box_centre(box) + np.abs(sides - extent) * generator.uniform(-0.35, 0.35, 2)
     corner = (centre - sides / 2).clip(0, limits - sides)
-    left, top, right, bottom = *corner, *np.minimum(corner + sides, limits)
+    left, top = corner
+    right, bottom = np.minimum(corner + sides, limits)
     return left, top, right, bottom
 
 
@@ -222,7 +227,7 @@ def _place(neighbour: Thing, mask: Image.Image, generator: np.random.Generator) 
     cutout = image.crop(_as_image(outline).getbbox())
     if generator.random() < 0.5:
         cutout = ImageOps.mirror(cutout)
-    scale = generator.uniform(0.6, 1.15) * np.sqrt(np.sum(mask) / 255 / neighbour.area)
+    scale = generator.uniform(0.6, 1.15) * np.sqrt(_area(mask) / neighbour.area)
     size = np.ceil(np.multiply(cutout.size, scale)).astype(int)
     cutout = cutout.resize(size.tolist(), Image.Resampling.BILINEAR)
     cutout = cutout.rotate(generator.uniform(-15, 15), Image.Resampling.BILINEAR, expand=True)
@@ -239,7 +244,7 @@ def _draw_lines(mask: Image.Image, generator: np.random.Generator) -> Image.Imag
     """Return the opacity of a few thin lines that start on a mask."""
     factor = 3  # for antialiasing
     lines = Image.new("L", (factor * SIDE, factor * SIDE))
-    inside = np.argwhere(np.asarray(mask) >= np.max(mask) / 2)[:, ::-1]
+    inside = np.argwhere(np.asarray(mask) >= np.asarray(mask).max() / 2)[:, ::-1]
     for _ in range(generator.integers(1, 4)):
         start = generator.choice(inside)
         step = generator.normal(0, SIDE / 4, 2)

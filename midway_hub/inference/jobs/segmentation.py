@@ -24,7 +24,7 @@ from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import write_label_image, write_label_video
 from midway_hub.media.backups import Backup
 from midway_hub.media.bars import without_bars
-from midway_hub.media.clip import Clip, Reading
+from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.files import as_json, relative_name
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
@@ -242,7 +242,7 @@ class LabelJob:
             yield from batched_outcomes(
                 [*group],
                 open_task=lambda task: open_source(task.source, self.reading),
-                read=lambda clip: iter(without_bars(clip)),
+                read=partial(_read, separate=options.keyframes == 1),
                 compute=partial(predict_clips, self.net, options=options),
                 write=self._write,
             )
@@ -289,3 +289,7 @@ class LabelJob:
             for folder in filter(None, (self.folder, self.maps)):
                 if (folder / file).resolve() in inputs:
                     raise ValueError(f"the output would overwrite the input {folder / file}; choose another folder")
+
+
+def _read(clip: Clip, *, separate: bool) -> Iterator[Frame]:
+    return iter(without_bars(clip, separate=separate))

@@ -80,12 +80,13 @@ def test_interrupted_training_resumes_exactly(trained, tmp_path, monkeypatch):
 
 
 @pytest.mark.whole
-def test_other_settings_and_foreign_weights_are_refused(trained, tmp_path):
+@pytest.mark.parametrize("name", ["model.safetensors", "config.yaml"])
+def test_other_settings_and_foreign_files_are_refused(trained, tmp_path, name):
     with pytest.raises(ConfigurationChangedError, match="steps"):
         train_refiner(*trained, replace(SETTINGS, steps=31))
 
-    (tmp_path / "model.safetensors").write_text("mine")
-    with pytest.raises(FileExistsError, match=r"model\.safetensors"):
+    (tmp_path / name).write_text("mine")
+    with pytest.raises(FileExistsError, match=name):
         train_refiner(trained[0], tmp_path, SETTINGS)
     assert [file.read_text() for file in tmp_path.iterdir()] == ["mine"]
 
