@@ -113,20 +113,20 @@ def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: Tru
     if clip.count < MIN_FRAMES:
         return clip
 
-    samples: list[Pixels] = []
+    samples: dict[int, Pixels] = {}
 
-    def read(numbers: list[int]) -> Sequence[Pixels]:
-        samples.extend(clip.read(numbers))
-        return samples[-1:]
+    def read(numbers: list[int]) -> list[Pixels]:
+        samples.update(zip(numbers, clip.read(numbers), strict=True))
+        return [samples[number] for number in numbers]
 
     bars = find_bars(sample_frames(clip.numbers, read))
     if any(bars) and can_crop(bars):
         return CroppedClip(clip, bars, separate=separate)
 
     # Subtitles hide the bars only in some of the frames
-    if any(bars) or (len(samples) > 1 and any(any(find_bars([pixels])) for pixels in samples)):
+    if any(bars) or (len(samples) > 1 and any(any(find_bars([pixels])) for pixels in samples.values())):
         _warn_of_bars()
-    return clip
+    return _Begun(clip, samples[clip.numbers[0]]) if clip.numbers[0] in samples else clip
 
 
 def bars_of(clip: Clip) -> Bars:
@@ -177,6 +177,21 @@ class _Wrapper(Clip):
         part = copy.copy(self)
         _Wrapper.__init__(part, self._clip.part(positions))
         return part
+
+
+class _Begun(_Wrapper):
+    """A clip whose first frame has been decoded already, and is not decoded again."""
+
+    def __init__(self, clip: Clip, first: Pixels) -> None:
+        super().__init__(clip)
+        self._first = clip.frame(0, first)
+
+    def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
+        is_known = self.numbers[0] == self._first.origin.frame  # a part may start later
+        if is_known:
+            yield self._first
+        if len(self.numbers) > is_known:
+            yield from self._clip.part(slice(int(is_known), None)).iterate(batch)
 
 
 class CroppedClip(_Wrapper):
