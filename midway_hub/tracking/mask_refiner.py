@@ -44,7 +44,11 @@ def can_refine(net: MidwayNetwork) -> bool:
     """Return whether a network's encoder is the unchanged DINOv2-small, whose features the refiner was trained on."""
     source = known_source(ENCODERS["dinov2_small"])
     assert source is not None
-    return net.config.embed_dim == FEATURE_DIM and published_weights(source).matches(net.encoder().state_dict())
+    if net.config.embed_dim != FEATURE_DIM:  # spares reading the weights
+        return False
+    state = net.encoder().state_dict()  # that of a quantised module has other values than tensors, too
+    on_host = {name: each.cpu() for name, each in state.items() if isinstance(each, Tensor) and not each.is_meta}
+    return published_weights(source).matches(on_host)
 
 
 @cache
@@ -110,7 +114,7 @@ def refine_moving(
         refined.append(soft * torch.from_numpy(rest))
         for region in objects:
             rough = soft * torch.from_numpy(region)
-            window = _window_around(_core(rough)[0, 0].numpy())
+            window = _window_around(rough[0, 0].numpy() > 0.5)
             crops.append(_Crop(position, window, _grid(window, WINDOW_PATCHES[len(objects) - 1]), rough))
 
     def input_size(crop: _Crop) -> tuple[int, int]:

@@ -5,6 +5,8 @@ import pytest
 from locations import TESTS
 from task_values import RECORDED, VALUES
 
+from midway_hub.inference import moving, trackers
+
 MAX_ERROR = 0.01  # relative to the norm of the stored values
 MIN_OVERLAP = 0.98  # in every frame
 CORRECTED = {("7fe6ccca", "segment_motion.features")}  # these masks lost the slow parts of a body
@@ -20,7 +22,10 @@ def overlap(labels, expected):
 @pytest.mark.parametrize(
     ("release", "task"), [(release, task) for release, tasks in RECORDED.items() for task in tasks]
 )
-def test_values_are_the_released_ones(release, task):
+def test_values_are_the_released_ones(release, task, monkeypatch):
+    # These releases had no mask refiner. All that comes before it, and that other encoders end with, must stay.
+    for module in (moving, trackers):
+        monkeypatch.setattr(module, "can_refine", lambda net: False)
     folder = TESTS / "data/values" / release
     values = {f"{task.__name__}.{name}": np.asarray(array) for name, array in task(folder).items()}
     with np.load(folder / VALUES) as file:

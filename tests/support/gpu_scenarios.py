@@ -114,12 +114,12 @@ def mask_refiner():
     outputs = {}
     for device in ("cpu", "cuda"):
         net = MidwayNetwork.from_pretrained("dinov2_small", device=device)
-        tracked = midway_hub.propagate(clip[:2], labels[0], model=net, size=112, progress=False).labels
-        refine_moving(net, Batcher(net.device), images[:1], masks[:1])  # copies the weights
+        tracked = midway_hub.propagate(clip[:2], labels[0], model=net, size=112, device=device).labels
         SEEN.waits.clear()
         outputs[device] = [torch.tensor(tracked).float(), *refine_moving(net, Batcher(net.device), images, masks)]
     assert sum(SEEN.waits.values()) == 1, SEEN.waits
-    assert all((first - second).abs().mean() < 1e-3 for first, second in zip(*outputs.values(), strict=True))
+    differences = [float((first - second).abs().mean()) for first, second in zip(*outputs.values(), strict=True)]
+    assert max(differences) < 1e-3, differences
 
 
 def audit():

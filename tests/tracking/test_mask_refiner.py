@@ -59,6 +59,8 @@ def test_only_the_unchanged_encoder_is_refined(net):
     finetuned = mh.MidwayNetwork.from_pretrained("dinov2_small")
     finetuned.encoder().blocks[-1].mlp.fc2.bias.data += 1e-3
     assert not can_refine(finetuned)
+    finetuned.encoder().register_state_dict_post_hook(lambda module, state, *_: state.update(dtype=torch.qint8))
+    assert not can_refine(finetuned)
 
 
 @pytest.mark.whole
