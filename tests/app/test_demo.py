@@ -101,7 +101,7 @@ def test_untrained_weights_are_labelled_as_such(tmp_path, monkeypatch):
 
 
 @pytest.mark.whole
-def test_default_model_finds_the_man_and_the_bicycle(tmp_path, monkeypatch):
+def test_default_model_finds_the_man_and_the_cars(tmp_path, monkeypatch):
     monkeypatch.setattr(overview, "FRAME_SIDE", 168)
     monkeypatch.setattr(figures, "FILM_FRAMES", 1)
     monkeypatch.setattr(figures, "INPUT_SIDE", 56)
@@ -121,7 +121,7 @@ def test_default_model_finds_the_man_and_the_bicycle(tmp_path, monkeypatch):
     ]
     (predictions,) = drawn
     classes = {predictions.segmentation.names[label] for label in np.unique(predictions.segmentation.labels)}
-    assert {"person", "bicycle", "pavement"} <= classes
+    assert {"person", "car", "building"} <= classes
     assert predictions.flow.reliable.all()
     assert predictions.tracks.visible[-1].mean() > 0.7
 
