@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby
+from itertools import groupby, pairwise
 from typing import Any, TypeVar
 
 import numpy as np
@@ -46,6 +46,8 @@ FLOW_SIDE = 128  # short side in pixels at which flow is estimated
 SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
 MAX_OBJECT_ERROR = 0.45  # mean difference of normalised pixels along the flow from which it has lost an object
+SMOOTHING_DECAY = 0.9  # per frame, of a keyframe's weight in `smooth_along_flow`
+SMOOTHING_TOLERANCE = 0.5  # difference of normalised pixels at which that weight falls by a further factor of e
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -337,6 +339,67 @@ def carry_between(
             continue
         maps = _blend(to_device(start, batcher.device), to_device(end, batcher.device), steps, range(1, len(steps) - 1))
         yield list(maps.to(start.device).split(1))
+
+
+def smooth_along_flow(
+    batcher: Batcher,
+    images: Sequence[Tensor],
+    keyframes: Iterable[int],
+    compute: Callable[[Sequence[int]], Sequence[Tensor]],
+    auxiliary: Release = FIRST_RELEASE,
+) -> list[Tensor]:
+    """Return a map for every frame, which averages those of the nearby keyframes along the flow.
+
+    Unlike `carry_between`, this changes the maps of the keyframes too, so that their separate errors do not flicker.
+
+    Args:
+        batcher: Estimates the flow.
+        images: Consecutive frames (3, H, W) in [0, 1].
+        keyframes: Their positions, with the first and the last. Both frames of a pair without flow are added.
+        compute: Maps positions to their maps (1, K, h, w).
+        auxiliary: Names the flow head.
+    """
+    steps = [*_steps(batcher, auxiliary, mark_first(open_clip(images)))]
+    breaks = [position for position, step in enumerate(steps) if position and step.flow is None]
+    positions = sorted({*keyframes, *breaks, *(position - 1 for position in breaks)})
+    maps = compute(positions)
+
+    # The last channel is the weight, which frames between keyframes lack
+    weighted = to_device(F.pad(torch.cat([*maps]), (0, 0, 0, 0, 0, 1), value=1.0), batcher.device)
+    by_position = dict(zip(positions, weighted.split(1), strict=True))
+    nothing = torch.zeros_like(weighted[:1])
+
+    means = []
+    for start, end in pairwise([0, *breaks, len(steps)]):
+        terms = [by_position.get(position, nothing) for position in range(start, end)]
+        sums = torch.cat(terms)
+        if len(terms) > 1:
+            pixels = torch.cat([step.pixels for step in steps[start:end]])
+            flows = _flows_of(steps[start:end])
+            sums[1:] += _sums_of_earlier(terms, pixels, inverted(flows))
+            sums[:-1] += _sums_of_earlier(terms[::-1], pixels.flip(0), flows.flip(0)).flip(0)
+        means += (sums[:, :-1] / sums[:, -1:]).to(maps[0].device).split(1)
+    return means
+
+
+def _sums_of_earlier(terms: Sequence[Tensor], pixels: Tensor, flows: Tensor) -> Tensor:
+    """Carry the maps (1, K, h, w) of L + 1 frames to all later ones, with weights that fall on the way.
+
+    Args:
+        terms: The maps.
+        pixels: (L + 1, 3, H, W), normalised.
+        flows: (L, 2, H, W) from each frame but the first to the one before.
+
+    Returns:
+        (L, K, h, w), the sum of what arrives in each frame but the first.
+    """
+    size = size_of(terms[0])
+    errors = (warp(pixels[:-1], flows, outside="border") - pixels[1:]).abs().mean(1, keepdim=True)
+    weights = SMOOTHING_DECAY * (-(errors / SMOOTHING_TOLERANCE).square()).clamp(min=-8).exp()  # never zero
+    sums = [torch.zeros_like(terms[0])]
+    for term, flow, weight in zip(terms[:-1], flows.split(1), weights.split(1), strict=True):
+        sums.append(resized(weight, size) * warp(sums[-1] + term, resize_flow(flow, size), outside="border"))
+    return torch.cat(sums[1:])
 
 
 def _blend(start: Tensor, end: Tensor, steps: Sequence[_Step], positions: Sequence[int]) -> Tensor:

@@ -27,7 +27,7 @@ from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.local_files import is_segmenter, segmenter_folder
 from midway_hub.inference.flow import FlowOptions, predict_pairs
 from midway_hub.inference.inputs import open_clip
-from midway_hub.inference.keyframes import carry_between, keyframe_interval
+from midway_hub.inference.keyframes import carry_between, keyframe_interval, smooth_along_flow
 from midway_hub.inference.loading import Device, Dtype, Estimator, Model, is_network, model_for
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, check_size, short_side
@@ -56,6 +56,7 @@ from midway_hub.tracking.moving_section import (
     FLOW_SIDE,
     MovingSection,
     NothingMovesError,
+    Refinement,
     check_length,
     patch_aligned_size,
 )
@@ -212,6 +213,10 @@ class SectionSegmentation(MotionSegmentation):
         self._reduced_size = patch_aligned_size(self._size, min(max(side, FLOW_SIDE), *self._size), 1)
         input_size = patch_aligned_size(self._size, side, net.config.patch_size)
         batcher = Batcher(net.device, options.batch)
+        refinement = Refinement(
+            complete=partial(refine_moving, net, batcher),
+            smooth=partial(smooth_along_flow, batcher, auxiliary=auxiliary_of(net)),
+        )
         self._new_section = partial(
             MovingSection,
             net=net,
@@ -220,7 +225,7 @@ class SectionSegmentation(MotionSegmentation):
             interval=keyframe_interval(net, options.keyframes, every=clip.every),
             carry=partial(carry_between, batcher, auxiliary=auxiliary_of(net)),
             progress=progress,
-            refine=partial(refine_moving, net, batcher) if can_refine(net) else None,
+            refinement=refinement if can_refine(net) else None,
         )
         self._explained: dict[int, dict[str, np.ndarray]] = {}
 

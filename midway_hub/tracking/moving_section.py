@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import islice, pairwise
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -39,6 +40,15 @@ Span = tuple[Sequence[Tensor], Tensor, Tensor]
 """Consecutive frames, and the masks of the first and of the last."""
 
 
+class Refinement(NamedTuple):
+    """The steps from the rough masks of keyframes to whole objects in every frame."""
+
+    complete: Callable[[Sequence[Tensor], Sequence[Tensor]], list[Tensor]]  # as `refine_moving`
+    smooth: Callable[  # as `smooth_along_flow`
+        [Sequence[Tensor], Iterable[int], Callable[[Sequence[int]], Sequence[Tensor]]], list[Tensor]
+    ]
+
+
 class MovingSection:
     """Consecutive frames (3, H, W), uint8 or in [0, 1], and what moves in them.
 
@@ -49,7 +59,7 @@ class MovingSection:
         carry: Maps spans to the masks between their first and their last frame; to None where it fails.
         progress: Called for the steps `flow` and `learning`.
         method: As for `midway_hub.segment_motion`.
-        refine: Maps keyframes and their soft masks to better ones. None: the masks are smoothed along edges.
+        refinement: Without it, the masks of keyframes are smoothed along edges, and `carry` fills the gaps.
 
     Attributes:
         distinct: The positions of the frames that do not repeat the one before.
@@ -67,9 +77,9 @@ class MovingSection:
         carry: Callable[[Iterable[Span]], Iterator[list[Tensor] | None]],
         progress: Progress,
         method: str | None = None,
-        refine: Callable[[Sequence[Tensor], Sequence[Tensor]], list[Tensor]] | None = None,
+        refinement: Refinement | None = None,
     ) -> None:
-        self._refine = refine
+        self._refinement = refinement
         self._method = method
         self._frames = frames
         self._net = net
@@ -159,18 +169,23 @@ class MovingSection:
         self, positions: list[int], model: MovingObjectModel, appearances: dict[int, Appearance]
     ) -> Iterator[Tensor]:
         """Yield a model's masks. The frames that it was fitted to are keyframes, and include the first and the last."""
+        refinement = self._refinement
 
         def soft_mask(position: int) -> Tensor:
             appearance = appearances.get(position) or self._encode(position)
-            return model.soft_mask(appearance) if self._refine is None else model.rough_mask(appearance)
+            return model.soft_mask(appearance) if refinement is None else model.rough_mask(appearance)
 
         def masks_at(indices: Iterable[int]) -> list[Tensor]:
             chosen = [positions[index] for index in indices]
             masks = [*parallel_map(soft_mask, chosen)]
-            return masks if self._refine is None else self._refine([self._frames[each] for each in chosen], masks)
+            return refinement.complete([self._frames[each] for each in chosen], masks) if refinement else masks
 
         fitted = [*map(positions.index, appearances), len(positions)]
         indices = [index for start, end in pairwise(fitted) for index in range(start, end, self._interval)]
+        if refinement:
+            yield from refinement.smooth([*map(self._flow_frame, positions)], indices, masks_at)
+            return
+
         keyframes = list(zip(indices, masks_at(indices), strict=True))
         carried = self._carry(
             ([self._flow_frame(each) for each in positions[start : end + 1]], first, last)

@@ -36,6 +36,7 @@ MAX_CARRIED_CHANGE = 0.05  # of the area in that case
 MAX_GROWTH = 1.1  # of the area, beyond which the colours of the background count against the mask
 FOREIGN_WEIGHT = 0.5  # by so much, beside 1 for the features
 COLOUR_ADAPTATION = 0.04  # per frame, of those colours
+STEADINESS = 0.4  # weight of the previous refined mask in the next one, where the flow is trusted
 MIN_AREA = 0.08
 MIN_SCORE = 0.25
 MIN_PART_SCORE = 0.4  # of less than half of the object, or after it was hidden
@@ -144,10 +145,11 @@ class ObjectTrack:
         Its maps are the mask, how strongly the object claims each cell, and the mask that the tracker goes on from.
         """
         carried = self._carry(scene, self._mask)
+        refined = self._refined and self._carry(scene, self._refined)
         if carried is not None and self._detection is not None and self._flow_suffices(carried):
             self._detection = None
-            refined = (self._refined and self._carry(scene, self._refined)) or carried
-            return _claim(carried.window, refined.maps[:, :1], carried.maps[:, :1], carried.maps[:, :1], carried)
+            own = carried.maps[:, :1]
+            return _claim(carried.window, (refined or carried).maps[:, :1], own, own, carried)
 
         model = AppearanceModel(self._prompts, [*self._earlier, *self._recent, *self._look_alikes])
         detection: Detection | None
@@ -164,6 +166,9 @@ class ObjectTrack:
         if self._is_refined:
             mask = refine_tracked(detection.view, mask, scene.device)
             self._detection = detection = replace(detection, mask=self._with_safe_additions(detection, mask))
+            if refined is not None:
+                before, trust = refined.resampled(detection.view.window, detection.view.size).split(1, 1)
+                mask = mask.lerp(before, STEADINESS * trust)
         return _claim(detection.view.window, mask, detection.response.mask, detection.mask, carried)
 
     def is_behind(self, claims: Sequence[Region]) -> bool:

@@ -4,11 +4,13 @@ import json
 
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayConfig, SegmentationOutput
 from midway_hub._legacy.inference import clip_labels, write_label_folder
+from midway_hub._utils.batching import Batcher
 from midway_hub.inference import OutputExistsError, find_sources, keyframes
 from midway_hub.media.video.writer import write_video
 
@@ -119,3 +121,44 @@ def test_a_folder_of_an_earlier_release_stays_per_frame(net, tmp_path, monkeypat
     net.calls = 0
     assert write_label_folder(net, sources, tmp_path / "out").done == ["clip.mp4"]
     assert net.calls == 3
+
+
+def smoothed(frames, positions, maps):
+    """Return the smoothed maps (N, H, W), and the positions whose maps were asked for."""
+    images = [torch.from_numpy(frame).permute(2, 0, 1) / 255 for frame in frames]
+    asked = []
+
+    def compute(positions):
+        asked.extend(positions)
+        return [torch.from_numpy(maps[position]).float()[None, None] for position in positions]
+
+    results = keyframes.smooth_along_flow(Batcher(torch.device("cpu")), images, positions, compute)
+    return torch.cat(results)[:, 0].numpy(), asked
+
+
+def test_smoothing_follows_the_motion_and_outvotes_one_keyframe():
+    frames = pan(9)
+    truth = np.stack(frames)[..., 0] > 128
+    maps = truth.copy()
+    maps[4] = False
+    masks, asked = smoothed(frames, range(0, 9, 2), maps)
+    assert asked == [0, 2, 4, 6, 8]
+    assert ((masks > 0.5) == truth).mean((1, 2)).min() > 0.93
+    assert (truth[0] == truth[2]).mean() < 0.8
+
+
+def test_smoothing_stops_at_a_cut():
+    maps = np.ones((7, 64, 64))
+    maps[3:] = 0
+    masks, asked = smoothed([*pan(3), *pan(3, seed=1), *pan(1, seed=2)], [0, 6], maps)
+    assert asked == [0, 2, 3, 5, 6]
+    np.testing.assert_allclose(masks, maps, atol=1e-5)
+
+
+def test_smoothing_keeps_what_shows_in_one_keyframe():
+    frames = np.stack(pan(9)) // 3
+    frames[4, 28:36, 28:36] = 255  # a ball that is too fast for the flow
+    truth = frames[..., 0] == 255
+    masks, _ = smoothed(frames, range(0, 9, 2), truth)
+    assert (masks[truth] > 0.5).mean() > 0.9
+    assert (masks[~truth] > 0.5).sum() < 10
