@@ -47,14 +47,14 @@ PY
 }
 
 draw_flow() {
-  excerpt 190 197 walk
-  midway-hub flow walk.mp4 -o flow.mp4
+  excerpt 30 33 street
+  midway-hub flow street.mp4 -o flow.mp4
   keep flow.mp4
 }
 
 draw_segmentation() {
-  excerpt 188 189 walk 2  # at the original size, the legend has no room for all classes
-  midway-hub segment walk.mp4 --classes all --side-by-side -o segmentation.mp4
+  excerpt 120 121 cyclist 2  # at the original size, the legend has no room for all classes
+  midway-hub segment cyclist.mp4 --classes all --side-by-side -o segmentation.mp4
   keep segmentation.mp4
 }
 
@@ -96,9 +96,12 @@ PY
 }
 
 draw_objects() {
-  excerpt 31 42 street
-  midway-hub propagate street.mp4 --box 175,0,398,272 -o objects.mp4
-  keep objects.mp4
+  python - <<'PY'
+import midway_hub as mh
+
+mh.propagate(mh.sample_clip(), box=(345, 0, 500, 272), start=110, end=134)[-1].save("objects.png")
+PY
+  keep objects.png
 }
 
 draw_correspondence() {
@@ -121,15 +124,15 @@ import midway_hub as mh
 
 net = mh.MidwayNetwork.from_pretrained("midway_dinov2_v3")
 with mh.open_video(mh.sample_clip()) as video:
-    frames = [Image.fromarray(frame).resize((960, 408)) for frame in video.get_frames([196, 199])]
+    frames = [Image.fromarray(frame).resize((960, 408)) for frame in video.get_frames([30, 33])]
 mh.motion(frames, model=net).plot(image=frames[0]).save("latents.png")
 PY
   keep latents.png
 }
 
-# What a run of `pretrain nano` makes of the sample clip, which it has not seen. NANO is its export, as an absolute path.
+# What the README's run of Midway makes of the sample clip, which it has not seen. NANO is runs/a/export, as an absolute path.
 draw_nano() {
-  python - "${NANO:?set it to the export of a run of nano}" <<'PY'
+  python - "${NANO:?set it to the export of a run of nano/midway}" <<'PY'
 import sys
 
 import midway_hub as mh
@@ -139,12 +142,12 @@ from midway_hub.training.runs.pretraining import build_parts
 from midway_hub.training.runs.pretraining_config import load_config
 
 trained = mh.MidwayNetwork.from_pretrained(sys.argv[1])
-untrained = build_parts(load_config("nano", [f"data.path={mh.sample_clip()}"])).method.export().eval()
+untrained = build_parts(load_config("nano/midway", [f"data.path={mh.sample_clip()}"])).method.export().eval()
 with mh.open_video(mh.sample_clip()) as video:
-    moments = (([35, 37], 230), ([187, 190], 10), ([140, 146], 200))
+    moments = (([30, 32], 170), ([118, 124], 290), ([140, 146], 40))
     clips = [video.get_frames(numbers)[:, :, left : left + video.height] for numbers, left in moments]
 pairs = trained.image_processor.with_short_side(trained.config.image_size)(clips)["pixel_values"]
-panels = {"Random weights": draw_learning(untrained, pairs), "After pretrain nano": draw_learning(trained, pairs)}
+panels = {"Random weights": draw_learning(untrained, pairs), "After pretrain nano/midway": draw_learning(trained, pairs)}
 strip([*panels.items()], width=600).save("nano.png")
 PY
   keep nano.png
@@ -171,7 +174,7 @@ PY
   keep moving.png
 }
 
-# The README's chart. COMPARISON is the page that the experiment of docs/training.md writes, as an absolute path.
+# The chart of docs/training.md. COMPARISON is the page that its experiment writes, as an absolute path.
 draw_comparison() {
   python - "${COMPARISON:?set it to the comparison.html of the experiment}" <<'PY'
 import re
@@ -196,10 +199,10 @@ image.crop(ImageChops.difference(image, background).getbbox()).save(sys.argv[1],
 PY
 }
 
-# The README's animation: segmentation, flow and tracks side by side.
+# The README's animations, by its first lines of Python.
 draw_first() {
-  midway-hub demo --frames 2 -o demo
-  cp demo/overview.gif "$here/first.gif"
+  awk '/^```python/ { inside = 1; next } inside && /^```/ { exit } inside' "$here/../../README.md" | python -
+  cp flow.gif classes.gif "$here"
 }
 
 [ $# -gt 0 ] || set -- first flow segmentation tracks field objects correspondence pca latents moving

@@ -8,11 +8,13 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 from commands import invoke
 from doc_pages import DOCS, PAGES, Block, blocks_of, commands_of, write_example_datasets, write_example_files
 from locations import ROOT
+from PIL import Image
 
 from midway_hub import MidwayNetwork, registry
 from midway_hub.cli import app
@@ -121,7 +123,20 @@ def test_a_snippet_runs(blocks, folder):
 
 @pytest.mark.whole
 @pytest.mark.portable
-@pytest.mark.parametrize("block", README_SNIPPETS, ids=["hub", "network", "tasks"])
+def test_readme_shows_what_its_first_lines_write(folder):
+    run_block(README_SNIPPETS[0], {})
+    for name in ("flow.gif", "classes.gif"):
+        with Image.open(name) as written, Image.open(DOCS / "pictures" / name) as shown:
+            assert (written.size, written.n_frames) == (shown.size, shown.n_frames)
+            for number in (0, shown.n_frames - 1):
+                written.seek(number)
+                shown.seek(number)
+                assert np.abs(np.array(written.convert("RGB"), int) - np.array(shown.convert("RGB"))).mean() < 4
+
+
+@pytest.mark.whole
+@pytest.mark.portable
+@pytest.mark.parametrize("block", README_SNIPPETS[1:], ids=["hub", "network", "tasks"])
 def test_readme_states_the_shapes(block, folder, monkeypatch):
     monkeypatch.setattr(torch.hub, "load", partial(torch.hub.load, pretrained=False))  # without the authors' file
     code, calls = re.subn(r"(?m)^((?:mh|net)\..+?) +# (\(.+?\)).*", r"assert \1.shape == \2", block.code)

@@ -102,8 +102,8 @@ def test_installed_package_runs_the_readme(source, wheel, tmp_path, monkeypatch)
     # torch.hub takes its entry points from a repository, and the package from where it is installed
     (tmp_path / "repository").mkdir()
     shutil.copy(ROOT / "hubconf.py", tmp_path / "repository")
-    papers_model, *others = python_blocks(ROOT / "README.md")
-    code = "\n".join([*others, "print(mh.__file__)"])
+    first, papers_model, *others = python_blocks(ROOT / "README.md")
+    code = "\n".join([first, *others, "print(mh.__file__)"])
     assert run(site, tmp_path, code, offline=False).splitlines()[-1].startswith(str(site))
 
     build_authors_checkpoint(tmp_path / "stand_in.pth")
