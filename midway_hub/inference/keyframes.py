@@ -46,8 +46,12 @@ FLOW_SIDE = 128  # short side in pixels at which flow is estimated
 SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
 MAX_OBJECT_ERROR = 0.45  # mean difference of normalised pixels along the flow from which it has lost an object
-SMOOTHING_DECAY = 0.9  # per frame, of a keyframe's weight in `smooth_along_flow`
-SMOOTHING_TOLERANCE = 0.5  # difference of normalised pixels at which that weight falls by a further factor of e
+
+# The weights of `smooth_along_flow`
+SMOOTHING_DECAY = 0.8  # from one keyframe to the next
+SMOOTHING_TOLERANCE = 0.6  # difference of normalised pixels at which they fall by a further factor of e
+SPREAD_TOLERANCE = 16.0  # the same for the range of the flow in pixels, which is large and unreliable at fast limbs
+SPREAD_CELL = 4  # pixels; that range is taken over 3×3 such cells
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -369,6 +373,7 @@ def smooth_along_flow(
     by_position = dict(zip(positions, weighted.split(1), strict=True))
     nothing = torch.zeros_like(weighted[:1])
 
+    decay = SMOOTHING_DECAY ** (len(positions) / len(steps))
     means = []
     for start, end in pairwise([0, *breaks, len(steps)]):
         terms = [by_position.get(position, nothing) for position in range(start, end)]
@@ -376,26 +381,32 @@ def smooth_along_flow(
         if len(terms) > 1:
             pixels = torch.cat([step.pixels for step in steps[start:end]])
             flows = _flows_of(steps[start:end])
-            sums[1:] += _sums_of_earlier(terms, pixels, inverted(flows))
-            sums[:-1] += _sums_of_earlier(terms[::-1], pixels.flip(0), flows.flip(0)).flip(0)
+            sums[1:] += _sums_of_earlier(terms, pixels, inverted(flows), decay)
+            sums[:-1] += _sums_of_earlier(terms[::-1], pixels.flip(0), flows.flip(0), decay).flip(0)
         means += (sums[:, :-1] / sums[:, -1:]).to(maps[0].device).split(1)
     return means
 
 
-def _sums_of_earlier(terms: Sequence[Tensor], pixels: Tensor, flows: Tensor) -> Tensor:
+def _sums_of_earlier(terms: Sequence[Tensor], pixels: Tensor, flows: Tensor, decay: float) -> Tensor:
     """Carry the maps (1, K, h, w) of L + 1 frames to all later ones, with weights that fall on the way.
 
     Args:
         terms: The maps.
         pixels: (L + 1, 3, H, W), normalised.
         flows: (L, 2, H, W) from each frame but the first to the one before.
+        decay: Of the weights per frame, where the flow is exact.
 
     Returns:
         (L, K, h, w), the sum of what arrives in each frame but the first.
     """
     size = size_of(terms[0])
     errors = (warp(pixels[:-1], flows, outside="border") - pixels[1:]).abs().mean(1, keepdim=True)
-    weights = SMOOTHING_DECAY * (-(errors / SMOOTHING_TOLERANCE).square()).clamp(min=-8).exp()  # never zero
+    coarse = F.avg_pool2d(flows, SPREAD_CELL, ceil_mode=True)
+    ranges = F.max_pool2d(coarse, 3, stride=1, padding=1) + F.max_pool2d(-coarse, 3, stride=1, padding=1)
+    spreads = resized(ranges.norm(dim=1, keepdim=True), size_of(flows))
+    doubts = (errors / SMOOTHING_TOLERANCE).square() + (spreads / SPREAD_TOLERANCE).square()
+    weights = decay * (-doubts).clamp(min=-8).exp()  # never zero
+
     sums = [torch.zeros_like(terms[0])]
     for term, flow, weight in zip(terms[:-1], flows.split(1), weights.split(1), strict=True):
         sums.append(resized(weight, size) * warp(sums[-1] + term, resize_flow(flow, size), outside="border"))

@@ -10,6 +10,7 @@ from editing import walking_man
 from locations import REAL_DATA
 from PIL import Image, ImageDraw
 from scipy import ndimage
+from task_values import walking
 
 import midway_hub as mh
 from midway_hub._utils.batching import Batcher
@@ -168,3 +169,10 @@ def test_mask_with_thin_lines_is_not_refined(net):
     tracker.add(mask=truth[0])
     tracker.step(frames[0])
     assert not tracker._tracks[1]._is_refined
+
+
+@pytest.mark.whole
+def test_fast_leg_is_not_averaged_away(net):
+    masks = mh.segment_motion(walking(), model=net, method="features", size=112, progress=False).mask("moving")
+    shin = np.linspace((60, 213), (110, 231), 20).round().astype(int)
+    assert masks[-1][shin[:, 0], shin[:, 1]].mean() > 0.85
