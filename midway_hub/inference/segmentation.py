@@ -5,6 +5,7 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from midway_hub._utils.batching import Batcher
 from midway_hub._utils.parallel import map_with_workers, with_workers
@@ -15,22 +16,28 @@ from midway_hub.inference.labels import Labelling, SegmentOptions
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.writers import Facts, write_label_image, write_label_video
-from midway_hub.media.bars import uncropped, without_bars
+from midway_hub.media.bars import MIN_FRAMES, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.sources import Source
 from midway_hub.models.heads.class_sets import OTHER, ClassSet, ListedClasses
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.visualization.labels import Classes, LabelStyle
+from midway_hub.visualization.labels import MOVING, Classes, LabelStyle
 
 
 def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
     """Yield the segmentation of every frame; the errors are those of `segment_frames`."""
     options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
-    clip = without_bars(clip, separate=options.keyframes == 1)
+    clip = picture_to_segment(net, clip, options)
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
     segmenter = Segmenter(net, options, batcher)
     labellings = batcher.map_clip(segmenter, segmenter.checked(clip))
     return _results(segmenter.classes, model_name(net), with_workers(labellings, clip, net.device, [net]))
+
+
+def picture_to_segment(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Clip:
+    """Crop the bars of a clip. A head for moving objects has learned without them, and needs that of one image too."""
+    is_moving = net.has_segmentation_head and net.segmentation_head.config.classes == MOVING.classes
+    return without_bars(clip, separate=options.keyframes == 1, min_frames=1 if is_moving else MIN_FRAMES)
 
 
 def predict_clips(
@@ -51,10 +58,11 @@ def _results(
 ) -> Iterator[SegmentationResult]:
     other = class_set.names.index(OTHER) if isinstance(class_set, ListedClasses) else None
     classes = Classes(class_set.names, class_set.palette, other=other, is_semantic=True)
+    padding: Literal["constant", "edge"] = "constant" if class_set.names == MOVING.classes else "edge"
     for picture, (labels, confidence) in labellings:
         frame, bars = uncropped(picture)
         yield SegmentationResult(
-            labels=bars.pad(labels, "edge"),  # no class stands for a bar
+            labels=bars.pad(labels, padding),  # nothing moves on a bar, and no class stands for one
             confidence=None if confidence is None else bars.pad(confidence),
             model=name,
             _head=classes,

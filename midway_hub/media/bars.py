@@ -100,17 +100,24 @@ def sample_frames(numbers: Sequence[int], read: Callable[[list[int]], Iterable[P
             yield from read([numbers[position]])
 
 
-def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: True, *, separate: bool = False) -> Clip:
+def without_bars(
+    clip: Clip,
+    can_crop: Callable[[Bars], bool] = lambda bars: True,
+    *,
+    separate: bool = False,
+    min_frames: int = MIN_FRAMES,
+) -> Clip:
     """Return the picture of a clip as a clip. If it has bars that cannot be cropped, a warning says so.
 
     Args:
         clip: An iterator cannot be read ahead, so it keeps its bars.
         can_crop: Whether the task can do without some bars, which it cannot if it was asked to follow something there.
         separate: The task takes each frame by itself, so that one which lacks the bars can be passed on whole.
+        min_frames: A shorter clip is taken as it is.
     """
     if clip.count is None:
         return _Stream(clip)
-    if clip.count < MIN_FRAMES:
+    if clip.count < min_frames:
         return clip
 
     samples: dict[int, Pixels] = {}

@@ -6,12 +6,14 @@ import torch
 from commands import run_cli
 from editing import black, walking_man, with_bars, write_lossless
 from PIL import Image
+from tiny_networks import make_minimal_net
 
 import midway_hub as mh
 from midway_hub.inference.inputs import open_clip
 from midway_hub.media.bars import NO_BARS, Bars, bars_of, find_bars, without_bars
 from midway_hub.media.video.writer import write_video
 from midway_hub.tracking.object_prompts import in_picture, is_in_picture
+from midway_hub.visualization.labels import MOVING
 
 FLOW = {"model": "midway_pico_flow_v3", "progress": False}
 TOY = {"model": "midway_pico", "progress": False}
@@ -78,6 +80,14 @@ def test_unrelated_image_stays_whole(letterboxed, rows):
     labels = mh.segment(images, size=32, **TOY).labels
     assert [each.shape for each in labels] == [each.shape[:2] for each in images]
     np.testing.assert_array_equal(labels[1], mh.segment(images[1], size=32, **TOY).labels)
+
+
+def test_head_for_moving_objects_crops_a_single_image(letterboxed):
+    head = {"classes": MOVING.classes, "palette": MOVING.palette}
+    options = {"model": make_minimal_net(target_network="shared", segmentation_head=head), "size": 32}
+    plain = mh.segment(letterboxed[0, 20:-20], **options).labels
+    assert plain[[0, -1]].any()
+    np.testing.assert_array_equal(mh.segment(letterboxed[0], **options).labels, np.pad(plain, ((20, 20), (0, 0))))
 
 
 def test_bars_stay_still_and_empty(letterboxed):

@@ -19,11 +19,10 @@ from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Wri
 from midway_hub.inference.keyframes import keyframe_interval
 from midway_hub.inference.labels import SegmentOptions, caps_size
 from midway_hub.inference.results import SegmentationResult
-from midway_hub.inference.segmentation import predict_clips
+from midway_hub.inference.segmentation import picture_to_segment, predict_clips
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import write_label_image, write_label_video
 from midway_hub.media.backups import Backup
-from midway_hub.media.bars import without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.files import as_json, relative_name
 from midway_hub.media.outputs import resumable_folder
@@ -242,7 +241,7 @@ class LabelJob:
             yield from batched_outcomes(
                 [*group],
                 open_task=lambda task: open_source(task.source, self.reading),
-                read=partial(_read, separate=options.keyframes == 1),
+                read=partial(_read, self.net, options=options),
                 compute=partial(predict_clips, self.net, options=options),
                 write=self._write,
             )
@@ -291,5 +290,5 @@ class LabelJob:
                     raise ValueError(f"the output would overwrite the input {folder / file}; choose another folder")
 
 
-def _read(clip: Clip, *, separate: bool) -> Iterator[Frame]:
-    return iter(without_bars(clip, separate=separate))
+def _read(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[Frame]:
+    return iter(picture_to_segment(net, clip, options))
