@@ -16,7 +16,7 @@ from midway_hub.inference.labels import Labelling, SegmentOptions
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.writers import Facts, write_label_image, write_label_video
-from midway_hub.media.bars import MIN_FRAMES, uncropped, without_bars
+from midway_hub.media.bars import CroppedImages, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.sources import Source
 from midway_hub.models.heads.class_sets import OTHER, ClassSet, ListedClasses
@@ -37,7 +37,8 @@ def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator
 def picture_to_segment(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Clip:
     """Crop the bars of a clip. A head for moving objects has learned without them, and needs that of one image too."""
     is_moving = net.has_segmentation_head and net.segmentation_head.config.classes == MOVING.classes
-    return without_bars(clip, separate=options.keyframes == 1, min_frames=1 if is_moving else MIN_FRAMES)
+    separate = options.keyframes == 1
+    return CroppedImages(clip) if is_moving and separate else without_bars(clip, separate=separate)
 
 
 def predict_clips(

@@ -100,24 +100,17 @@ def sample_frames(numbers: Sequence[int], read: Callable[[list[int]], Iterable[P
             yield from read([numbers[position]])
 
 
-def without_bars(
-    clip: Clip,
-    can_crop: Callable[[Bars], bool] = lambda bars: True,
-    *,
-    separate: bool = False,
-    min_frames: int = MIN_FRAMES,
-) -> Clip:
+def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: True, *, separate: bool = False) -> Clip:
     """Return the picture of a clip as a clip. If it has bars that cannot be cropped, a warning says so.
 
     Args:
         clip: An iterator cannot be read ahead, so it keeps its bars.
         can_crop: Whether the task can do without some bars, which it cannot if it was asked to follow something there.
         separate: The task takes each frame by itself, so that one which lacks the bars can be passed on whole.
-        min_frames: A shorter clip is taken as it is.
     """
     if clip.count is None:
         return _Stream(clip)
-    if clip.count < min_frames:
+    if clip.count < MIN_FRAMES:
         return clip
 
     samples: dict[int, Pixels] = {}
@@ -194,11 +187,15 @@ class _Begun(_Wrapper):
         self._first = clip.frame(0, first)
 
     def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
-        is_known = self.numbers[0] == self._first.origin.frame  # a part may start later
-        if is_known:
-            yield self._first
-        if len(self.numbers) > is_known:
-            yield from self._clip.part(slice(int(is_known), None)).iterate(batch)
+        if self.numbers[0] != self._first.origin.frame:  # a part may start later
+            yield from self._clip.iterate(batch)
+            return
+
+        # The batches stay those of the clip, since a damaged frame loses all of its batch
+        yield self._first
+        for positions in (slice(1, batch), slice(batch, None)):
+            if self.numbers[positions]:
+                yield from self._clip.part(positions).iterate(batch)
 
 
 class CroppedClip(_Wrapper):
@@ -237,6 +234,15 @@ class CroppedClip(_Wrapper):
     def _has_black_bars(self, pixels: Pixels) -> bool:
         lines = _from_each_side(_lit_shares(pixels))
         return all(_is_black(lit, thickness) for lit, thickness in zip(lines, self.bars, strict=True))
+
+
+class CroppedImages(_Wrapper):
+    """Unrelated images, each without the bars that it seems to have."""
+
+    def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
+        for frame in self._clip.iterate(batch):
+            bars = find_bars([frame.pixels])
+            yield replace(frame, content=bars.crop(frame.pixels), crop=Crop(frame, bars)) if any(bars) else frame
 
 
 class _Stream(_Wrapper):

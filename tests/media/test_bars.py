@@ -87,7 +87,9 @@ def test_head_for_moving_objects_crops_a_single_image(letterboxed):
     options = {"model": make_minimal_net(target_network="shared", segmentation_head=head), "size": 32}
     plain = mh.segment(letterboxed[0, 20:-20], **options).labels
     assert plain[[0, -1]].any()
-    np.testing.assert_array_equal(mh.segment(letterboxed[0], **options).labels, np.pad(plain, ((20, 20), (0, 0))))
+    alone = mh.segment(letterboxed[0], **options).labels
+    np.testing.assert_array_equal(alone, np.pad(plain, ((20, 20), (0, 0))))
+    np.testing.assert_array_equal(mh.segment([letterboxed[0, 20:-20], letterboxed[0]], **options).labels[1], alone)
 
 
 def test_bars_stay_still_and_empty(letterboxed):
