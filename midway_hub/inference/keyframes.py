@@ -52,6 +52,7 @@ SMOOTHING_DECAY = 0.8  # from one keyframe to the next
 SMOOTHING_TOLERANCE = 0.6  # difference of normalised pixels at which they fall by a further factor of e
 SPREAD_TOLERANCE = 16.0  # the same for the range of the flow in pixels, which is large and unreliable at fast limbs
 SPREAD_CELL = 4  # pixels; that range is taken over 3×3 such cells
+MIN_KEPT = 0.6  # share of a keyframe's mask that the average must have, or else the mask stays as it is
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -352,15 +353,15 @@ def smooth_along_flow(
     compute: Callable[[Sequence[int]], Sequence[Tensor]],
     auxiliary: Release = FIRST_RELEASE,
 ) -> list[Tensor]:
-    """Return a map for every frame, which averages those of the nearby keyframes along the flow.
+    """Return a soft mask for every frame, which averages those of the nearby keyframes along the flow.
 
-    Unlike `carry_between`, this changes the maps of the keyframes too, so that their separate errors do not flicker.
+    Unlike `carry_between`, this changes the masks of keyframes too, so that their separate errors do not flicker.
 
     Args:
         batcher: Estimates the flow.
         images: Consecutive frames (3, H, W) in [0, 1].
         keyframes: Their positions, with the first and the last. Both frames of a pair without flow are added.
-        compute: Maps positions to their maps (1, K, h, w).
+        compute: Maps positions to their masks (1, 1, h, w), from 0 to 1.
         auxiliary: Names the flow head.
     """
     steps = [*_steps(batcher, auxiliary, mark_first(open_clip(images)))]
@@ -384,6 +385,11 @@ def smooth_along_flow(
             sums[1:] += _sums_of_earlier(terms, pixels, inverted(flows), decay)
             sums[:-1] += _sums_of_earlier(terms[::-1], pixels.flip(0), flows.flip(0), decay).flip(0)
         means += (sums[:, :-1] / sums[:, -1:]).to(maps[0].device).split(1)
+
+    # The flow can miss a small, fast object altogether
+    for position, own in zip(positions, maps, strict=True):
+        if (means[position].minimum(own) > 0.5).sum() < MIN_KEPT * (own > 0.5).sum():
+            means[position] = own
     return means
 
 

@@ -162,3 +162,11 @@ def test_smoothing_keeps_what_shows_in_one_keyframe():
     masks, _ = smoothed(frames, range(0, 9, 2), truth)
     assert (masks[truth] > 0.5).mean() > 0.9
     assert (masks[~truth] > 0.5).sum() < 10
+
+
+def test_smoothing_keeps_an_object_that_the_flow_misses():
+    truth = np.zeros((5, 64, 64), bool)
+    for number, mask in enumerate(truth):
+        mask[12 * number :][:8, 28:36] = True
+    masks, _ = smoothed(pan(5), range(5), truth)
+    np.testing.assert_array_equal(masks > 0.5, truth)
