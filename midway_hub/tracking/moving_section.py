@@ -137,7 +137,7 @@ class MovingSection:
 
     def _subjects_linger(self) -> bool:
         """Return whether what moves stays in one place, so that it is part of the median frame."""
-        model, appearances = self._fit(self._cues_of(self.distinct, PROBES))
+        model, appearances, _ = self._fit(self._cues_of(self.distinct, PROBES))
         self.is_doubtful = False  # these masks are only a trial
         masks = torch.cat([*map(model.soft_mask, appearances.values())]) > 0.5
         is_covered = masks.float().mean(0) > 0.5
@@ -166,7 +166,7 @@ class MovingSection:
         return True
 
     def _by_keyframes(
-        self, positions: list[int], model: MovingObjectModel, appearances: dict[int, Appearance]
+        self, positions: list[int], model: MovingObjectModel, appearances: dict[int, Appearance], travels: bool
     ) -> Iterator[Tensor]:
         """Yield a model's masks. The frames that it was fitted to are keyframes, and include the first and the last."""
         refinement = self._refinement
@@ -178,7 +178,16 @@ class MovingSection:
         def masks_at(indices: Iterable[int]) -> list[Tensor]:
             chosen = [positions[index] for index in indices]
             masks = [*parallel_map(soft_mask, chosen)]
-            return refinement.complete([self._frames[each] for each in chosen], masks) if refinement else masks
+            if refinement is None:
+                return masks
+            completed = refinement.complete([self._frames[each] for each in chosen], masks)
+            if not travels:
+                return completed
+
+            # A travelling camera finds only small pieces of what moves, so none of them is given up
+            size = completed[0].shape[2:]
+            pairs = zip(completed, masks, strict=True)
+            return [mask.maximum(F.interpolate(rough, size, mode="bilinear")) for mask, rough in pairs]
 
         fitted = [*map(positions.index, appearances), len(positions)]
         indices = [index for start, end in pairwise(fitted) for index in range(start, end, self._interval)]
@@ -199,8 +208,8 @@ class MovingSection:
                 yield from next(carried) or masks_at(range(start + 1, end))
             yield last
 
-    def _fit(self, cues: dict[int, MotionCues]) -> tuple[MovingObjectModel, dict[int, Appearance]]:
-        """Encode the frames at some positions, and fit a model to their cues."""
+    def _fit(self, cues: dict[int, MotionCues]) -> tuple[MovingObjectModel, dict[int, Appearance], bool]:
+        """Encode the frames at some positions, and fit a model to their cues. Also say whether the camera travels."""
         appearances = {}
         for position, appearance in zip(cues, parallel_map(self._encode, cues), strict=True):
             appearances[position] = appearance
@@ -227,7 +236,7 @@ class MovingSection:
 
         is_unchecked = is_ambiguous(probes) and (travels or not names)
         self.is_doubtful |= has_parallax(probes) and (is_unchecked or model.threshold == math.inf)
-        return model, appearances
+        return model, appearances, travels
 
     def _encode(self, position: int) -> Appearance:
         pixels = self._net.image_processor.normalisation(resize_image(self._frames[position], self._input_size))

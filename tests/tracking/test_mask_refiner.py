@@ -14,7 +14,7 @@ from task_values import walking
 
 import midway_hub as mh
 from midway_hub._utils.batching import Batcher
-from midway_hub.inference import trackers
+from midway_hub.inference import moving, trackers
 from midway_hub.tracking import mask_refiner
 from midway_hub.tracking.mask_refiner import bundled_refiner, can_refine, refine_moving
 from midway_hub.training.evaluation.propagation_scores import region_similarity
@@ -176,3 +176,15 @@ def test_fast_leg_is_not_averaged_away(net):
     masks = mh.segment_motion(walking(), model=net, method="features", size=112, progress=False).mask("moving")
     shin = np.linspace((60, 213), (110, 231), 20).round().astype(int)
     assert masks[-1][shin[:, 0], shin[:, 1]].mean() > 0.85
+
+
+@needs_data
+@pytest.mark.whole
+@pytest.mark.filterwarnings("ignore:The camera travels")
+def test_driving_camera_keeps_its_cyclists(net, monkeypatch):
+    files = sorted((REAL_DATA / "real/camvid/val/images").iterdir())[-33:]
+    is_cyclist = np.stack([Image.open(file.parents[1] / f"labels/{file.stem}.png") for file in files]) == 10
+    refined = mh.segment_motion(files, model=net, progress=False).mask("moving")
+    monkeypatch.setattr(moving, "can_refine", lambda net: False)
+    plain = mh.segment_motion(files, model=net, progress=False).mask("moving")
+    assert refined[is_cyclist].mean() > plain[is_cyclist].mean() - 0.01 > 0
