@@ -534,7 +534,8 @@ def segment_motion(
             such as `"motion_segmenter_pico"`, which is adapted to the video as in Guess What Moves.
         size: Short side of the network's input in pixels, or `"original"`; default: 238, and 128 for a segmenter.
         keyframes: With a moving camera, run the encoder on at least every N-th frame, and carry the masks to the others
-            by optical flow; 1 runs it on every frame. Default: about every fourth frame of the video.
+            by optical flow; 1 runs it on every frame. Refined masks are always averaged over nearby keyframes.
+            Default: about every fourth frame of the video.
         method: `"background"` subtraction for a fixed camera, or `"features"`; default: chosen for every section.
         flow: The flow estimator, as `model` of `flow`; default: the fast flow head that goes with `model`.
         steps: Steps of a segmenter's adaptation; default: 100. With `steps` or `lr`, the default model is the bundled
