@@ -34,7 +34,7 @@ PLAYED = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": 
 # What the demo and the web app show of the sample clip: one shot, in which a man cycles between cars.
 SAMPLE_START = 30
 SAMPLE_TARGET_GAP = 4  # frames
-SAMPLE_QUERIES = ((0.455, 0.16), (0.455, 0.6), (0.34, 0.5), (0.72, 0.55))  # face, tie, arm, and a car's mirror
+SAMPLE_QUERIES = ((0.455, 0.16), (0.48, 0.42), (0.36, 0.75), (0.15, 0.6))  # face, shoulder, jacket and a car
 
 
 class Clip:

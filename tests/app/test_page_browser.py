@@ -270,7 +270,7 @@ def test_a_click_shows_the_mask_before_the_video_follows_it(cached_sam, page, sl
     open_tab(page, "Objects")
     says(page, "#mw-objects", "Click an object")
     slow(0.05)
-    click_at(page, "objects", 0.245, 0.42)
+    click_at(page, "objects", 0.38, 0.45)
     says(page, "#mw-objects-source", "1 selected")
     assert not page.locator("#mw-objects video").count()
     slow(0)
@@ -279,9 +279,9 @@ def test_a_click_shows_the_mask_before_the_video_follows_it(cached_sam, page, sl
     with page.expect_download() as download:
         page.click("#mw-objects a[download='mot.txt']")
     frame, _, left, top, width, height = np.loadtxt(download.value.path(), delimiter=",", ndmin=2)[0, :6]
-    assert frame == 188
-    assert left < 0.245 * WIDTH < left + width < left + WIDTH / 2
-    assert top < 0.42 * HEIGHT < top + height
+    assert frame == 31
+    assert left < 0.38 * WIDTH < left + width < left + WIDTH / 2
+    assert top < 0.45 * HEIGHT < top + height
     page.click("#mw-objects-clear")
     says(page, "#mw-objects", "Click an object")
 
