@@ -126,7 +126,7 @@ def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: Tru
     # Subtitles hide the bars only in some of the frames
     if any(bars) or (len(samples) > 1 and any(any(find_bars([pixels])) for pixels in samples.values())):
         _warn_of_bars()
-    return _Begun(clip, samples[clip.numbers[0]]) if clip.numbers[0] in samples else clip
+    return _WithFirstFrame(clip, samples[clip.numbers[0]]) if clip.numbers[0] in samples else clip
 
 
 def bars_of(clip: Clip) -> Bars:
@@ -179,7 +179,7 @@ class _Wrapper(Clip):
         return part
 
 
-class _Begun(_Wrapper):
+class _WithFirstFrame(_Wrapper):
     """A clip whose first frame has been decoded already, and is not decoded again."""
 
     def __init__(self, clip: Clip, first: Pixels) -> None:

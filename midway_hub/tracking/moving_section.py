@@ -49,6 +49,12 @@ class Refinement(NamedTuple):
     ]
 
 
+class _Fit(NamedTuple):
+    model: MovingObjectModel
+    appearances: dict[int, Appearance]  # by position, of the frames that it was fitted to
+    camera_travels: bool
+
+
 class MovingSection:
     """Consecutive frames (3, H, W), uint8 or in [0, 1], and what moves in them.
 
@@ -152,7 +158,10 @@ class MovingSection:
             if not (travels or any(each.saliency.any() for each in cues.values())):
                 yield from [torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")] * len(positions)
                 continue
-            yield from self._by_keyframes(positions.tolist(), *self._fit(cues))
+            if self._refinement is None:
+                yield from self._carried(positions.tolist(), self._fit(cues))
+            else:
+                yield from self._refined(positions.tolist(), self._fit(cues), self._refinement)
 
     def _choose_gap(self, position: int) -> bool:
         """Return whether the camera travels at a frame. If it does so slowly, let the next flows span more frames."""
@@ -165,23 +174,22 @@ class MovingSection:
             del self.cues[position]
         return True
 
-    def _by_keyframes(
-        self, positions: list[int], model: MovingObjectModel, appearances: dict[int, Appearance], travels: bool
-    ) -> Iterator[Tensor]:
-        """Yield a model's masks. The frames that it was fitted to are keyframes, and include the first and the last."""
-        refinement = self._refinement
+    def _keyframes(self, positions: list[int], fitted: Iterable[int]) -> list[int]:
+        """Return the keyframes as indices of `positions`. They include the fitted frames, and so the first and last."""
+        bounds = [*map(positions.index, fitted), len(positions)]
+        return [index for start, end in pairwise(bounds) for index in range(start, end, self._interval)]
 
-        def soft_mask(position: int) -> Tensor:
-            appearance = appearances.get(position) or self._encode(position)
-            return model.soft_mask(appearance) if refinement is None else model.rough_mask(appearance)
+    def _refined(self, positions: list[int], fit: _Fit, refinement: Refinement) -> list[Tensor]:
+        """Return a model's masks, completed on keyframes and averaged along the flow."""
+
+        def rough_mask(position: int) -> Tensor:
+            return fit.model.rough_mask(fit.appearances.get(position) or self._encode(position))
 
         def masks_at(indices: Iterable[int]) -> list[Tensor]:
             chosen = [positions[index] for index in indices]
-            masks = [*parallel_map(soft_mask, chosen)]
-            if refinement is None:
-                return masks
+            masks = [*parallel_map(rough_mask, chosen)]
             completed = refinement.complete([self._frames[each] for each in chosen], masks)
-            if not travels:
+            if not fit.camera_travels:
                 return completed
 
             # A travelling camera finds only small pieces of what moves, so none of them is given up
@@ -189,12 +197,19 @@ class MovingSection:
             pairs = zip(completed, masks, strict=True)
             return [mask.maximum(F.interpolate(rough, size, mode="bilinear")) for mask, rough in pairs]
 
-        fitted = [*map(positions.index, appearances), len(positions)]
-        indices = [index for start, end in pairwise(fitted) for index in range(start, end, self._interval)]
-        if refinement:
-            yield from refinement.smooth([*map(self._flow_frame, positions)], indices, masks_at)
-            return
+        keyframes = self._keyframes(positions, fit.appearances)
+        return refinement.smooth([*map(self._flow_frame, positions)], keyframes, masks_at)
 
+    def _carried(self, positions: list[int], fit: _Fit) -> Iterator[Tensor]:
+        """Yield a model's masks, smoothed along edges on keyframes and carried to the frames between them."""
+
+        def soft_mask(position: int) -> Tensor:
+            return fit.model.soft_mask(fit.appearances.get(position) or self._encode(position))
+
+        def masks_at(indices: Iterable[int]) -> list[Tensor]:
+            return [*parallel_map(soft_mask, [positions[index] for index in indices])]
+
+        indices = self._keyframes(positions, fit.appearances)
         keyframes = list(zip(indices, masks_at(indices), strict=True))
         carried = self._carry(
             ([self._flow_frame(each) for each in positions[start : end + 1]], first, last)
@@ -208,8 +223,8 @@ class MovingSection:
                 yield from next(carried) or masks_at(range(start + 1, end))
             yield last
 
-    def _fit(self, cues: dict[int, MotionCues]) -> tuple[MovingObjectModel, dict[int, Appearance], bool]:
-        """Encode the frames at some positions, and fit a model to their cues. Also say whether the camera travels."""
+    def _fit(self, cues: dict[int, MotionCues]) -> _Fit:
+        """Encode the frames at some positions, and fit a model to their cues."""
         appearances = {}
         for position, appearance in zip(cues, parallel_map(self._encode, cues), strict=True):
             appearances[position] = appearance
@@ -236,7 +251,7 @@ class MovingSection:
 
         is_unchecked = is_ambiguous(probes) and (travels or not names)
         self.is_doubtful |= has_parallax(probes) and (is_unchecked or model.threshold == math.inf)
-        return model, appearances, travels
+        return _Fit(model, appearances, travels)
 
     def _encode(self, position: int) -> Appearance:
         pixels = self._net.image_processor.normalisation(resize_image(self._frames[position], self._input_size))
