@@ -13,7 +13,7 @@ from midway_hub.inference.results import SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.media.bars import warn_if_bars
 from midway_hub.media.clip import size_of
-from midway_hub.media.transitions import TransitionFinder
+from midway_hub.media.transitions import TransitionFinder, TransitionWarning
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
@@ -41,6 +41,7 @@ class PointTracker(BasePointTracker):
     """
 
     _has_checked_bars = False
+    _transitions: TransitionWarning | None = None
 
     def __init__(
         self,
@@ -60,6 +61,8 @@ class PointTracker(BasePointTracker):
             net, self._model = prepared_for("flow", net, self._model)
         self._options = TrackOptions(method=method, when_lost=when_lost, keyframes=keyframes).for_network(net)
         super().__init__(make_backend(net, self._options, short_side(size)))
+        if self._options.method != "flow":
+            self._transitions = TransitionWarning()
         self._bgr = bgr
         self._number = 0
 
@@ -79,6 +82,8 @@ class PointTracker(BasePointTracker):
         if self.ids and not self._has_checked_bars:
             self._has_checked_bars = True
             warn_if_bars(loaded.pixels)
+        if self.ids and self._transitions is not None:
+            self._transitions.check(loaded)
         tracked = self.advance(loaded.pixels)
         self._number += 1
         return TrackResult(

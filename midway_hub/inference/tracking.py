@@ -18,9 +18,10 @@ from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.bars import Bars, bars_of, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
+from midway_hub.media.transitions import TransitionWarning
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.flow_tracking import flow_network
-from midway_hub.tracking.point_options import TrackOptions
+from midway_hub.tracking.point_options import Method, TrackOptions
 from midway_hub.tracking.points import checked_query_frames, track_points
 from midway_hub.tracking.tracks import TrackedFrame
 
@@ -116,7 +117,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
             _source=uncropped(frame)[0],
             _has_time_axis=False,
         )
-        for frame, step in _warning_of_blank(steps, set(query_frames.tolist()))
+        for frame, step in _warning_of_edits(steps, set(query_frames.tolist()), tracker.method)
     )
 
 
@@ -160,12 +161,15 @@ def _default_frame(clip: Clip, options: TrackingOptions) -> int:
     return number
 
 
-def _warning_of_blank(
-    steps: Iterable[tuple[Frame, TrackedFrame]], query_frames: set[int]
+def _warning_of_edits(
+    steps: Iterable[tuple[Frame, TrackedFrame]], query_frames: set[int], method: Method | None
 ) -> Iterator[tuple[Frame, TrackedFrame]]:
+    transitions = TransitionWarning()
     for frame, step in steps:
         if frame.origin.frame in query_frames:
             warn_if_blank(frame)
+        if method != "flow":
+            transitions.check(frame)
         yield frame, step
 
 

@@ -4,17 +4,19 @@ Neighbouring frames of a dissolve look alike, so it shows only over a span of fr
 unrelated, and its middle is their blend, with half of their fine detail everywhere. Motion can also give a blend of the
 coarse colours, but it keeps the detail, or blurs it unevenly. A flash or a shadow changes the brightness of the middle.
 
-A fade through black needs no such test, because its darkest frames do not continue each other, as at a hard cut.
+A tracker that notices hard cuts needs no such test for a fade through black, whose darkest frames do not continue each
+other.
 """
 
+import logging
 from collections import deque
 from dataclasses import dataclass
 from typing import Self
 
 import numpy as np
 
-from midway_hub.media.clip import Pixels
-from midway_hub.media.edits import Box, lit_box, sample_pixels
+from midway_hub.media.clip import Frame, Pixels
+from midway_hub.media.edits import Box, has_faded, lit_box, sample_pixels
 
 SPANS = (4, 6, 8, 12, 16, 24, 34, 48, 68)  # frames from one end to the other
 THUMBNAIL = (36, 64)  # rows and columns, at which detail is measured
@@ -30,6 +32,8 @@ MAX_IMBALANCE = 0.2  # by which their weights in the blend may differ from one h
 MAX_RESIDUAL = 0.35  # distance of the middle from that blend, relative to the distance between the ends
 DETAIL_QUANTILES = (0.1, 0.75)  # over the regions, of the middle's detail relative to that of the ends,
 DETAIL_RANGE = (0.3, 0.8)  # which must lie within these limits
+
+logger = logging.getLogger("midway_hub")
 
 
 class TransitionFinder:
@@ -63,6 +67,34 @@ class TransitionFinder:
                 self._recent.append(last)
                 return span
         return 0
+
+
+class TransitionWarning:
+    """Warns of the first dissolve or fade through black, for a method that carries on into the next shot."""
+
+    def __init__(self) -> None:
+        self._dissolves = TransitionFinder()
+        self._first_colours: np.ndarray | None = None
+        self._was_dark = False
+        self._has_warned = False
+
+    def check(self, frame: Frame) -> None:
+        """Take the next frame."""
+        if self._has_warned:
+            return
+        colours = sample_pixels(frame.pixels, COARSE)
+        if self._first_colours is None:
+            self._first_colours = colours
+
+        is_dark = has_faded(self._first_colours, colours)
+        if self._dissolves.update(frame.pixels) or (self._was_dark and not is_dark):
+            self._has_warned = True
+            logger.warning(
+                "the video dissolves or fades just before frame %d, and this method may carry points or masks into the "
+                "next shot; follow each shot separately, or use the default tracker",
+                frame.origin.frame,
+            )
+        self._was_dark = is_dark
 
 
 @dataclass(frozen=True)

@@ -112,6 +112,46 @@ def test_objects_points_and_training_pairs_end_with_a_transition(length, through
     assert not cuts(frames)[-AFTER // 2 :].any()
 
 
+def step_through(frames, method):
+    tracker = mh.PointTracker(method=method, size=56)
+    tracker.add((60, 40))
+    for frame in frames:
+        tracker.step(frame)
+
+
+CARRYING_ON = {
+    "protocol": lambda frames: mh.propagate(frames, frames[0, ..., 0] > 128, protocol="dino", size=56, progress=False),
+    "dynamics": lambda frames: mh.track(frames, [(60, 40)], method="dynamics", size=56, progress=False),
+    "PointTracker": lambda frames: step_through(frames, "similarity"),
+}
+
+
+def warned_frames(caplog):
+    return [record.args[0] for record in caplog.records if record.module == "transitions"]
+
+
+@pytest.mark.parametrize("method", CARRYING_ON)
+@pytest.mark.parametrize(("length", "through_black"), [(12, False), (24, True)], ids=["dissolve", "through black"])
+def test_methods_that_carry_on_warn_of_a_transition(caplog, method, length, through_black):
+    CARRYING_ON[method](join_shots(length, through_black=through_black))
+    (frame,) = warned_frames(caplog)
+    assert BEFORE + length // 2 <= frame <= BEFORE + length + 2
+
+
+@pytest.mark.parametrize(
+    "gains", [[0, 0, 0.3, 0.6, 1, 1], [1, 1, 0.6, 0.3, 0, 0], [1, 1, 0.4, 0.4, 1, 1]], ids=["in", "out", "shadow"]
+)
+def test_a_change_of_light_in_one_shot_gives_no_warning(caplog, gains):
+    CARRYING_ON["dynamics"]((np.reshape(gains, (-1, 1, 1, 1)) * walking_man(6)).astype(np.uint8))
+    assert not warned_frames(caplog)
+
+
+def test_default_trackers_do_not_warn_of_a_dissolve(caplog):
+    mh.track(join_shots(12), [(60, 40)], size=56, progress=False)
+    step_through(join_shots(12), "flow")
+    assert not warned_frames(caplog)
+
+
 def test_points_survive_a_fade_within_their_shot():
     gains = np.interp(np.arange(16), [2, 7, 13], [1, 0, 1])[:, None, None, None]
     visible = mh.track((gains * to_and_fro(walking_man(3), 16)).astype(np.uint8), **SMALL).visible
