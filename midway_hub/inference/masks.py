@@ -23,7 +23,7 @@ from midway_hub.inference.tracking import query_positions
 from midway_hub.media.bars import bars_of, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
 from midway_hub.media.edits import warn_if_blank
-from midway_hub.media.transitions import TransitionWarning
+from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FIRST_RELEASE, Release
@@ -294,11 +294,4 @@ def propagate_mask(
         )
 
     labelled = batcher.run_on_clip(partial(with_frames, compute=propagate), clip)
-    return _results(_warning_of_transitions(labelled), objects, model)
-
-
-def _warning_of_transitions(labelled: Iterable[tuple[Frame, np.ndarray]]) -> Iterator[tuple[Frame, np.ndarray]]:
-    transitions = TransitionWarning()
-    for frame, labels in labelled:
-        transitions.check(frame)
-        yield frame, labels
+    return _results(warning_of_transitions(labelled), objects, model)

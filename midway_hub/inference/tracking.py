@@ -18,10 +18,10 @@ from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.bars import Bars, bars_of, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
-from midway_hub.media.transitions import TransitionWarning
+from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.flow_tracking import flow_network
-from midway_hub.tracking.point_options import Method, TrackOptions
+from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import checked_query_frames, track_points
 from midway_hub.tracking.tracks import TrackedFrame
 
@@ -92,7 +92,9 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
         return _between_bars(follow, points, np.array(positions), bars, (height, width), backward=options.backward)
 
     steps: Iterator[tuple[Frame, TrackedFrame]] = batcher.run_on_clip(lambda frames: with_frames(frames, track), clip)
-    if tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
+    if tracker.method != "flow":
+        steps = warning_of_transitions(steps)
+    elif flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
         steps = with_workers(steps, clip, net.device, [net, options.encoder])
 
     name = model_name(net)
@@ -117,7 +119,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
             _source=uncropped(frame)[0],
             _has_time_axis=False,
         )
-        for frame, step in _warning_of_edits(steps, set(query_frames.tolist()), tracker.method)
+        for frame, step in _warning_of_blank(steps, set(query_frames.tolist()))
     )
 
 
@@ -161,15 +163,12 @@ def _default_frame(clip: Clip, options: TrackingOptions) -> int:
     return number
 
 
-def _warning_of_edits(
-    steps: Iterable[tuple[Frame, TrackedFrame]], query_frames: set[int], method: Method | None
+def _warning_of_blank(
+    steps: Iterable[tuple[Frame, TrackedFrame]], query_frames: set[int]
 ) -> Iterator[tuple[Frame, TrackedFrame]]:
-    transitions = TransitionWarning()
     for frame, step in steps:
         if frame.origin.frame in query_frames:
             warn_if_blank(frame)
-        if method != "flow":
-            transitions.check(frame)
         yield frame, step
 
 

@@ -10,8 +10,9 @@ other.
 
 import logging
 from collections import deque
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Self
+from typing import Self, TypeVar
 
 import numpy as np
 
@@ -32,6 +33,8 @@ MAX_IMBALANCE = 0.2  # by which their weights in the blend may differ from one h
 MAX_RESIDUAL = 0.35  # distance of the middle from that blend, relative to the distance between the ends
 DETAIL_QUANTILES = (0.1, 0.75)  # over the regions, of the middle's detail relative to that of the ends,
 DETAIL_RANGE = (0.3, 0.8)  # which must lie within these limits
+
+T = TypeVar("T")
 
 logger = logging.getLogger("midway_hub")
 
@@ -95,6 +98,14 @@ class TransitionWarning:
                 frame.origin.frame,
             )
         self._was_dark = is_dark
+
+
+def warning_of_transitions(results: Iterable[tuple[Frame, T]]) -> Iterator[tuple[Frame, T]]:
+    """Pass on the frames of a clip with their results, and show each frame to a `TransitionWarning`."""
+    warning = TransitionWarning()
+    for frame, result in results:
+        warning.check(frame)
+        yield frame, result
 
 
 @dataclass(frozen=True)
