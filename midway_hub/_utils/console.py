@@ -36,6 +36,7 @@ from typer.core import TyperCommand
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub._utils.plugins import explained, load_plugins
 from midway_hub._utils.progress import Pace, duration, speed, told, watched_downloads
+from midway_hub._utils.urls import redact_urls
 
 if TYPE_CHECKING:
     from midway_hub import inference
@@ -213,12 +214,12 @@ def say(text: str) -> None:
 
 
 def error(text: str) -> None:
-    ERR.print(Text.assemble(("error: ", "bold red"), text), soft_wrap=True)
+    ERR.print(Text.assemble(("error: ", "bold red"), redact_urls(text)), soft_wrap=True)
 
 
 def warning(text: str) -> None:
     """Print a note to stderr."""
-    ERR.print(Text.assemble(("note: ", "bold yellow"), text), soft_wrap=True)
+    ERR.print(Text.assemble(("note: ", "bold yellow"), redact_urls(text)), soft_wrap=True)
 
 
 def markdown(text: str) -> None:

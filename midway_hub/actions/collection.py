@@ -13,7 +13,8 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any
 
-from midway_hub.inference.inputs import STACK_AXES, URL_PREFIXES
+from midway_hub._utils.urls import is_url, redact_urls
+from midway_hub.inference.inputs import STACK_AXES
 from midway_hub.media.clip_lists import ListedClip, clips_of_table, is_clip_list, read_clip_list
 from midway_hub.media.csv_numbers import Table, column_name
 from midway_hub.media.files import shown, some_of
@@ -186,14 +187,15 @@ def _read_listed(listed: Sequence[ListedClip], folder: Path, name: str, skip_mis
     for clip in listed:
         (present if os.access(folder / clip.path, os.F_OK) else missing).append(clip)
     if not present:
+        example = redact_urls(str(folder / listed[0].path))
         raise FileNotFoundError(
-            f"none of the {len(listed)} clips of {name} was found, such as {folder / listed[0].path} in line "
+            f"none of the {len(listed)} clips of {name} was found, such as {example} in line "
             f"{listed[0].line}; put the list beside the folder of the clips, or write their paths relative to it"
         )
     if missing and not skip_missing:
         raise missing_file(folder / missing[0].path, where=f"{name}, line {missing[0].line}: ")
     if missing:
-        files = some_of([f"{clip.path} (line {clip.line})" for clip in missing], MAX_NAMED)
+        files = some_of([redact_urls(f"{clip.path} (line {clip.line})") for clip in missing], MAX_NAMED)
         logger.warning("%s: skipped %d of %d clips, which do not exist: %s", name, len(missing), len(listed), files)
     if lost := {clip.label for clip in missing if clip.label} - {clip.label for clip in present}:
         logger.warning("%s: no clips are left of the classes %s", name, some_of(sorted(lost), MAX_NAMED))
@@ -295,6 +297,6 @@ def _is_missing_value(item: Any) -> bool:
 
 
 def _local_path(source: Any) -> Path | None:
-    if not isinstance(source, str | os.PathLike) or str(source).startswith(URL_PREFIXES):
+    if not isinstance(source, str | os.PathLike) or is_url(source):
         return None
     return Path(source).expanduser()

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.reuse import files_identity, load_cached, network_identity, store_cached
+from midway_hub._utils.urls import redact_urls
 from midway_hub.actions.collection import MAX_NAMED, ClipCollection, ClipEntry, read_collection
 from midway_hub.actions.descriptor import DESCRIPTOR
 from midway_hub.actions.embedding import ClipEncoder, map_windows
@@ -59,7 +60,9 @@ def _read_labelled(source: Any) -> ClipCollection:
     clips = read_collection(source, skip_missing=True)
     name = "the examples" if path is None else str(path)
     if clips.is_single and path is not None and not path.exists():
-        raise FileNotFoundError(f"there is no folder or list {path}; the examples need labels, or {LAYOUT}")
+        raise FileNotFoundError(
+            f"there is no folder or list {redact_urls(name)}; the examples need labels, or {LAYOUT}"
+        )
 
     examples = [replace(entry, label=_class_of(entry)) for entry in clips.entries]
     labelled = ClipCollection([entry for entry in examples if entry.label])

@@ -23,6 +23,8 @@ from midway_hub.app.session import Models, PageOptions
 if TYPE_CHECKING:
     import gradio as gr
 
+    from midway_hub.app.access import LocalAccess
+
 logger = logging.getLogger("midway_hub")
 
 MIN_GRADIO = "6.31"
@@ -58,6 +60,8 @@ def serve(
 ) -> None:
     """Serve the web app until SIGINT or SIGTERM, then delete all uploads.
 
+    On localhost, and without `share`, it answers only requests that have the token in its address.
+
     Args:
         ready: Called with the page's address, and the public one if any.
         loaded: Called with the name of the model that users start with.
@@ -73,6 +77,7 @@ def serve(
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="midway-hub-app-")))
         stack.enter_context(_environment(GRADIO_TEMP_DIR=str(folder / "transfers"), GRADIO_ANALYTICS_ENABLED="False"))
         stopped = stack.enter_context(stop_signals())
+        from midway_hub.app.access import LocalAccess
         from midway_hub.app.page import build_page
 
         for name in ("kept", "transfers"):
@@ -84,14 +89,20 @@ def serve(
             page, sessions = build_page(options, models, first, folder / "kept", report)
         stack.callback(page.close, verbose=False)
         stack.callback(sessions.close_all)  # first, since the process waits for running computations
-        _, address, public = launch(page, folder / "kept", host=host, port=port, share=share, limits=options.limits)
-        ready(address, public)
+
+        access = LocalAccess(host) if is_private(host, share=share) else None
+        _, address, public = launch(
+            page, folder / "kept", host=host, port=port, share=share, limits=options.limits, access=access
+        )
+        ready(f"{address}?token={access.token}" if access else address, public)
         if open_browser:
-            webbrowser.open(address)
+            webbrowser.open(f"{address}?token={access.single_use_token()}" if access else address)
         stopped.wait()
 
 
-def launch(page: gr.Blocks, folder: Path, *, host: str, port: int, share: bool, limits: Limits) -> Any:
+def launch(
+    page: gr.Blocks, folder: Path, *, host: str, port: int, share: bool, limits: Limits, access: LocalAccess | None
+) -> Any:
     """Start Gradio's server in the background, without telemetry and requests to other hosts."""
     import gradio as gr
 
@@ -112,11 +123,14 @@ def launch(page: gr.Blocks, folder: Path, *, host: str, port: int, share: bool, 
         pwa=False,
         max_file_size=int(limits.megabytes * 1e6),
         allowed_paths=[str(folder)],
+        app_kwargs={"middleware": access.middleware() if access else []},
     )
 
 
-def is_loopback(host: str) -> bool:
-    """Whether an address admits this machine only."""
+def is_private(host: str, *, share: bool) -> bool:
+    """Whether only this machine can reach a server."""
+    if share:
+        return False
     if host == "localhost":
         return True
     try:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from typer import Argument, Option
 
 from midway_hub._utils import console
+from midway_hub._utils.urls import is_url, server_of
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.cli.web import OpenBrowser, Port, serve_app
@@ -71,7 +72,8 @@ def live(
 
     Click in the browser to add points. Without a video or --camera, the browser's camera is used. Frames that arrive
     during processing are dropped, which keeps the latency at one frame. Frames are first reduced to a short side of at
-    most 360 pixels. Only this machine can open the web app.
+    most 360 pixels. Only you can open the web app, at the address that is printed. An earlier recording is moved
+    to OUT.replaced.
 
     Examples:
       midway-hub live --camera 0
@@ -79,17 +81,23 @@ def live(
     """
     from midway_hub.live import SharedSource, Watcher, open_camera, play_video
     from midway_hub.live.recording import check_written
+    from midway_hub.live.sources import camera_name
     from midway_hub.live.watching import SHOWN_SIDE
 
     if video is not None and camera is not None:
-        raise ValueError(f"give a video or a camera, not both; got {video} and --camera {camera}")
+        raise ValueError(f"give a video or a camera, not both; got {video} and --{camera_name(camera)}")
+    if video is not None and is_url(video) and not video.lower().startswith("http"):
+        raise ValueError(f"{server_of(video)} is a stream; pass it as --camera URL")
     side = opt.short_side(size) or SHOWN_SIDE
     source: Callable[[], FrameSource] | None = None
+    name = ""
     if camera is not None:
         source = SharedSource(partial(open_camera, camera))
+        name = camera_name(camera)
     elif video is not None:
         (path,) = opt.fetched([video])
         source = partial(play_video, path, loop=not headless if loop is None else loop, reader=reader)
+        name = Path(path).name
 
     if headless:
         if source is None:
@@ -117,7 +125,6 @@ def live(
         raise ValueError(f"add --headless to use {' and '.join(given)}, or add points and save them in the browser")
     if source is not None:
         source().close()  # report errors here, not in the browser
-    name = f"camera {camera}" if camera is not None else Path(video or "").name
     view = LiveOptions(True, name, source, (compare,) if compare else (), method, side, flow)  # type: ignore[arg-type]
     options = PageOptions(model, choose_device(runtime.device), offline=runtime.offline, any_model=True, live=view)
     serve_app(options, port=port, open_browser=open_)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from typer import Argument, BadParameter, CallbackParam, Context, Option
 
 from midway_hub._utils import console
+from midway_hub._utils.urls import is_url
 from midway_hub.registry import (
     DEFAULTS,
     ENCODERS,
@@ -338,7 +339,7 @@ def points_of(text: str) -> list[tuple[float, float]]:
 def check_last_input(inputs: list[str]) -> None:
     """Refuse a missing file after other inputs, which is usually an output that was given without -o."""
     last = inputs[-1]
-    if len(inputs) > 1 and "://" not in last and not Path(last).expanduser().exists():
+    if len(inputs) > 1 and not is_url(last) and not Path(last).expanduser().exists():
         raise FileNotFoundError(f"there is no file {last}; check the path, or write -o {last} if it is the output")
 
 
@@ -396,4 +397,4 @@ def fetched(inputs: list[str]) -> list[str]:
     from midway_hub.media.download import cached_download
 
     with console.download_bars():
-        return [str(cached_download(text)) if text.startswith(("http://", "https://")) else text for text in inputs]
+        return [str(cached_download(text)) if is_url(text) else text for text in inputs]

@@ -72,7 +72,7 @@ def app(
 ) -> None:
     """Start the web app, to try the models on your own videos.
 
-    By default only this machine can connect. Uploads are deleted after use.
+    By default only you can connect, at the address that is printed. Uploads are deleted after use.
 
     Examples:
       midway-hub app
@@ -84,7 +84,7 @@ def app(
     console.say("starting the web app: loading the model, and computing a first result")  # the imports take seconds
 
     from midway_hub.app.clips import Limits
-    from midway_hub.app.server import is_loopback
+    from midway_hub.app.server import is_private
     from midway_hub.app.session import PageOptions
     from midway_hub.models.devices import choose_device
 
@@ -92,7 +92,7 @@ def app(
         model=model,
         device=choose_device(runtime.device),
         offline=runtime.offline,
-        any_model=is_loopback(host) and not share,
+        any_model=is_private(host, share=share),
         limits=Limits(max_mb, max_seconds),
     )
     serve_app(options, host=host, port=port, share=share, open_browser=open_)

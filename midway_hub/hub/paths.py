@@ -6,6 +6,7 @@ import os
 import re
 from pathlib import Path
 
+from midway_hub._utils.urls import without_secrets
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.weight_files import is_pickle
 from midway_hub.registry import best_first, is_completed_name, is_name, list_models, of_file
@@ -23,7 +24,8 @@ def as_path(name_or_path: str | os.PathLike[str], subfolder: str | os.PathLike[s
         raise ValueError(f"Expected a name or a path, got {text!r}. Registered names: {names}.")
     if "://" in text:
         raise ValueError(
-            f"{text!r} is a URL. Pass a Hub repository as 'owner/name', or download the file and pass its path."
+            f"{without_secrets(text)!r} is a URL. Pass a Hub repository as 'owner/name', or download the file and pass "
+            "its path."
         )
     path = Path(text).expanduser()
     if subfolder and (path / subfolder).is_dir():

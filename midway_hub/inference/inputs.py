@@ -20,6 +20,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
+from midway_hub._utils.urls import is_url, without_secrets
 from midway_hub.media.clip import (
     ALL_FRAMES,
     DECODED_TOGETHER,
@@ -44,7 +45,6 @@ from midway_hub.media.video.timing import IMAGE_TIMING, Timing, decord_timing, r
 from midway_hub.processing.arrays import is_grey_stack, pixels_from_array
 from midway_hub.processing.frames import decode_frame
 
-URL_PREFIXES = ("http://", "https://")
 STACK_AXES = 4  # of an array of frames: (T, H, W, C) or (T, C, H, W)
 GREY = 1  # channels
 RGB = 3
@@ -460,17 +460,30 @@ def _file_content(source: Any) -> Any:
 
 
 def _local_path(source: str | os.PathLike[str]) -> Path:
-    if isinstance(source, str) and source.startswith(URL_PREFIXES):
+    if isinstance(source, str) and is_url(source):
         from midway_hub.media.download import cached_download
 
         return cached_download(source)
     return Path(source).expanduser()
 
 
+class _SecretUrl(str):
+    """An image's URL that may have credentials. A pickled result contains the image instead."""
+
+    __slots__ = ()
+
+    def __reduce__(self) -> tuple[type[bytes], tuple[bytes]]:
+        from midway_hub.media.download import fetch
+
+        return bytes, (fetch(self),)
+
+
 def _local_image(image: Any) -> Any:
     """Make a path absolute, so that a result finds it later, and refuse one that is not an image file."""
     image = _file_content(image)
-    if not isinstance(image, str | os.PathLike) or str(image).startswith(URL_PREFIXES):
+    if isinstance(image, str) and is_url(image):
+        return image if without_secrets(image) == image else _SecretUrl(image)
+    if not isinstance(image, str | os.PathLike):
         return image
     path = _local_path(image)
     if not path.exists():

@@ -10,6 +10,7 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
+from midway_hub._utils.urls import redact_urls
 from midway_hub.media.csv_numbers import Table, column_name, read_table
 from midway_hub.media.files import shown
 from midway_hub.media.finding import kind_of
@@ -48,8 +49,9 @@ def query_points(
     if isinstance(points, str | os.PathLike):
         points = Path(points).expanduser()
         if not points.exists():
+            shown = redact_urls(str(points))
             raise FileNotFoundError(
-                f"there is no file {points}; pass the points as a list such as [(10, 20)], a CSV file or a mask"
+                f"there is no file {shown}; pass the points as a list such as [(10, 20)], a CSV file or a mask"
             )
 
     table = read_table(points, ("x", "y")) if isinstance(points, Path) and kind_of(points) != "image" else None

@@ -15,6 +15,7 @@ from PIL import Image, ImageChops
 
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.live.watching import Live, View, Watched
+from midway_hub.media.backups import Backup
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.outputs import check_places
 from midway_hub.media.video.writer import check_video_ending, write_video
@@ -248,7 +249,8 @@ def write_live(
     """Record a live view to files, and close it.
 
     Frames that arrive during processing are dropped; the video shows the others at their original times. If the source
-    fails during the recording, for example because a camera is unplugged, the frames so far are saved first.
+    fails during the recording, for example because a camera is unplugged, the frames so far are saved first. An earlier
+    recording cannot be made again, so existing files are moved to `OUT.replaced`.
 
     Args:
         out: The video to write, if any: .mp4 or .webm.
@@ -269,6 +271,7 @@ def write_live(
     endpoints: list[View] = []  # the first and the last view
     count = 0
     failure = None
+    backup = Backup(Path(out or tracks_out or ""))
 
     def views(spool: IO[bytes]) -> Iterator[View]:
         """Yield the views to record. An error after the first view is stored in `failure` and ends the recording."""
@@ -299,18 +302,19 @@ def write_live(
         if not endpoints:
             raise ValueError(f"{live.source.name} ended before its first frame; check the source")
 
-    def render(spool: IO[bytes]) -> Iterator[np.ndarray]:
+    def render(spool: IO[bytes], video: Path) -> Iterator[np.ndarray]:
         for view in views(spool):
             largest = scale.of(watched.flow for watched in view.watched)
             panels = [tinted(view.frame, watched.flow, largest) for watched in view.watched]
             yield _draw_tracks(panels, trails, view, look)
+        backup.move(video)  # only now, as another process may have finished a recording in the meantime
 
-    with TemporaryFile() as spool, live:
+    with TemporaryFile() as spool, live, backup:
         if out is None:
             live.flow = False  # it would not be shown
             deque(views(spool), maxlen=0)
         else:
-            images = render(spool)
+            images = render(spool, Path(out))
             first = next(images)  # its view has the shape of the pixels
             write_video(
                 out,
@@ -322,6 +326,7 @@ def write_live(
         if tracks_out is not None:
             spool.seek(0)
             steps = [pickle.load(spool) for _ in range(count)]
+            backup.move(Path(tracks_out))
             if not _save_tracks(Path(tracks_out), steps, 0, endpoints[0].frame.shape, live.source.name):
                 raise ValueError("there are no tracks to write; add at least one point")
 

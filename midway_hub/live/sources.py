@@ -19,6 +19,7 @@ import av
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.urls import is_url, server_of
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import SQUARE
 
@@ -205,6 +206,12 @@ def play_video(
     return ThreadedSource(name or Path(path).name, frames)
 
 
+def camera_name(camera: str) -> str:
+    """Return how files, messages and the web app call a camera: a stream by its server, without any credentials."""
+    is_stream = is_url(camera) or "@" in camera  # also if its scheme was forgotten
+    return f"camera {server_of(camera) if is_stream else camera}"
+
+
 def open_camera(camera: str) -> ThreadedSource:
     """Open a camera.
 
@@ -215,17 +222,20 @@ def open_camera(camera: str) -> ThreadedSource:
         OSError: The camera does not exist or is in use, or permission is denied.
         ValueError: Cameras are not supported on this platform.
     """
-    name = f"camera {camera}"
+    name = camera_name(camera)
+    description = name
     address = camera
     input_format = None
-    if "://" not in camera:
+    if not is_url(camera):
         if sys.platform not in DEVICES:
             raise ValueError(f"cameras are not supported on {sys.platform}; use a stream URL such as rtsp://...")
         input_format, pattern = DEVICES[sys.platform]
-        address = pattern.format(camera) if camera.isdecimal() else camera
+        if camera.isdecimal():
+            address = pattern.format(camera)
+            description = name if address == camera else f"{name} ({address})"
 
     def frames(stopped: threading.Event) -> Generator[TimedFrame]:
-        with _open_container(name if address in name else f"{name} ({address})", address, input_format) as container:
+        with _open_container(description, address, input_format) as container:
             started = time.monotonic()
             for number, frame in enumerate(_decode_frames(name, container)):
                 yield TimedFrame(number, time.monotonic() - started, frame.to_ndarray(format="rgb24"))
@@ -288,10 +298,11 @@ class SharedSource:
     def __call__(self) -> FrameSource:
         """Return a new reader of the shared frames. Errors from opening the source are passed on."""
         with self._lock:
-            if self._source is None:
-                self._source = self._open_source()
-                threading.Thread(target=self._read, args=(self._source,), name="shared frames", daemon=True).start()
-            self._subscribers += (_Subscriber(self._source.name, self._unsubscribe),)
+            source = self._source or self._open_source()
+            self._subscribers += (_Subscriber(source.name, self._unsubscribe),)
+            if self._source is None:  # only now, so that the first reader gets the first frame
+                self._source = source
+                threading.Thread(target=self._read, args=(source,), name="shared frames", daemon=True).start()
             return self._subscribers[-1]
 
     def _read(self, source: FrameSource) -> None:

@@ -47,7 +47,7 @@ class Backup:
                     continue
             kept.append(f"{file} to {backup}")
         if kept:
-            logger.warning("moved %s before writing it again, as it may have been edited", some_of(kept, 3))
+            logger.warning("moved %s before writing it again", some_of(kept, 3))
 
     def move(self, file: Path) -> Path | None:
         """Move a file aside, unless it is missing or empty. Outside a `with` block, it stays there without a warning.

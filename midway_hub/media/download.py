@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field, replace
 from email.utils import parsedate_to_datetime
 from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple, Self
-from urllib.parse import unquote, urljoin, urlsplit
+from urllib.parse import unquote, urljoin, urlparse, urlsplit
 from uuid import uuid4
 
 import requests
@@ -24,6 +24,7 @@ from urllib3.exceptions import TimeoutError as SocketTimeout
 
 from midway_hub._utils.caches import writable_cache
 from midway_hub._utils.progress import download_watcher
+from midway_hub._utils.urls import redact_urls, without_secrets
 from midway_hub.media.files import fitting, write_json
 from midway_hub.media.finding import kind_of
 
@@ -135,6 +136,7 @@ def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES) -> Path:
         FetchError: As `fetch`; or the content is neither image nor video.
         OSError: The cache cannot be written.
     """
+    _check_address(url)
     key = hashlib.sha256(url.encode()).hexdigest()[:16]
     root = Path(constants.HF_ASSETS_CACHE) / "midway_hub"
     copy = _Copy.read(root / "downloads" / key)
@@ -154,7 +156,7 @@ def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES) -> Path:
                 timeout=600.0,
                 accept=("video/", "image/"),
                 conditions=copy.validators if copy else {},
-                watch=download_watcher(PurePosixPath(urlsplit(url).path).name),
+                watch=download_watcher(_file_name(url)),
             )
         if copy is None or changed:
             name = _adopt(incoming, folder, url)
@@ -193,12 +195,6 @@ def download_file(url: str, path: Path, *, max_bytes: int, timeout: float, accep
             if file.tell() <= start:
                 raise FetchError(f"{without_secrets(url)} stopped after {start} of {total} bytes; try again")
     partial.replace(path)
-
-
-def without_secrets(url: str) -> str:
-    """Return a URL without user, password and query, for messages."""
-    parts = urlsplit(url)
-    return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
 
 
 # Transfers
@@ -293,12 +289,18 @@ def _follow(
 
 
 def _check_address(url: str) -> None:
-    parts = urlsplit(url)
-    if parts.scheme.lower() not in ("http", "https"):
-        advice = "pass the path itself" if parts.scheme == "file" else "download the file and pass its path"
-        raise ValueError(f"cannot download {without_secrets(url)}: only http and https URLs are supported; {advice}")
-    if not parts.hostname:
-        raise ValueError(f"cannot download {url!r}: the URL has no host name")
+    shown = without_secrets(url)
+    scheme = url.partition(":")[0].lower()
+    if scheme not in ("http", "https"):
+        advice = "pass the path itself" if scheme == "file" else "download the file and pass its path"
+        raise ValueError(f"cannot download {shown}: only http and https URLs are supported; {advice}")
+    try:
+        parts = urlsplit(url)
+        host, _ = parts.hostname, parts.port
+    except ValueError:  # its message may quote the password
+        raise ValueError(f"cannot download {shown}: it is malformed; percent-encode any password in it") from None
+    if not host:
+        raise ValueError(f"cannot download {shown}: the URL has no host name")
 
 
 def _check_headers(response: requests.Response, shown: str, max_bytes: int) -> None:
@@ -371,7 +373,7 @@ def _root(error: BaseException) -> str:
     """Return the innermost cause: the outer messages repeat the address, with its query."""
     while inner := error.__cause__ or error.__context__:
         error = inner
-    return str(error) or type(error).__name__
+    return redact_urls(str(error)) or type(error).__name__
 
 
 # Copies in the cache
@@ -424,11 +426,16 @@ class _Copy:
         write_json(folder / "about.json", asdict(self))
 
 
+def _file_name(url: str) -> str:
+    """Return the last part of a URL's path, without parameters such as `;jsessionid=...`."""
+    return UNSAFE.sub("_", PurePosixPath(unquote(urlparse(url).path)).name) or "download"
+
+
 def _adopt(incoming: Path, folder: Path, url: str) -> str:
     """Give a download its name; a copy that is the same to the byte stays, with its time."""
     with incoming.open("rb") as file:
         signature = signature_of(file.read(HEAD_BYTES))
-    name = UNSAFE.sub("_", PurePosixPath(unquote(urlsplit(url).path)).name) or "download"
+    name = _file_name(url)
     named = kind_of(name)
     if signature is None and named is None:
         raise FetchError(f"{without_secrets(url)} is neither an image nor a video; use a direct link to the file")

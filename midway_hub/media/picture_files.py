@@ -2,7 +2,6 @@
 
 import io
 import os
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import IO
 import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
+from midway_hub._utils.urls import is_url, redact_urls, without_secrets
 from midway_hub.media.drawing import BACKGROUND
 from midway_hub.media.files import refuse_irregular
 from midway_hub.media.finding import kind_of
@@ -59,8 +59,8 @@ def opened_picture(source: str | os.PathLike[str] | bytes, name: str) -> Iterato
         with _checked(io.BytesIO(source), name) as image:
             yield image, name
         return
-    if isinstance(source, str) and re.match(r"[A-Za-z][A-Za-z0-9+.-]*://", source):
-        from midway_hub.media.download import fetch, without_secrets
+    if isinstance(source, str) and is_url(source):
+        from midway_hub.media.download import fetch
 
         title = f"{name} ({without_secrets(source)})"
         with _checked(io.BytesIO(fetch(source)), title) as image:
@@ -70,7 +70,7 @@ def opened_picture(source: str | os.PathLike[str] | bytes, name: str) -> Iterato
     if path.is_dir():
         raise IsADirectoryError(f"{name}: {path} is a folder; pass the image files in it")
     if not path.exists():
-        raise FileNotFoundError(f"{name}: there is no file {path}")
+        raise FileNotFoundError(redact_urls(f"{name}: there is no file {path}"))
     refuse_irregular(path)
     title = f"{name} ({path})"
     with path.open("rb") as file, _checked(file, title) as image:

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal, TypeVar
 
+from midway_hub._utils.urls import redact_urls
 from midway_hub.media import finding
 from midway_hub.media.clip_lists import is_clip_list, read_clip_list
 from midway_hub.media.files import refuse_irregular, some_of
@@ -294,7 +295,7 @@ def _files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
 def missing_file(path: Path, *, where: str = "") -> FileNotFoundError:
     """Return the error for an input that does not exist; `where` is put in front of the message."""
     advice = "check the pattern, or pass the folder or the files" if "*" in path.name else "check the path"
-    return FileNotFoundError(f"{where}there is no file {path}; {advice}")
+    return FileNotFoundError(redact_urls(f"{where}there is no file {path}; {advice}"))
 
 
 def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> Source:
@@ -368,7 +369,7 @@ def _flow_in_list(listing: Path) -> list[FlowSource]:
     for number, written in read_list(listing, columns=2, until_missing=True)[0]:
         paths = [listing.parent / text for text in written]
         if missing := [path for path in paths if not path.exists()]:
-            raise FileNotFoundError(f"{listing}, line {number}: there is no file {missing[0]}")
+            raise missing_file(missing[0], where=f"{listing}, line {number}: ")
         kinds = ["folder" if path.is_dir() else finding.kind_of(path) for path in paths]
         if kinds == ["image", "image"]:
             pairs.append((paths[0], paths[1]))

@@ -4,7 +4,9 @@ import socket
 import types
 
 import pytest
+import requests
 from commands import run_cli
+from served_page import serving
 
 from midway_hub.app import server
 
@@ -57,3 +59,12 @@ def test_only_users_of_this_machine_may_name_any_model(monkeypatch, arguments, a
     assert result.exit_code == 0, result.output
     assert seen.options.any_model is alone
     assert seen.share is ("--share" in arguments)
+
+
+@pytest.mark.whole
+def test_printed_address_has_the_token(tmp_path, monkeypatch):
+    pytest.importorskip("gradio")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with serving(tmp_path) as (address, _):
+        assert requests.get(address).ok
+        assert requests.get(address.partition("?")[0]).status_code == 401

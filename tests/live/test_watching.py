@@ -290,3 +290,14 @@ def test_recent_clears_when_layout_changes(dis, tmp_path):
 def test_saving_empty_recent_is_refused(tmp_path):
     with pytest.raises(ValueError, match="no frames"):
         Recent().save(tmp_path, name="given")
+
+
+def test_earlier_recording_is_kept(dis, tmp_path):
+    out = tmp_path / "live.mp4"
+    tracks = tmp_path / "live.json"
+    write_live(Live(Given(moving(3)), [dis], points=[(40, 40)]), out, tracks_out=tracks)
+    earlier = {file.name: file.read_bytes() for file in (out, tracks)}
+
+    write_live(Live(Given(moving(5)), [dis], points=[(40, 40)]), out, tracks_out=tracks)
+    assert len(Tracks.load(tracks).frames) == 5
+    assert {file.name: file.read_bytes() for file in (tmp_path / "live.mp4.replaced/1").iterdir()} == earlier

@@ -5,9 +5,7 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from contextlib import contextmanager
-from urllib.request import urlopen
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 FLAGS = (
@@ -46,7 +44,7 @@ def serving(temporary, *arguments):
         text=True,
     )
     try:
-        yield _address_of(process, port), temporary
+        yield _address_of(process), temporary
     finally:
         process.terminate()
         process.wait(timeout=120)
@@ -54,12 +52,9 @@ def serving(temporary, *arguments):
     assert [path.name for path in temporary.glob("midway-hub-app-*")] == []
 
 
-def _address_of(process, port):
-    address, deadline = f"http://127.0.0.1:{port}/", time.monotonic() + 300
-    while time.monotonic() < deadline and process.poll() is None:
-        try:
-            with urlopen(address, timeout=5):
-                return address
-        except OSError:
-            time.sleep(0.3)
-    raise RuntimeError(f"the page did not start: {process.returncode}")
+def _address_of(process):
+    """Return the address that the server prints once it is ready."""
+    for line in process.stdout:
+        if line.startswith("open "):
+            return line.split()[1]
+    raise RuntimeError(f"the page did not start: {process.wait()}")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from midway_hub._utils.urls import redact_urls
 from midway_hub.media.video.images import index_still
 from midway_hub.media.video.reader import NO_TIME, Packets, VideoError, VideoIndex, ticks
 
@@ -352,7 +353,7 @@ def _lenient_metadata(version: str) -> dict[str, str]:
 
 def _check_file(path: Path) -> None:
     if not path.exists():
-        raise FileNotFoundError(f"there is no video file {path}")
+        raise FileNotFoundError(redact_urls(f"there is no video file {path}"))
     if not path.is_file():
         raise VideoError(f"{path}: expected a video file, got a directory or device")
     if not path.stat().st_size:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.urls import redact_urls
 from midway_hub.media.files import refuse_irregular, some_of
 from midway_hub.media.finding import entries, files_below, files_in
 from midway_hub.media.natural_order import natural_key
@@ -100,7 +101,7 @@ def _list_files(root: Path) -> list[Path]:
     if root.is_file():
         raise NotADirectoryError(f"{root} is a file. Pass the folder that contains the images and labels, unpacked.")
     if not root.is_dir():
-        raise FileNotFoundError(f"There is no folder {root}.")
+        raise FileNotFoundError(redact_urls(f"There is no folder {root}."))
 
     # Beside images/ and labels/, anything else may be kept
     images = files_in(root / "images")
