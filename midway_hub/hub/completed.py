@@ -2,7 +2,6 @@
 
 import os
 import shutil
-from contextlib import suppress
 from pathlib import Path
 
 from midway_hub.hub.weight_files import own_cache
@@ -43,13 +42,5 @@ def install_completed(name: str, checkpoint: Path) -> Path:
     folder = completed_folder(name)
     folder.parent.mkdir(parents=True, exist_ok=True)
     with whole_folder(folder) as partial:
-        shutil.copytree(checkpoint, partial, dirs_exist_ok=True, copy_function=_share_weights)
+        shutil.copytree(checkpoint, partial, dirs_exist_ok=True)
     return folder
-
-
-def _share_weights(source: str, target: str) -> None:
-    """Copy a file; weights get a hard link where that is possible, since they are large and only ever replaced."""
-    if source.endswith(".safetensors"):
-        with suppress(OSError):
-            return os.link(os.path.realpath(source), target)
-    shutil.copy2(source, target)

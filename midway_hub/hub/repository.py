@@ -1,7 +1,6 @@
 """Download files of Hub repositories through huggingface_hub's cache, and verify their checksums."""
 
 import contextlib
-import logging
 import os
 import re
 from dataclasses import dataclass, field, replace
@@ -27,8 +26,6 @@ from midway_hub.hub.connection import (
 )
 from midway_hub.hub.weight_files import cached_digest, digest, forget_digest, own_cache
 from midway_hub.registry import get_entry, of_repository
-
-logger = logging.getLogger("midway_hub")
 
 _MODEL_FILES = (".safetensors", ".bin", ".json")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
@@ -217,14 +214,8 @@ class Repository:
         try:
             self.fetch_if_published(filename)
         except (WeightsNotFoundError, WeightsUnavailableError) as error:
-            if filename.endswith(weight_files.PREPROCESSOR):
-                logger.warning(
-                    "could not get the preprocessing settings of Hub repository %r (%s: %s); using ImageNet mean and "
-                    "standard deviation",
-                    self.repo_id,
-                    filename,
-                    self.offline or error,
-                )
+            if filename.endswith(weight_files.PREPROCESSOR):  # other settings would give wrong results
+                raise type(error)(f"The preprocessing settings of {self.repo_id!r} are unknown. {error}") from error
 
     def _cached(self, filename: str) -> Any:
         """Return a file's path in the cache, None if it is not cached, or a sentinel if it is known not to exist."""

@@ -330,6 +330,12 @@ def test_processor_settings_are_downloaded(hub: Hub, cache: Cache) -> None:
     assert sorted(path.name for path in directory.iterdir()) == ["config.json", WEIGHTS, "preprocessor_config.json"]
 
 
+def test_unknown_processor_settings_are_an_error(hub: Hub, cache: Cache) -> None:
+    hub.put("org/tiny", {**TINY, "preprocessor_config.json": b"{}"})
+    (Path(cache.resolve("org/tiny")["directory"]) / "preprocessor_config.json").unlink()
+    assert "preprocessor_config.json" in cache.refused("org/tiny", local_files_only=True).message
+
+
 def test_truncated_download_fails_then_recovers(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     hub.faults.cut[WEIGHTS] = 900
