@@ -17,7 +17,7 @@ from midway_hub.inference.jobs.pipeline import batched_outcomes
 from midway_hub.inference.jobs.provenance import head_request, network_request, reading_request
 from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt, describe_edits
-from midway_hub.inference.jobs.records import LOOK, claim_sources, read_record
+from midway_hub.inference.jobs.records import ADVICE, LOOK, OutputExistsError, claim_sources, read_record
 from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
 from midway_hub.inference.jobs.truncation import is_readable
 from midway_hub.inference.results import FlowResult
@@ -26,7 +26,7 @@ from midway_hub.inference.writers import Tally, backward_files, write_flow_files
 from midway_hub.media.backups import Backup
 from midway_hub.media.bars import without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
-from midway_hub.media.files import as_json, read_json, write_json
+from midway_hub.media.files import as_json, read_json, some_of, write_json
 from midway_hub.media.finding import files_in
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
@@ -37,6 +37,7 @@ from midway_hub.visualization.flow import DEFAULT_LOOK, ColourScale, FlowStyle, 
 
 COLOURS = "colours.json"  # the colour scale of a clip, by the frame from which it applies
 KITTI = "kitti"
+REVISION = 1  # of the method; it goes up when the same frames, weights and options give other flow
 BY_PAIR = "pairs"  # stands for the fingerprint of a list in a record that has one for each of its pairs
 FORMATS = (
     *dict.fromkeys(suffix[1:] for suffix in (*FLOW_SUFFIXES, *PICTURE_SUFFIXES) if suffix != ".jpeg"),
@@ -129,7 +130,8 @@ def run_flow_job(
     Raises:
         ValueError: A format is unknown, two have one extension, an option does not apply to `net`, or files would be
             written into an input folder.
-        OutputExistsError: The folder contains files that were made with other options or from other inputs.
+        OutputExistsError: The folder contains files that were made with other options or from other inputs; or
+            files would be added to those of another `REVISION`.
 
     Note:
         After resuming, the automatic colour scale may grow at another frame than in an uninterrupted run. After an
@@ -223,13 +225,27 @@ class FlowJob:
         options = self.options
         size = "default" if options.size is None else None if options.size == "original" else options.size
         request = {**reading_request(self.reading), "size": size, "tile": options.tile, "overlap": options.overlap}
-        optional = {"updates": options.iterations, "both": options.bidirectional}  # earlier releases lack these
+        optional = {"updates": options.iterations, "both": options.bidirectional, "revision": self._revision}
         request |= {name: value for name, value in optional.items() if value}
         if isinstance(self.net, MidwayNetwork):
             head = {} if self.net.flow_head.config_in_digest else head_request(self.net, "flow")
             identity = {"network": network_identity(self.net)}
             return as_json({**network_request(self.net), **head, **request, IDENTITY: identity})
         return as_json({"estimator": dict(self.net.settings), **request})
+
+    @cached_property
+    def _revision(self) -> int | None:
+        """The revision of the method that the folder's files have after this run; None if that is unknown."""
+        recorded = {} if self.overwrite else read_record(self.folder, RECORD)
+        return recorded.get("revision") if recorded else REVISION
+
+    def _check_revision(self, unfinished: Sequence[FlowTask]) -> None:
+        """Refuse to add flow to that of another revision."""
+        if unfinished and self._revision != REVISION:
+            raise OutputExistsError(
+                f"cannot add the flow of {some_of([task.source.name for task in unfinished])} to {self.folder}: its "
+                f"files are from another release, whose method gives other values; {ADVICE}"
+            )
 
     @cached_property
     def _units(self) -> dict[str, tuple[FlowSource, int | None]]:
@@ -257,6 +273,7 @@ class FlowJob:
         for task in tasks.values():
             if task.output.resolve() in {parent.resolve() for parent in {file.parent for file in task.receipt.inputs}}:
                 raise ValueError(f"the output would overwrite the input folder {task.output}; choose another folder")
+        self._check_revision([task for task in tasks.values() if not task.output.exists()])  # before they are recorded
 
         # Earlier releases recorded a list of pairs as a whole.
         lists = {task.origin.name: task.origin for task in tasks.values() if task.pair_name}
@@ -317,6 +334,7 @@ class FlowJob:
         return Outputs(files, len(pairs.names), pairs.clip.note)
 
     def process(self, tasks: Sequence[FlowTask]) -> Generator[Outcome]:
+        self._check_revision(tasks)
         compute = partial(predict_clips, self.net, options=self.options)
         return batched_outcomes(tasks, open_task=self._open, read=_Pairs.frames, compute=compute, write=self._store)
 

@@ -15,6 +15,7 @@ from video_clips import numbered_frame, write_clip
 
 from midway_hub._legacy.inference import flow_between, write_flow_folder
 from midway_hub.inference import find_flow_sources
+from midway_hub.inference.jobs.flow import REVISION
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError
@@ -369,3 +370,38 @@ def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, cl
 def test_compile_says_that_the_default_flow_has_nothing_to_compile(tmp_path, clip):
     ran = run_cli("flow", clip, "-o", tmp_path / "out", "--end", 2, "--compile")
     assert (ran.exit_code, "--compile" in ran.stderr) == (0, True)
+
+
+# -- revisions of the method ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("earlier", [None, 0])
+def test_revisions_are_not_mixed(run, tmp_path, monkeypatch, earlier):
+    clips = tmp_path / "clips"
+    clips.mkdir()
+    write_clip(clips / "a.mp4", frames=3)
+    out = tmp_path / "out"
+    with monkeypatch.context() as patch:
+        patch.setattr("midway_hub.inference.jobs.flow.REVISION", earlier)
+        assert run(clips, "-o", out)[0] == 0
+    record = (out / "flow.json").read_bytes()
+    estimated = counting(monkeypatch)
+
+    # A finished folder stays as it is.
+    assert run(clips, "-o", out)[0] == 0
+    assert (out / "flow.json").read_bytes() == record
+
+    # Neither a new clip nor a missing pair is added.
+    write_clip(clips / "b.mp4", frames=3)
+    with_new_clip = run(clips, "-o", out)
+    assert (out / "flow.json").read_bytes() == record
+    (clips / "b.mp4").unlink()
+    min(out.rglob("*.flo")).unlink()
+    for status, _, errors in (with_new_clip, run(clips, "-o", out)):
+        assert status == 1
+        assert "--overwrite" in errors
+    assert not estimated
+
+    assert run(clips, "-o", out, "--overwrite")[0] == 0
+    assert len(estimated) == 2
+    assert json.loads((out / "flow.json").read_text())["request"]["revision"] == REVISION
