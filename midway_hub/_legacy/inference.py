@@ -5,7 +5,7 @@ Unlike everywhere else, `size=None` means the original size in the functions for
 
 import logging
 from collections import ChainMap
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -33,12 +33,11 @@ from midway_hub.inference.writers import Facts, StrPath
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places
 from midway_hub.media.sources import FlowSource, Source
-from midway_hub.models.auto import best_or_fallback
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.registry import TOY_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.propagation import Encoder
@@ -69,17 +68,10 @@ Estimators = Mapping[str, tuple[Estimator, Mapping[str, Any]]]
 logger = logging.getLogger("midway_hub")
 
 
-def load_default(
-    model: StrPath | None = None,
-    *,
-    fallback: str = TOY_MODEL,
-    warn: Callable[[str], None] = logger.warning,
-    **kwargs: Any,
-) -> tuple[MidwayNetwork, str]:
+def load_default(model: StrPath | None = None, **kwargs: Any) -> tuple[MidwayNetwork, str]:
     """Load a named model or the default, and return it with its name; see `get_model`."""
-    if model is not None:
-        return MidwayNetwork.from_pretrained(model, **kwargs), str(model)
-    return best_or_fallback(lambda name: MidwayNetwork.from_pretrained(name, **kwargs), fallback, warn)
+    name = DEFAULT_CHECKPOINT if model is None else model
+    return MidwayNetwork.from_pretrained(name, **kwargs), str(name)
 
 
 # Flow
@@ -248,7 +240,10 @@ def clip_motion(
 ) -> Iterator[np.ndarray]:
     """Yield the finest motion latents (M, Dm) of every pair; see `midway_hub.motion`."""
     marked = mark_first(of_one_clip(open_clip(iter(frames), stream=True)))
-    return main_rows(filter(None, motion_of_frames(net, processor, Batcher(net.device, batch), marked)), "the motion")
+    return main_rows(
+        filter(None, (rows.latents for rows in motion_of_frames(net, processor, Batcher(net.device, batch), marked))),
+        "the motion",
+    )
 
 
 # Segmentation

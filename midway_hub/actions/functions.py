@@ -81,7 +81,7 @@ def embed_clip(
     check_window(window)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clips = read_collection(source, skip_missing=skip_broken)
-    net, name = model_for("embed", model, device=device, dtype=dtype, offline=offline)
+    net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     encoder = ClipEncoder(net, size, batch)
 
     origins = []
@@ -169,7 +169,7 @@ def classify(
     if classifier is not None:
         classifier = classifier if isinstance(classifier, ClipClassifier) else ClipClassifier.load(classifier)
     stored = None if classifier is None else StoredModel(classifier.model)
-    net, name = model_for("embed", model, stored, device=device, dtype=dtype, offline=offline)
+    net, name = model_for(model, stored, device=device, dtype=dtype, offline=offline)
 
     if labelled is not None:
         with reporter(progress) as report:

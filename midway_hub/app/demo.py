@@ -1,6 +1,5 @@
 """`midway-hub demo`: a static page with a clip's segmentation, flow, tracks, latents, correspondence and features."""
 
-import logging
 import re
 import shlex
 import time
@@ -36,8 +35,6 @@ FILE_NAMES = re.compile(
 )
 MAX_FEATURE_FRAMES = 100
 
-logger = logging.getLogger("midway_hub")
-
 
 @dataclass(frozen=True)
 class Example:
@@ -60,7 +57,6 @@ def run_demo(
     draws: int = figures.DRAWS,
     progress: Progress = no_progress,
     loaded: Callable[[str], None] = lambda name: None,
-    warn: Callable[[str], None] = logger.warning,
 ) -> Path:
     """Run a network on a clip, and write a page that shows the results.
 
@@ -77,7 +73,6 @@ def run_demo(
         draws: Random perturbations per patch whose correspondence is shown.
         progress: Called with the name of each step and how much of it is done.
         loaded: Called with the name of the model that runs.
-        warn: Called with a message if that is the offline fallback.
 
     Returns:
         The path of `index.html`.
@@ -95,7 +90,7 @@ def run_demo(
         out.mkdir(parents=True, exist_ok=True)
         clip = open_sample() if video is None else VideoClip(video, video.name)
 
-        chosen = Model.load(model, device, offline=offline, warn=warn)
+        chosen = Model.load(model, device, offline=offline)
         net, name = chosen.net, chosen.name
         loaded(name)
 
@@ -118,7 +113,7 @@ def run_demo(
             warnings=[chosen.warning] if chosen.warning else [],
             videos=[file for file in (OVERVIEW, "tracks.mp4") if file in results.files],
             model=name,
-            is_default=model is None or name == DEFAULT_CHECKPOINT,
+            is_default=name == DEFAULT_CHECKPOINT,
             description=results.description,
             setup=_setup(name, video),
             examples=results.examples,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import ipaddress
-import logging
 import os
 import socket
 import tempfile
@@ -25,7 +24,6 @@ if TYPE_CHECKING:
 
     from midway_hub.app.access import LocalAccess
 
-logger = logging.getLogger("midway_hub")
 
 MIN_GRADIO = "6.31"
 SYSTEM_FONTS = ["system-ui", "Segoe UI", "Roboto", "Helvetica Neue", "Noto Sans", "Arial", "sans-serif"]
@@ -55,7 +53,6 @@ def serve(
     open_browser: bool = False,
     ready: Callable[[str, str | None], None] = lambda address, public: None,
     loaded: Callable[[str], None] = lambda name: None,
-    warn: Callable[[str], None] = logger.warning,
     progress: Callable[[], AbstractContextManager[Progress]] = lambda: nullcontext(no_progress),
 ) -> None:
     """Serve the web app until SIGINT or SIGTERM, then delete all uploads.
@@ -65,7 +62,6 @@ def serve(
     Args:
         ready: Called with the page's address, and the public one if any.
         loaded: Called with the name of the model that users start with.
-        warn: Called with a message if that is the offline fallback of the default model.
         progress: Opens a display for the progress of the result that the page opens with.
 
     Raises:
@@ -83,7 +79,7 @@ def serve(
         for name in ("kept", "transfers"):
             (folder / name).mkdir()
         models = Models(options.device, offline=options.offline)
-        first = models.load_default(options.model, warn)
+        first = models.load_default(options.model)
         loaded(first.name)
         with progress() as report:
             page, sessions = build_page(options, models, first, folder / "kept", report)

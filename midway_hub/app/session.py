@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import logging
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
@@ -25,15 +24,13 @@ from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
 from midway_hub.app.figures import Pair, Place, choose_moment, finest_classes, has_real_classes, segmentation_config
 from midway_hub.app.html import escape, jpeg
 from midway_hub.app.selection import Selection
-from midway_hub.inference.loading import Device, get_model, model_for
+from midway_hub.inference.loading import Device, get_model
 from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
 from midway_hub.live.recording import RecentScale, aligned, tinted
 from midway_hub.live.watching import SHORT_SIDE, LiveMethod
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, RegisteredName, get_entry, list_models
 from midway_hub.visualization.tracks import DEFAULT_LOOK
-
-logger = logging.getLogger("midway_hub")
 
 
 # -- options -----------------------------------------------------------------------------------------------------------
@@ -158,26 +155,22 @@ def stoppable(net: Network) -> Network:
 # -- networks ----------------------------------------------------------------------------------------------------------
 @dataclass(frozen=True)
 class Model:
-    """A network and its name; `notice` says why it was loaded in place of the default model."""
+    """A network and its name."""
 
     name: str
     net: MidwayNetwork
-    notice: str | None = None
 
     @classmethod
-    def load(cls, name: str | None, device: Device, *, offline: bool, warn: Callable[[str], None]) -> Model:
-        """Load a network that nobody shares. None is the default checkpoint; without its encoder, that of flow."""
-        notices: list[str] = []
-        net, name = model_for("app", name, device=device, offline=offline, warn=notices.append, keep=False)
-        for notice in notices:
-            warn(notice)
-        return cls(name, net, " ".join(notices) or None)
+    def load(cls, name: str | None, device: Device, *, offline: bool) -> Model:
+        """Load a network that nobody shares. None is the default checkpoint."""
+        net, name = get_model(name, device, offline=offline, keep=False)
+        return cls(name, net)
 
     @property
     def warning(self) -> str | None:
         if self.name in list_models() and not get_entry(self.name).trained:
             return "This model is untrained: its weights are random, so its results are meaningless."
-        return self.notice
+        return None
 
     @property
     def has_classes(self) -> bool:
@@ -220,10 +213,10 @@ class Models:
         self._kept: OrderedDict[str, Future[Model]] = OrderedDict()
         self._lock = threading.Lock()
 
-    def load_default(self, name: str | None, warn: Callable[[str], None] = logger.warning) -> Model:
+    def load_default(self, name: str | None) -> Model:
         """Load the model that users start with; see `Model.load`."""
         self._is_default_named = name is not None
-        model = Model.load(name, "cpu", offline=self.offline, warn=warn)
+        model = Model.load(name, "cpu", offline=self.offline)
         self._default = replace(model, net=self._prepared(model.net))
         return self._default
 

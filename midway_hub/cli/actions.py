@@ -27,7 +27,7 @@ def classify(
         list[Path] | None,
         opt.out_option("A .csv table, a .png chart or a captioned .mp4. Can be repeated.", default="classes.csv"),
     ] = None,
-    model: opt.EmbeddingModel = None,
+    model: opt.DefaultModel = None,
     size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
     batch: opt.Batch = None,
     *,
@@ -62,7 +62,7 @@ def classify(
         ClassificationResult.check_suffix(path, is_one_video=len(clips.entries) == 1)
 
     saved = None if classifier is None else ClipClassifier.load(classifier)
-    name, net = runtime.model_for("embed", model, StoredModel(saved.model) if saved else None)
+    name, net = runtime.model_for(model, StoredModel(saved.model) if saved else None)
     with console.step_bars() as bars:
         result = functions.classify(
             clips,

@@ -117,7 +117,7 @@ def fit_video(
     (source,) = opt.fetched([video])
     side = opt.short_side(size) or opt.original_side(source, reading.reader)
     if isinstance(flow, RegisteredName) and (out / RECORD).is_file():  # it was not typed
-        flow, net = runtime.model_for("flow", None, StoredModel(matches=partial(is_fitted_with, out)))
+        flow, net = runtime.model_for(None, StoredModel(matches=partial(is_fitted_with, out)), default=FLOW_MODEL)
     else:
         net = runtime.flow_estimator(flow)
     settings = fitting.FitSettings(steps=steps, seed=seed)

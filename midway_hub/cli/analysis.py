@@ -7,10 +7,9 @@ from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
-from midway_hub.cli.features import SmallModel
 from midway_hub.cli.results import show
 
-PCA_SIDE = 448  # pixels; limits the default model's input, since attention grows with the square of the area
+PCA_SIDE = 448  # pixels; limits the input, since attention grows with the square of the area
 SCENES = 192  # per kind of motion in an audit
 QUICK_SCENES = 64
 MAX_SCENES = 10_000  # all of them are in memory at once
@@ -25,7 +24,7 @@ def perturb(
     ],
     at: Annotated[list[str], Option("--at", help="Query point X,Y in the first frame, in pixels. Can be repeated.")],
     out: OutputImage = Path("perturbation.png"),
-    model: Annotated[str | None, opt.task_model_option("perturb")] = None,
+    model: opt.DefaultModel = None,
     pair: Annotated[str | None, Option(help="For a video: the two frames to use, as I,J.", show_default="0,1")] = None,
     level: Annotated[str, Option(help="Level of the dynamics: an encoder block such as 2, or all.")] = "all",
     draws: Annotated[int, Option(max=opt.MAX_DRAWS, help="Random perturbations per point.")] = 16,
@@ -65,7 +64,7 @@ def perturb(
     check_places(files, [out])
     images = read_pair(files, pair=numbers, reader=reader, stretch=stretch)
     side = opt.short_side(size, default=min(opt.INPUT_SIDE, *images[0].size))
-    name, net = runtime.model_for("perturb", model)
+    name, net = runtime.model_for(model)
     with console.step_bars() as bars:
         options: dict[str, Any] = {"names": names, "draws": draws, "exact": exact, "size": side, "progress": bars}
         options["level"] = None if level == "all" else int(level)
@@ -107,10 +106,10 @@ def pca(
             "For images: .png, .jpg or .webp. For a video: .mp4, .webm or .gif.", default="pca.png or pca.mp4"
         ),
     ] = None,
-    model: Annotated[str | None, opt.task_model_option("pca", opt.ANY_ENCODER)] = None,
+    model: opt.DefaultEncoder = None,
     layer: Annotated[int, Option(help="Encoder block, from 0; -1 is the last.")] = -1,
     attention: Annotated[bool, Option("--attention", help="Also draw the CLS token's attention per head.")] = False,
-    size: Annotated[str | None, opt.size_option(f"at most {PCA_SIDE}; with --model, {opt.ORIGINAL}")] = None,
+    size: Annotated[str | None, opt.size_option(f"at most {PCA_SIDE}")] = None,
     *,
     frames: opt.Frames,
     runtime: opt.FastRuntime,
@@ -148,10 +147,10 @@ def pca(
     out = out or Path("pca.png" if clip is None else "pca.mp4")
 
     side = opt.short_side(size)
-    if size is None and model is None:
+    if size is None:
         largest = max(opt.original_side(path, frames.reader) for path in ([clip] if clip else images))
         side = PCA_SIDE if largest > PCA_SIDE else None
-    name, net = runtime.model_for("pca", model)
+    name, net = runtime.model_for(model)
 
     with console.step_bars() as bars:
         options: dict[str, Any] = {"layer": layer, "attention": attention, "size": side, "progress": bars}
@@ -165,8 +164,8 @@ def pca(
 def trajectories(
     video: opt.Video,
     out: OutputImage = Path("trajectories.png"),
-    model: SmallModel = None,
-    size: opt.Size = None,
+    model: opt.DefaultModel = None,
+    size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
     *,
     frames: opt.Frames,
     runtime: opt.FastRuntime,
@@ -177,12 +176,12 @@ def trajectories(
     For each level, shows the first two principal components and the distances between all time steps.
 
     Examples:
-      midway-hub trajectories clip.mp4 -m midway_dinov2_v3
+      midway-hub trajectories clip.mp4
     """
     from midway_hub.inference.pictures import write_trajectories
 
-    side = opt.short_side(size)
-    model, net = runtime.model_for("features", model)
+    side = opt.short_side(size, default=opt.INPUT_SIDE)
+    model, net = runtime.model_for(model)
     with console.step_bars() as bars:
         facts = write_trajectories(net, opt.fetched([video])[0], out, size=side, progress=bars, **vars(frames))
     if as_json:
@@ -240,8 +239,8 @@ def audit(
     every level, with and without gating.
 
     Examples:
-      midway-hub audit midway_pico --quick
-      midway-hub audit midway_pico --videos clip.mp4 -o audit
+      midway-hub audit midway_dinov2_v3 --quick
+      midway-hub audit midway_dinov2_v3 --videos clip.mp4 -o audit
     """
     from midway_hub.media.samples import sample_clip
     from midway_hub.training.evaluation.audit import page as audited

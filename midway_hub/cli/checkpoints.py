@@ -14,20 +14,15 @@ from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.options import CacheDir, Json, Name, Offline, Revision
 from midway_hub.cli.results import show
-from midway_hub.registry import HEAD_TASKS, PREDECESSORS, RECOMMENDED, TOY_MODEL, TOYS, RegisteredName
-from midway_hub.registry.names import COMPLETED, DEFAULTS, NON_COMMERCIAL
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, HEAD_TASKS, PREDECESSORS, RECOMMENDED, TOYS
+from midway_hub.registry.names import COMPLETED, NON_COMMERCIAL
 
 if TYPE_CHECKING:
     from midway_hub.config import MidwayConfig
     from midway_hub.models.storage.cards import Description, Weights
 
 EXCERPT = 12  # lines of a model card that are shown
-DEFAULT_USES = {  # by the keys of `DEFAULTS`
-    "segment": "most tasks",
-    "flow": "flow",
-    "embed": "embed, embed-clip, classify and mh.motion",
-    "features": "the commands features, motion and trajectories",
-}
+DEFAULT_NOTES = {DEFAULT_CHECKPOINT: "The default of all tasks but flow.", FLOW_MODEL: "The default of flow."}
 
 
 def list_(
@@ -63,7 +58,7 @@ def list_(
         (
             "\n".join(dict.fromkeys([entry.torch_hub or entry.name, entry.name])),
             entry.licence,
-            f"{entry.summary} {_default_note(entry.name)}".strip(),
+            f"{entry.summary} {DEFAULT_NOTES.get(entry.name, '')}".strip(),
         )
         for entry in map(get_entry, in_table)
     ]
@@ -83,17 +78,8 @@ def list_(
             console.say(f"{title}: {', '.join(name + '*' * (name in NON_COMMERCIAL) for name in group)}")
     console.say(f"External encoders (features only): {', '.join(ENCODERS)}, timm:NAME, transformers:ID")
 
-    for name in names:
-        if name not in in_table and (note := _default_note(name)):
-            console.say(f"{name}: {note}")
     if any(name in NON_COMMERCIAL for group in groups.values() for name in group):
         console.say("* Some of its training images allow only non-commercial use.")
-
-
-def _default_note(name: str) -> str:
-    """Return a sentence on the tasks that use a checkpoint by default; empty if none does."""
-    uses = [text for task, text in DEFAULT_USES.items() if DEFAULTS[task].model == name]
-    return f"The default of {', and of '.join(uses)}." if uses else ""
 
 
 def info(
@@ -288,7 +274,7 @@ def export(
     model: Annotated[
         str,
         Argument(autocompletion=opt.complete_name, callback=opt.keep_default, help=f"Checkpoint: {opt.CHECKPOINT}."),
-    ] = TOY_MODEL,
+    ] = DEFAULT_CHECKPOINT,
     out: Annotated[Path | None, opt.out_option("Output file.", default="MODEL-PART.onnx")] = None,
     part: Annotated[str, Option(help="Part to export: encoder, motion, flow or segmentation.")] = "encoder",
     format: Annotated[
@@ -324,11 +310,8 @@ def export(
     if selection is not None and part != "segmentation":
         raise ValueError(f"--classes applies only to --part segmentation, got --part {part}")
     from midway_hub.export.writing import export_part
-    from midway_hub.inference.loading import warn_if_toy
     from midway_hub.models.default_heads import attach_default_head
 
-    if isinstance(model, RegisteredName):  # the default
-        warn_if_toy(model, console.warning)
     net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
     if part in HEAD_TASKS:
         attach_default_head(net, part, warn=console.warning)

@@ -9,12 +9,18 @@ from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures, show
 
-LONG_RUN = 75  # seconds; a longer extraction is announced
-MAX_MINUTES = 90  # a longer extraction is stated in hours
-
 Output = Annotated[Path, opt.out_option("Output folder. For a single input, also a .npy or .npz file.")]
-Encoder = Annotated[str | None, opt.task_model_option("features", opt.ANY_ENCODER)]
-SmallModel = Annotated[str | None, opt.task_model_option("features")]
+Size = Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))]
+Gap = Annotated[
+    int | None,
+    Option(
+        min=1,
+        max=opt.MAX_COUNT,
+        help="Frames from the first of a pair to its second.",
+        show_default="--every",
+        rich_help_panel=opt.INPUT_PANEL,
+    ),
+]
 
 
 def embed(
@@ -29,8 +35,8 @@ def embed(
             default="embeddings.npy or embeddings.parquet",
         ),
     ] = None,
-    model: Annotated[str | None, opt.task_model_option("embed", opt.ANY_ENCODER)] = None,
-    size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
+    model: opt.DefaultEncoder = None,
+    size: Size = None,
     batch: opt.Batch = None,
     skip_broken: Annotated[
         bool, Option("--skip-broken", help="Leave out images that cannot be decoded.", rich_help_panel=opt.INPUT_PANEL)
@@ -64,7 +70,7 @@ def embed(
         out = out or Path(f"embeddings{TABLE_SUFFIX}")
         check_table(out)
         stored = None if model or overwrite else model_of_table(out, files, clips=False)
-        name, net = runtime.model_for("embed", model, stored)
+        name, net = runtime.model_for(model, stored)
         with console.extraction_bars() as progress:
             result = extract_embeddings(
                 net,
@@ -85,7 +91,7 @@ def embed(
     check_places(files, [out])
     if not overwrite:
         check_own_columns(out)
-    name, net = runtime.model_for("embed", model)
+    name, net = runtime.model_for(model)
     with console.step_bars() as bars:
         options = {"size": opt.size_value(size), "batch": batch, "skip_broken": skip_broken, **vars(frames)}
         embeddings = functions.embed(files[0] if len(files) == 1 else files, model=net, progress=bars, **options)
@@ -118,12 +124,12 @@ def embed_clip(
     out: Annotated[Path, opt.out_option("A .parquet table, with the file and start time of every row.")] = Path(
         "clips.parquet"
     ),
-    model: opt.EmbeddingModel = None,
+    model: opt.DefaultModel = None,
     window: Annotated[
         float | None, Option(help="Cut each video into windows of this length.", metavar="SECONDS")
     ] = None,
     part: Annotated[str, Option(help="What the embedding describes: appearance, motion or both.")] = "both",
-    size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
+    size: Size = None,
     batch: opt.Batch = None,
     overwrite: opt.Overwrite = False,
     shard: opt.Shard = None,
@@ -147,7 +153,7 @@ def embed_clip(
     check_table(out)
     files = opt.fetched(inputs)
     stored = None if model or overwrite else model_of_table(out, files, clips=True)
-    name, net = runtime.model_for("embed", model, stored)
+    name, net = runtime.model_for(model, stored)
     with console.extraction_bars() as progress:
         result = extract_clip_embeddings(
             net,
@@ -168,7 +174,7 @@ def embed_clip(
 def features(
     inputs: opt.Inputs,
     out: Output = Path("features"),
-    model: Encoder = None,
+    model: opt.DefaultEncoder = None,
     layers: Annotated[str, Option(help="Also store these encoder blocks, such as 2,5,8; -1 is the last.")] = "",
     keep: Annotated[str, Option(help="What to store of the last block: last (patch tokens), cls or last,cls.")] = (
         "last,cls"
@@ -177,6 +183,10 @@ def features(
         "grid"
     ),
     network: Annotated[str, Option(help="Which encoder to run: teacher or student.")] = "teacher",
+    motion: Annotated[
+        bool, Option("--motion", help="Also store the motion latents, from the same pass of the encoder.")
+    ] = False,
+    gap: Gap = None,
     format: Annotated[
         str,
         Option(
@@ -193,7 +203,7 @@ def features(
         ),
     ] = None,
     overwrite: opt.Overwrite = False,
-    size: opt.Size = None,
+    size: Size = None,
     batch: opt.Batch = None,
     shard: opt.Shard = None,
     *,
@@ -208,14 +218,16 @@ def features(
     between the processes.
 
     Examples:
-      midway-hub features clip.mp4 -m midway_dinov2_v3
-      midway-hub features photos/ -m midway_dinov2_v3 --size 224 --table photos.csv
+      midway-hub features clip.mp4
+      midway-hub features videos/ --motion --every 10 --gap 2
+      midway-hub features photos/ --table photos.csv
     """
     from midway_hub.inference import extract_features, extract_lerobot
     from midway_hub.inference.feature_files import check_own_columns, save_table, table_path
-    from midway_hub.inference.jobs.arrays import outputs_of
+    from midway_hub.inference.features import feature_processor
+    from midway_hub.inference.jobs.arrays import model_of_folder
     from midway_hub.inference.stored_models import model_of_files
-    from midway_hub.media.sources import find_sources
+    from midway_hub.media.sources import find_motion_sources, find_sources
 
     # Check the options before anything is loaded.
     plain = (layers, keep, output_format, network, table) == ("", "last,cls", "grid", "teacher", None)
@@ -236,32 +248,31 @@ def features(
         blocks = [int(number) for number in layers.split(",") if number.strip()]
     except ValueError:
         raise ValueError(f"--layers must be block numbers such as 2,5,8 or -1, got {layers!r}") from None
-    side = opt.short_side(size)
 
     if format != "lerobot":
         inputs = opt.fetched(inputs)
     stored = None
-    if model is None and not overwrite and out.is_dir():
-        is_dataset = format == "lerobot"
-        stored = model_of_files(
-            out.glob("data/*/*.parquet") if is_dataset else outputs_of(find_sources(inputs), out, format)
-        )
-    name, net = runtime.model_for("features", model, stored)
-    if format != "lerobot" and size is None and not runtime.compiled:
-        _announce_long_run(net, inputs, out, batch=batch, **vars(frames))
+    if out.is_dir() and not overwrite:
+        if format == "lerobot":
+            stored = model_of_files(out.glob("data/*/*.parquet"))
+        else:
+            stored = model_of_folder(out, find_motion_sources(inputs) if motion else find_sources(inputs), format)
+    name, net = runtime.model_for(model, stored)
+    processor = feature_processor(net, opt.size_value(size), stored)
 
-    processor = net.image_processor if size is None else net.image_processor.with_short_side(side)
     with console.extraction_bars() as progress:
         common: dict[str, Any] = {"processor": processor, "batch": batch, "overwrite": overwrite, "progress": progress}
         common |= opt.share_of(shard)
         if format == "lerobot":
-            result = extract_lerobot(net, inputs[0], out, gap=frames.every, reader=frames.reader, **common)
+            result = extract_lerobot(net, inputs[0], out, gap=gap or frames.every, reader=frames.reader, **common)
         else:
             result = extract_features(
                 net,
                 inputs,
                 out,
                 layers=blocks,
+                motion=motion,
+                gap=gap,
                 keep=tuple(filter(None, keep.split(","))),
                 network=network,  # type: ignore[arg-type]  # checked by extract_features
                 output_format=output_format,  # type: ignore[arg-type]
@@ -277,12 +288,13 @@ def features(
 def motion(
     inputs: opt.Inputs,
     out: Output = Path("motion"),
-    model: SmallModel = None,
+    model: opt.DefaultModel = None,
+    gap: Gap = None,
     format: Annotated[
         str, Option(help="File format: safetensors, npz or parquet.", rich_help_panel=opt.OUTPUT_PANEL)
     ] = "safetensors",
     overwrite: opt.Overwrite = False,
-    size: opt.Size = None,
+    size: Size = None,
     batch: opt.Batch = None,
     shard: opt.Shard = None,
     *,
@@ -296,26 +308,25 @@ def motion(
     them as one table. Run the command again to resume: finished files are skipped.
 
     Examples:
-      midway-hub motion clip.mp4 -m midway_dinov2_v3
-      midway-hub motion a.png b.png -m midway_dinov2_v3 -o motion.npz
+      midway-hub motion clip.mp4
+      midway-hub motion videos/ --every 10 --gap 2
+      midway-hub motion a.png b.png -o motion.npz
     """
     from midway_hub.inference import extract_motion
-    from midway_hub.inference.jobs.arrays import outputs_of
-    from midway_hub.inference.stored_models import model_of_files
+    from midway_hub.inference.features import feature_processor
+    from midway_hub.inference.jobs.arrays import model_of_folder
     from midway_hub.media.sources import find_motion_sources
 
-    side = opt.short_side(size)
     inputs = opt.fetched(inputs)
-    stored = None
-    if model is None and not overwrite and out.is_dir():
-        stored = model_of_files(outputs_of(find_motion_sources(inputs), out, format))
-    name, net = runtime.model_for("features", model, stored)
+    stored = model_of_folder(out, find_motion_sources(inputs), format) if out.is_dir() and not overwrite else None
+    name, net = runtime.model_for(model, stored)
     with console.extraction_bars() as progress:
         result = extract_motion(
             net,
             inputs,
             out,
-            processor=net.image_processor if size is None else net.image_processor.with_short_side(side),
+            gap=gap,
+            processor=feature_processor(net, opt.size_value(size), stored),
             format=format,  # type: ignore[arg-type]  # checked by extract_motion
             batch=batch,
             overwrite=overwrite,
@@ -324,24 +335,6 @@ def motion(
             **opt.share_of(shard),
         )
     _report(result, out, model=name, unit="pair", as_json=as_json)
-
-
-def _announce_long_run(net: Any, inputs: list[str], out: Path, **options: Any) -> None:
-    """If a single video takes long at its original size, say how long, and which size takes about a minute."""
-    from midway_hub.inference.jobs.features import forecast_features
-    from midway_hub.media.finding import kind_of
-
-    video = Path(inputs[0])
-    if len(inputs) > 1 or not video.is_file() or kind_of(video) != "video" or any(out.glob(f"{video.name}.*")):
-        return
-    if net.image_processor.fit != "pad":  # the checkpoint resizes frames itself
-        return
-    seconds, size = forecast_features(net, video, **options)
-    if seconds > LONG_RUN:
-        minutes = seconds / 60
-        duration = counted(round(minutes), "minute") if minutes < MAX_MINUTES else f"{minutes / 60:.1f} hours"
-        advice = f"--size {size} takes about one minute" if size else "--every N is N times faster"
-        console.warning(f"at the original size this takes about {duration}; {advice}")
 
 
 def _report(result: Any, out: Path, *, model: str, unit: str, as_json: bool, is_table: bool = False) -> None:

@@ -193,7 +193,7 @@ def flow(
     reading = frames.reading()
 
     if model is None and recorded and (stored := model_of_record(out / RECORD)):
-        name, net = runtime.model_for("flow", model, stored)
+        name, net = runtime.model_for(model, stored, default=FLOW_MODEL)
         net = opt.with_flow_head(net)
     elif model is None and not (to_folder or runtime.compiled) and runtime.dtype == "float32":
         net, name = get_estimator(None, runtime.device)  # the head alone; a folder records the whole checkpoint

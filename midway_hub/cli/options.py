@@ -13,7 +13,7 @@ from typer import Argument, BadParameter, CallbackParam, Context, Option
 from midway_hub._utils import console
 from midway_hub._utils.urls import is_url
 from midway_hub.registry import (
-    DEFAULTS,
+    DEFAULT_CHECKPOINT,
     ENCODERS,
     RegisteredName,
     best_first,
@@ -68,11 +68,6 @@ def model_option(more: str = "", *, default: str | bool = True) -> Any:
     )
 
 
-def task_model_option(task: str, more: str = "") -> Any:
-    """Return a --model option whose default of None stands for that of a task."""
-    return model_option(more, default=DEFAULTS[task].model)
-
-
 def size_option(default: str | bool = True) -> Any:
     """Return a --size option, whose value `short_side` parses; `default` describes a default of None."""
     return Option(
@@ -120,7 +115,8 @@ ClassNames = Annotated[
         show_default="the head's groups",
     ),
 ]
-EmbeddingModel = Annotated[str | None, task_model_option("embed")]
+DefaultModel = Annotated[str | None, model_option(default=DEFAULT_CHECKPOINT)]
+DefaultEncoder = Annotated[str | None, model_option(ANY_ENCODER, default=DEFAULT_CHECKPOINT)]
 Device = Annotated[str | None, Option(help="cpu, cuda, cuda:1 or mps.", show_default="the fastest available")]
 Offline = Annotated[bool, Option("--offline", help="Use cached files only; do not download anything.")]
 CacheDir = Annotated[Path | None, Option(help="Folder for downloads.", show_default="the Hugging Face cache")]
@@ -161,7 +157,6 @@ Start = Annotated[int, Option(help="Number of the first frame, from 0.", rich_he
 End = Annotated[
     int | None, Option(help="Stop before this frame.", show_default="the video's end", rich_help_panel=INPUT_PANEL)
 ]
-Size = Annotated[str | None, size_option(ORIGINAL)]
 Reader = Annotated[str, Option(help="Video reader: auto, decord, pyav or torchcodec.", rich_help_panel=INPUT_PANEL)]
 Stretch = Annotated[
     bool,
@@ -215,11 +210,11 @@ class Runtime:
         """Do as `estimator`; a checkpoint without a flow head gets its default one."""
         return with_flow_head(self.estimator(name))
 
-    def model_for(self, task: str, name: str | None, stored: StoredModel | None = None) -> tuple[str, Any]:
-        """Return the name and the network that `loading.model_for` chooses."""
+    def model_for(self, name: str | None, stored: StoredModel | None = None, **defaults: str) -> tuple[str, Any]:
+        """Return the name and the network that `loading.model_for` chooses, given its `default` and `fallback`."""
         if name is not None:
             return name, self.load(name)
-        return _load(None, task=task, stored=stored, **vars(self))
+        return _load(None, stored=stored, **defaults, **vars(self))
 
 
 @dataclass(frozen=True)
@@ -362,7 +357,7 @@ def load_network(model: str, **options: Any) -> Any:
 def _load(
     model: str | None, *, device: str | None, dtype: str = "float32", compiled: bool = False, **options: Any
 ) -> tuple[str, Any]:
-    """Return the name and the network of a model, or for None of a `task`, and show the progress of downloads."""
+    """Return the name and the network of a model, or for None of the default, and show the progress of downloads."""
     from midway_hub.inference.loading import get_model, model_for
     from midway_hub.models.precision import checked_precision
 

@@ -24,7 +24,7 @@ def index(
     out: Annotated[Path, opt.out_option("Folder of the index. New videos are added to an existing one.")] = Path(
         "index"
     ),
-    model: Annotated[str | None, opt.task_model_option("index", opt.ANY_ENCODER)] = None,
+    model: opt.DefaultEncoder = None,
     length: Annotated[float, Option(help="Length of a moment in seconds.")] = 2.0,
     step: Annotated[float, Option(help="Seconds between the starts of consecutive moments.")] = 1.0,
     frame_interval: Annotated[
@@ -32,7 +32,7 @@ def index(
         Option("--frame-interval", "--apart", help="Seconds between sampled frames; increase it for slow motion."),
     ] = 0.5,
     batch: opt.Batch = None,
-    size: opt.Size = None,
+    size: Annotated[str | None, opt.size_option("16 patches")] = None,
     reader: opt.Reader = "auto",
     stretch: opt.Stretch = False,
     overwrite: opt.Overwrite = False,
@@ -51,17 +51,16 @@ def index(
     """
     from midway_hub.inference.stored_models import model_of_record
     from midway_hub.retrieval.building import build_index
-    from midway_hub.retrieval.descriptors import WindowSettings
+    from midway_hub.retrieval.descriptors import WindowSettings, index_processor
     from midway_hub.retrieval.index import RECORD, MomentIndex
 
     windows = WindowSettings(length, step, frame_interval)
-    side = opt.short_side(size)
     files = opt.fetched(inputs)
-    stored = model_of_record(out / RECORD) if model is None and not overwrite else None
+    stored = model_of_record(out / RECORD) if not overwrite else None
     if stored is not None and stored.name is None:
         with suppress(OSError, ValueError):  # earlier releases have the name only in a finished table
             stored = replace(stored, name=MomentIndex.open(out).about["model"])
-    name, net = runtime.model_for("index", model, stored)
+    name, net = runtime.model_for(model, stored)
 
     with console.extraction_bars() as progress:
         result = build_index(
@@ -70,7 +69,7 @@ def index(
             out,
             model=str(Path(name).resolve()) if Path(name).exists() else name,
             windows=windows,
-            processor=None if size is None else net.image_processor.with_short_side(side),
+            processor=index_processor(net, opt.size_value(size), stored),
             batch=batch,
             reader=reader,
             stretch=stretch,
@@ -138,7 +137,7 @@ def search(
     opened = MomentIndex.open(index)
     name = model or opened.about["model"]
     if model is None:
-        warn_if_toy(name, console.warning, task="index", is_stored=True)
+        warn_if_toy(name, console.warning)
 
     def load(_: str) -> Any:
         dtype = opened.about["request"]["dtype"]

@@ -13,7 +13,6 @@ from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.registry import (
     DEFAULT_CHECKPOINT,
-    DEFAULTS,
     FLOW_MODEL,
     MOTION_SEGMENTER,
     RegisteredName,
@@ -33,7 +32,7 @@ def segment(
             default="segmentation.png, segmentation.mp4 or segmentation/",
         ),
     ] = None,
-    model: Annotated[str | None, opt.task_model_option("segment", opt.ANY_ENCODER)] = None,
+    model: opt.DefaultEncoder = None,
     examples: Annotated[
         Path | None,
         Option(
@@ -147,7 +146,7 @@ def segment(
         with console.download_lines():
             stored = model_of_head(head, offline=runtime.offline)
     eager = replace(runtime, compiled=False)  # compiled below, together with the new head
-    name, net = eager.model_for("segment", model, stored)
+    name, net = eager.model_for(model, stored)
     with console.download_lines(), console.step_bars(enabled=examples is not None) as bars:
         fitting: dict[str, Any] = {"examples": examples, "save_head": save_head, "progress": partial(bars, "examples")}
         net = with_head(net, head=head, offline=runtime.offline, **fitting)
@@ -200,7 +199,7 @@ def propagate(
     out: Annotated[Path, opt.out_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")] = Path(
         "propagation.mp4"
     ),
-    model: Annotated[str | None, opt.task_model_option("propagate", opt.ANY_ENCODER)] = None,
+    model: opt.DefaultEncoder = None,
     binary_masks: Annotated[
         bool, Option("--binary-masks", help="Read --mask as one object, white on black, with soft edges.")
     ] = False,
@@ -291,7 +290,7 @@ def propagate(
     look = LabelStyle(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
         is_tracked = options.protocol_mask(clip) is None
-        name, net = runtime.model_for("propagate", model)
+        name, net = runtime.model_for(model)
         with console.download_lines(), console.step_bars() as bars:
             results = predict_propagated(net, clip, options, bars)
             facts = write_objects(results, clip, out, look, tracks_out=tracks or (), fps=fps, progress=bars)
@@ -310,7 +309,7 @@ def segment_motion(
         opt.model_option(
             f"Experimental: a motion segmenter, which is adapted to the video: the toy {MOTION_SEGMENTER}, or one from "
             "`midway-hub train segment_motion`.",
-            default=DEFAULTS["segment_motion"].model,
+            default=DEFAULT_CHECKPOINT,
         ),
     ] = None,
     flow: opt.FlowEstimator = FLOW_MODEL,

@@ -10,6 +10,7 @@ from midway_hub._utils import console
 from midway_hub._utils.console import PAPER_PANEL
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
+from midway_hub.registry import FLOW_MODEL
 
 METHOD_PANEL = "Tracking method"
 COORDINATE_SUFFIXES = (".csv", ".npz", ".json")
@@ -46,7 +47,7 @@ def track(
     trail: Annotated[
         int, Option(max=opt.MAX_COUNT, help="Length of the drawn trails in frames.", rich_help_panel=opt.OUTPUT_PANEL)
     ] = 24,
-    model: Annotated[str | None, opt.task_model_option("track", opt.ANY_ENCODER)] = None,
+    model: opt.DefaultEncoder = None,
     size: Annotated[str, opt.size_option()] = str(opt.INPUT_SIDE),
     method: Annotated[
         str | None,
@@ -183,7 +184,7 @@ def track(
 
     if runtime.dtype in opt.BEST:
         runtime = replace(runtime, dtype=opt.best_dtype(runtime.device, task="flow"))
-    name, net = runtime.model_for("track", model)
+    name, net = runtime.model_for(model, fallback=FLOW_MODEL)
     if tracker.method == "flow":
         net, name = prepared_for("flow", net, name, warn=console.warning)
     encoder = None if features is None else runtime.load(features)

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
 MAX_PORT = 65535
 Port = Annotated[int, Option(max=MAX_PORT, help="Port to listen on.")]
-Model = Annotated[str | None, opt.task_model_option("app")]
 OpenBrowser = Annotated[bool, Option("--open/--no-open", help="Open the web app in the browser.")]
 
 
@@ -25,7 +24,7 @@ def demo(
         Path | None, Argument(help="A video, a folder of frames or a multi-page TIFF.", show_default="a sample clip")
     ] = None,
     out: Annotated[Path, opt.out_option("Folder for index.html and its videos and images.")] = Path("midway-demo"),
-    model: Model = None,
+    model: opt.DefaultModel = None,
     frames: Annotated[int, Option(help="Number of frames whose features are written as images.")] = 6,
     *,
     runtime: opt.Runtime,
@@ -54,13 +53,12 @@ def demo(
             frames=frames,
             progress=progress,
             loaded=names.append,
-            warn=console.warning,
         )
     show({"model": names[0], "open": str(page.absolute())}, as_json=as_json)
 
 
 def app(
-    model: Model = None,
+    model: opt.DefaultModel = None,
     host: Annotated[str, Option(help="Address to listen on; 0.0.0.0 allows other machines to connect.")] = "127.0.0.1",
     port: Port = 7860,
     share: Annotated[bool, Option("--share", help="Create a public link through Gradio's tunnel.")] = False,
@@ -111,7 +109,6 @@ def serve_app(options: PageOptions, **server_options: Any) -> None:
         options,
         ready=ready,
         loaded=lambda name: console.say(f"model {name}"),
-        warn=console.warning,
         progress=console.step_bars,
         **server_options,
     )

@@ -111,6 +111,8 @@ class ExportedPart:
         original = (batches[0].shape[1], batches[0].shape[2])
         resized = _with_short_side(original, size)
         padded = self._input_size(resized)
+        if self.about.part in ("encoder", "motion"):  # whole patches, as in the tasks
+            resized = self._whole_patches(resized)
         inputs = [self._prepare(batch, resized, padded) for batch in batches]
 
         if self.about.size is None:
@@ -158,6 +160,10 @@ class ExportedPart:
     def _patch_grid(self, size: Size) -> Size:
         patch = self.about.patch_size or self.about.multiple
         return math.ceil(size[0] / patch), math.ceil(size[1] / patch)
+
+    def _whole_patches(self, size: Size) -> Size:
+        patch = self.about.patch_size or self.about.multiple
+        return size[0] + -size[0] % patch, size[1] + -size[1] % patch
 
     def _input_size(self, size: Size) -> Size:
         """Return the size that frames are padded to."""

@@ -49,7 +49,7 @@ class MissingFromRepositoryError(WeightsNotFoundError):
 
 
 class FallbackWarning(UserWarning):
-    """The default model could not be downloaded, and a toy model that is bundled with the package runs instead."""
+    """The default model could not be downloaded, so points are tracked with the bundled flow model instead."""
 
 
 @contextmanager

@@ -385,7 +385,8 @@ def find_extracted(place: Path, kind: str) -> list[ExtractedFile]:
     files: list[ExtractedFile] = []
     for path in _array_files(place):
         metadata = read_metadata(path)
-        if metadata.get("kind") != kind:
+        has_motion_too = kind == "motion" and metadata.get("motion") == "true"
+        if metadata.get("kind") != kind and not has_motion_too:
             raise ValueError(f"{path} contains {metadata.get('kind', 'other data')}, not {kind}; pass another folder")
         if files and (differing := [key for key in SHARED if metadata.get(key) != files[0].metadata.get(key)]):
             raise ValueError(

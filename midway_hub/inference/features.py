@@ -1,17 +1,23 @@
 """Encoder features and motion latents of a clip, computed in batches."""
 
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import Batcher, Marked, download
+from midway_hub._utils.batching import CONSECUTIVE, Batcher, Marked, Pairing, Row, download
+from midway_hub._utils.iterators import with_keys
 from midway_hub.inference.motion_files import LATENTS
-from midway_hub.inference.sizes import Size, short_side
+from midway_hub.inference.sizes import DEFAULT_SIDE, Size, of_one_clip, short_side
+from midway_hub.inference.stored_models import StoredModel
 from midway_hub.inference.streaming import MotionEncoder, MotionFrames
-from midway_hub.media.clip import Frame, size_of
+from midway_hub.media.clip import Clip, Frame, size_of
+from midway_hub.models.frames import Frames
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import need_finite
@@ -30,11 +36,36 @@ class FeatureOptions:
     output_format: OutputFormat = "grid"
 
 
-def feature_processor(net: MidwayNetwork, size: Size) -> MidwayImageProcessor:
-    """Return the processor for a `size`; by default 224 pixels, unless the checkpoint prescribes a size."""
+class FrameRows(NamedTuple):
+    """The results of one frame, each one row.
+
+    Attributes:
+        features: As from `features_of_frames`; empty unless they were asked for.
+        latents: `latents_level_{l}` of a pair, finest first; None if there is no pair.
+    """
+
+    features: Rows
+    latents: Rows | None
+
+
+def feature_processor(
+    net: MidwayNetwork, size: Size, stored: StoredModel | None = None, default: int = DEFAULT_SIDE
+) -> MidwayImageProcessor:
+    """Return the processor of features, embeddings and motion latents.
+
+    Args:
+        size: The short side that the user asked for. Without one, a checkpoint that resizes frames keeps its processor.
+        stored: What made the outputs that are being continued. Its processor stays, unless the network or size differs.
+        default: The short side in pixels if nothing else sets one.
+    """
+    if stored is not None and stored.processor is not None and stored.matches is not None and stored.matches(net):
+        recorded = MidwayImageProcessor.from_dict(dict(stored.processor))
+        is_same_size = size is None or short_side(size) == recorded.size
+        if is_same_size and recorded.normalisation == net.image_processor.normalisation:
+            return recorded
     if size is None and net.image_processor.fit != "pad":
         return net.image_processor
-    return net.image_processor.with_short_side(short_side(size))
+    return net.image_processor.with_short_side(short_side(size, default))
 
 
 def model_inputs(
@@ -60,25 +91,29 @@ def features_of_frames(
 
     @torch.inference_mode()
     def encode(images: list[Tensor]) -> list[Rows]:
-        features = net.encode(
-            torch.stack(images), layers=options.layers, output_format=options.output_format, network=options.network
-        )
-        tensors = {name: getattr(features, name) for name in options.keep}
-        tensors |= {f"layer_{index}": layer for index, layer in zip(options.layers, features.layers, strict=True)}
-        return _single_rows(tensors)
+        return _feature_rows(net, torch.stack(images), options)
 
     return batcher.map(encode, (image for _, image in model_inputs(batcher, processor, frames)), input_sizes)
 
 
 def motion_of_frames(
-    net: MidwayNetwork, processor: MidwayImageProcessor, batcher: Batcher, frames: Iterable[Marked[Frame]]
-) -> Iterator[Rows | None]:
-    """Yield one row of `latents_level_{l}`, finest first, for the pair that ends in each frame; None for a first."""
+    net: MidwayNetwork,
+    processor: MidwayImageProcessor,
+    batcher: Batcher,
+    frames: Iterable[Marked[Frame]],
+    *,
+    pairing: Pairing = CONSECUTIVE,
+    features: FeatureOptions | None = None,
+) -> Iterator[FrameRows]:
+    """Yield the latents of the pair that ends in each frame, and its `features` from the same pass of the encoder."""
     encoder = MotionEncoder(net, latents_only=True)
+    layers = () if features is None else features.layers
 
     @torch.inference_mode()
-    def encode(images: list[Tensor]) -> MotionFrames:
-        return encoder.encode(torch.stack(images))[1]
+    def encode(images: list[Tensor]) -> tuple[list[Rows], MotionFrames]:
+        encoded = net.encode_frame(torch.stack(images), heads=["motion"], layers=layers)
+        rows = [{}] * len(images) if features is None else _feature_rows(net, encoded, features)
+        return rows, encoder.encode(encoded)[1]
 
     @torch.inference_mode()
     def infer(sources: MotionFrames, targets: MotionFrames) -> list[Rows]:
@@ -86,7 +121,53 @@ def motion_of_frames(
         finest_first = zip(motion.levels[::-1], motion.latents[::-1], strict=True)
         return _single_rows({f"{LATENTS}{level}": latents for level, latents in finest_first})
 
-    return batcher.map_pairs(infer, batcher.map_rows(encode, model_inputs(batcher, processor, frames), input_sizes))
+    # The features wait on the host until the pair that ends in their frame is inferred.
+    by_features = (
+        (row.batch[0][row.position], (is_first, cast("Row[MotionFrames]", row._replace(batch=row.batch[1]))))
+        for is_first, row in batcher.map_rows(encode, model_inputs(batcher, processor, frames), input_sizes)
+    )
+    return map(FrameRows._make, with_keys(by_features, partial(batcher.map_pairs, infer, pairing=pairing)))
+
+
+def by_source(results: Iterable[tuple[Frame, FrameRows]], pairing: Pairing) -> Iterator[tuple[Frame, FrameRows]]:
+    """Regroup one clip's results of `motion_of_frames`: yield the frames that start a pair, with that pair's latents.
+
+    The last frames have no latents, because their pairs would end after the clip.
+    """
+    waiting: deque[tuple[Frame, FrameRows]] = deque()
+    for position, (frame, rows) in zip(pairing.positions(), results, strict=False):
+        if rows.latents is not None:
+            source, source_rows = waiting.popleft()
+            yield source, source_rows._replace(latents=rows.latents)
+        if pairing.is_source(position):
+            waiting.append((frame, rows._replace(latents=None)))
+    yield from waiting
+
+
+def features_of_clips(
+    net: MidwayNetwork,
+    processor: MidwayImageProcessor,
+    options: FeatureOptions,
+    batcher: Batcher,
+    clips: Iterable[Clip],
+    pairing: Pairing | None,
+) -> Iterator[tuple[Frame, FrameRows]]:
+    """Yield the frames of some clips with their features; given a pairing, as `by_source` does."""
+    if pairing is None:
+        for features in batcher.map_clips(partial(features_of_frames, net, processor, options, batcher), clips):
+            yield from ((frame, FrameRows(rows, None)) for frame, rows in features)
+        return
+
+    compute = partial(motion_of_frames, net, processor, batcher, pairing=pairing, features=options)
+    for results in batcher.map_clips(compute, (of_one_clip(pairing.read(clip)) for clip in clips)):
+        yield from by_source(results, pairing)
+
+
+def _feature_rows(net: MidwayNetwork, images: Frames, options: FeatureOptions) -> list[Rows]:
+    features = net.encode(images, layers=options.layers, output_format=options.output_format, network=options.network)
+    tensors = {name: getattr(features, name) for name in options.keep}
+    tensors |= {f"layer_{index}": layer for index, layer in zip(options.layers, features.layers, strict=True)}
+    return _single_rows(tensors)
 
 
 def _single_rows(tensors: Mapping[str, Tensor]) -> list[Rows]:

@@ -7,19 +7,19 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
+from itertools import starmap
 from numbers import Integral
-from typing import Any, Literal, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 
 import numpy as np
 
 import midway_hub
-from midway_hub._utils.batching import Batcher
+from midway_hub._utils.batching import Batcher, Pairing
 from midway_hub._utils.progress import Progress
 from midway_hub.inference import flow as flow_task
 from midway_hub.inference import keywords
 from midway_hub.inference.collecting import Stack, reporter, with_progress
-from midway_hub.inference.inputs import SingleImage, is_one_pair, open_clip, open_pairs, read_one_pair
+from midway_hub.inference.inputs import SingleImage, first_frames, is_one_pair, open_clip, open_pairs, read_one_pair
 from midway_hub.inference.keywords import StrPath
 from midway_hub.inference.labels import SegmentOptions, Slide
 from midway_hub.inference.loading import (
@@ -36,14 +36,19 @@ from midway_hub.inference.loading import (
 from midway_hub.inference.results import ArrayResult, FlowResult, LatentLayout, Result, SegmentationResult, TrackResult
 from midway_hub.inference.sizes import DEFAULT_SIDE, Size, of_one_clip, short_side
 from midway_hub.inference.stored_models import model_of_head
+from midway_hub.inference.video_folders import JoinedClips, is_video_folder, open_videos
 from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading, size_of
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.heads.flow import Tile
 from midway_hub.processing.validation import need_finite
+from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.propagation_protocols import FeatureSource
+
+if TYPE_CHECKING:
+    from midway_hub.inference.features import FrameRows
 
 R = TypeVar("R", bound=Result)
 T = TypeVar("T")
@@ -205,8 +210,7 @@ def segment(
     Args:
         source: An image or a clip. The images of a list or a folder may differ in size; those of a folder are taken in
             the natural order of their names.
-        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v3`; if its encoder
-            cannot be downloaded, `midway_pico` with a warning.
+        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v3`.
         classes: `"all"` for the 133 classes of COCO's panoptic task, or a list of classes and groups, after which comes
             `"other"`; see `MidwayNetwork.segment`. Default: COCO-Stuff's 27 groups, or another head's own classes.
             The stuff of `"all"` is in alphabetical order, so its ids differ from COCO's; `"coco_official"` has those.
@@ -252,7 +256,7 @@ def segment(
         source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream, collection=True
     )
     stored = model_of_head(head, offline=offline) if model is None else None
-    net, name = model_for("segment", model, stored, device=device, dtype=dtype, offline=offline)
+    net, name = model_for(model, stored, device=device, dtype=dtype, offline=offline)
     is_ours = net is not model  # the caller may change their own network between calls
     net = with_head(
         net, head=head, examples=examples, save_head=save_head, offline=offline, verbose=bool(progress), keep=is_ours
@@ -360,7 +364,7 @@ def track(
     if clip.count == 1:
         raise ValueError("track needs a video or several frames, got one image")
     loading: dict[str, Any] = {"device": device, "dtype": dtype, "offline": offline, "precision_for": "flow"}
-    net, name = model_for("track", model, **loading)
+    net, name = model_for(model, fallback=FLOW_MODEL, **loading)
     if method == "flow":
         net, name = prepared_for("flow", net, name)
     encoder = None if features is None else get_model(features, **loading)[0]
@@ -482,7 +486,7 @@ def propagate(
         batch=batch,
     )
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
-    net, name = model_for("propagate", model, device=device, dtype=dtype, offline=offline)
+    net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     with reporter(progress) as report:
         objects = masks.predict_propagated(net, clip, options, report)
     results = _named(_reported(objects, clip, "propagate", progress), name)
@@ -593,8 +597,7 @@ def embed(
 
     Args:
         source: An image, several images or a clip, as for `segment`.
-        model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`. Default:
-            `midway_dinov2_v2`, so that stored vectors stay comparable; the fallback is that of `segment`.
+        model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
 
     Returns:
@@ -608,7 +611,7 @@ def embed(
 
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
     clip = open_clip(source, reading, stream=True, collection=True)  # no frame is kept
-    net, name = model_for("embed", model, device=device, dtype=dtype, offline=offline)
+    net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     batcher = _batcher(net, batch, clip, stream)
     compute = partial(features_of_frames, net, feature_processor(net, size), FeatureOptions(), batcher)
     embeddings = (_row(frame, rows, "the embedding", name) for frame, rows in batcher.map_clip(compute, clip))
@@ -618,11 +621,11 @@ def embed(
 
 @overload
 def motion(
-    source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Unpack[keywords.Network]
+    source: Any, target: Any = None, *, stream: Literal[False] = False, **options: Unpack[keywords.Motion]
 ) -> ArrayResult: ...
 @overload
 def motion(
-    source: Any, target: Any = None, *, stream: Literal[True], **options: Unpack[keywords.Network]
+    source: Any, target: Any = None, *, stream: Literal[True], **options: Unpack[keywords.Motion]
 ) -> Iterator[ArrayResult]: ...
 def motion(
     source: Any,
@@ -630,6 +633,7 @@ def motion(
     *,
     model: Model = None,
     size: Size = None,
+    gap: int | None = None,
     batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
@@ -649,14 +653,15 @@ def motion(
     Further arguments are those of `flow`.
 
     Args:
-        source: The first image, a batch of first images, or a clip.
+        source: The first image, a batch of first images, a clip, or a folder of videos.
         target: The second image; for a batch, a list or stack of as many.
-        model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `embed`.
+        model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224.
+        gap: Frames from the first of a pair to its second, while `every` selects the first ones; default: `every`.
 
     Returns:
         (T-1, M, D) float32 for M motion tokens of width D, or (M, D) for two images.
-        The array has `origins`, `plot` and `save`.
+        The array has `origins`, `plot` and `save`. The pairs of a folder follow each other, video by video.
 
     Raises:
         ValueError: The model has no dynamics; and as `flow`.
@@ -665,25 +670,27 @@ def motion(
         >>> mh.motion("clip.mp4").shape
         (249, 256, 4)
     """
-    from midway_hub.inference.features import feature_processor, motion_of_frames
+    from midway_hub.inference.features import by_source, feature_processor, motion_of_frames
 
-    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
-    firsts, sequences = open_pairs(source, target, reading, task="motion", stream=True)  # no frame is kept
-    net, name = model_for("embed", model, device=device, dtype=dtype, offline=offline)
+    pairing, reading = Pairing.of(Reading(every, start, end, reader, stretch, bgr, skip_broken), gap)
+    if target is not None and gap is not None:
+        raise ValueError(f"gap={gap!r} applies to clips, but pairs were given; leave it out")
+    if target is None and is_video_folder(source):
+        videos = open_videos(source, reading)
+        firsts = _joined([first_frames(video, "motion", pairing) for video in videos])
+        sequences: Iterable[Iterable[Frame]] = map(pairing.read, videos)
+    else:  # as a stream, so that no frame is kept
+        firsts, sequences = open_pairs(source, target, reading, task="motion", stream=True, pairing=pairing)
+    net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     batcher = _batcher(net, batch, firsts, stream)
     processor = feature_processor(net, size)
 
-    def layout(frame: Frame) -> LatentLayout:
-        side = processor.size if isinstance(processor.size, int) else min(processor.size or size_of(frame.pixels))
-        return LatentLayout(
-            net.config.levels[-1], net.patch_size / side if net.config.has_warp_dynamics else None, stretch
-        )
-
-    compute = partial(motion_of_frames, net, processor, batcher)
+    compute = partial(motion_of_frames, net, processor, batcher, pairing=pairing)
     latents = (
-        _row(frame, rows, "the motion", name, layout(frame))
+        _row(frame, rows.latents, "the motion", name, _latent_layout(net, processor, frame, stretch))
         for results in batcher.map_clips(compute, map(of_one_clip, sequences))
-        for (frame, _), (_, rows) in pairwise(results)
+        for frame, rows in by_source(results, pairing)
+        if rows.latents is not None
     )
     rows = _reported(latents, firsts, "motion", progress)
     return rows if stream else _stacked(rows, firsts, single=is_one_pair(source, target))
@@ -703,6 +710,8 @@ def features(
     model: Model = None,
     size: Size = None,
     layer: int = -1,
+    motion: bool = False,
+    gap: int | None = None,
     batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
@@ -720,13 +729,17 @@ def features(
     """Compute the encoder's features of every patch of an image or a frame. Further arguments are those of `flow`.
 
     Args:
-        source: An image, several images or a clip, as for `segment`.
+        source: An image, several images or a clip, as for `segment`; or a folder of videos.
         model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
-        size: Short side of the network's input in pixels, or `"original"`; default: 224.
+        size: Short side of the network's input in pixels, or `"original"`; default: 224. Both sides are then resized to
+            whole patches.
         layer: The encoder block, from 0; negatives count from the last.
+        motion: Also return the `latents` of `midway_hub.motion`, from the same pass of the encoder.
+        gap: With `motion`, as for `midway_hub.motion`.
 
     Returns:
-        A result whose `features` are (D, h, w) for an image and (T, D, h, w) for a clip.
+        A result whose `features` are (D, h, w) for an image and (T, D, h, w) for a clip. The frames of a
+        folder follow each other, video by video, and `origins` has their files.
 
     Raises:
         ValueError: There is no such layer; and as `flow`.
@@ -735,26 +748,45 @@ def features(
         >>> mh.features("street.jpg").features.shape
         (384, 16, 38)
     """
-    from midway_hub.inference.features import FeatureOptions, features_of_frames
+    from midway_hub.inference.features import FeatureOptions, feature_processor, features_of_clips
     from midway_hub.inference.patch_results import FeatureResult, with_first_colours
 
     if not isinstance(layer, Integral):
         raise ValueError(f"layer must be one block index, such as 8 or -1, got {layer!r}; net.encode takes several")
-    side = short_side(size)
-    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
-    clip = open_clip(source, reading, stream=stream, collection=True)
-    net, name = model_for("pca", model, device=device, dtype=dtype, offline=offline)
+    if gap is not None and not motion:
+        raise ValueError(f"gap={gap!r} applies to motion latents; add motion=True")
+    short_side(size)  # refuses a wrong size before the model is loaded
+    pairing, reading = Pairing.of(Reading(every, start, end, reader, stretch, bgr, skip_broken), gap)
+    if is_video_folder(source):
+        clips = open_videos(source, reading)
+    else:
+        clips = [open_clip(source, reading, stream=stream, collection=not motion)]
+    firsts = _joined([first_frames(each, "motion", pairing) for each in clips]) if motion else None
+    clip = _joined([pairing.selected(each) for each in clips])
+    net, name = model_for(model, device=device, dtype=dtype, offline=offline)
+    processor = feature_processor(net, size)
 
+    def result_of(frame: Frame, rows: "FrameRows") -> FeatureResult:
+        layout = None if rows.latents is None else _latent_layout(net, processor, frame, stretch)
+        return FeatureResult(
+            features=np.asarray(_row(frame, rows.features, "the feature map", name)),
+            latents=None if rows.latents is None else _row(frame, rows.latents, "the motion", name, layout),
+            model=name,
+            _patch_size=processor.multiple,
+            _fit=(processor.fit, processor._target()),
+            _source=frame,
+            _has_time_axis=False,
+        )
+
+    options = FeatureOptions(keep=(), layers=(layer,))
     batcher = Batcher.for_frames(clip, net.device, batch)
-    processor = net.image_processor.with_short_side(side, multiple=net.patch_size)
-    compute = partial(features_of_frames, net, processor, FeatureOptions(keep=(), layers=(layer,)), batcher)
-    result_of = partial(FeatureResult, model=name, _side=side, _patch_size=net.patch_size, _has_time_axis=False)
-    maps = (
-        result_of(features=np.asarray(_row(frame, rows, "the feature map", name)), _source=frame)
-        for frame, rows in batcher.map_clip(compute, clip)
-    )
-    results = _reported(maps, clip, "features", progress)
-    return with_first_colours(results) if stream else _collected(results, clip, single=isinstance(clip, SingleImage))
+    frames = features_of_clips(net, processor, options, batcher, clips, pairing if motion else None)
+    results = _reported(starmap(result_of, frames), clip, "features", progress)
+    if stream:
+        return with_first_colours(results)
+    if firsts is None:
+        return _collected(results, clip, single=isinstance(clip, SingleImage))
+    return _collected_with_latents(results, clip, firsts)
 
 
 def perturb(
@@ -809,7 +841,7 @@ def perturb(
     points, frames = queries.query_points(PERTURBED_GRID if at is None else at, frame_size)
     if frames.any():
         raise ValueError(f"at takes only x and y, got a point in frame {frames.max()}; choose the frames with pair=")
-    net, name = model_for("perturb", model, device=device, offline=offline)
+    net, name = model_for(model, device=device, offline=offline)
 
     level = min(net.config.levels, default=None) if level is None else level
     with reporter(progress) as report:
@@ -828,6 +860,18 @@ def perturb(
         _queries=tuple(answered),
         _has_time_axis=False,
     )
+
+
+def _joined(clips: list[Clip]) -> Clip:
+    return clips[0] if len(clips) == 1 else JoinedClips(clips)
+
+
+def _latent_layout(
+    net: "midway_hub.MidwayNetwork", processor: "midway_hub.MidwayImageProcessor", frame: Frame, stretch: bool
+) -> LatentLayout:
+    side = processor.size if isinstance(processor.size, int) else min(processor.size or size_of(frame.pixels))
+    patch_share = net.patch_size / side if net.config.has_warp_dynamics else None
+    return LatentLayout(net.config.levels[-1], patch_share, stretch)
 
 
 def _reported(results: Iterable[T], clip: Clip, task: str, progress: bool | Progress) -> Iterator[T]:
@@ -853,6 +897,22 @@ def _collected(results: Iterable[R], clip: Clip, *, single: bool = False) -> R:
             stacks[name].append(array)
     arrays = {name: stack.result() for name, stack in stacks.items()}
     return replace(result, **arrays, _source=clip, _has_time_axis=True)
+
+
+def _collected_with_latents(
+    results: Iterable["midway_hub.FeatureResult"], clip: Clip, firsts: Clip
+) -> "midway_hub.FeatureResult":
+    """Do as `_collected` for features with latents, which only the frames `firsts` have."""
+    latents: list[ArrayResult | None] = []
+
+    def noting_latents() -> Iterator["midway_hub.FeatureResult"]:
+        for result in results:
+            latents.append(result.latents)
+            yield result
+
+    collected = _collected(noting_latents(), clip)
+    stacked = _stacked((row for row in latents if row is not None), firsts, single=False)
+    return replace(collected, latents=stacked, _has_latents=np.array([row is not None for row in latents]))
 
 
 def _batcher(net: "midway_hub.MidwayNetwork", batch: int | None, clip: Clip, stream: bool) -> Batcher:

@@ -20,6 +20,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
+from midway_hub._utils.batching import CONSECUTIVE, Pairing
 from midway_hub._utils.urls import is_url, without_secrets
 from midway_hub.media.clip import (
     ALL_FRAMES,
@@ -258,7 +259,13 @@ def open_source(source: Source, reading: Reading) -> Clip:
 
 
 def open_pairs(
-    source: Any, target: Any, reading: Reading = ALL_FRAMES, *, task: str, stream: bool = False
+    source: Any,
+    target: Any,
+    reading: Reading = ALL_FRAMES,
+    *,
+    task: str,
+    stream: bool = False,
+    pairing: Pairing = CONSECUTIVE,
 ) -> tuple[Clip, Iterable[Iterable[Frame]]]:
     """Open the input of a task on pairs of frames: a clip, two images, or two batches of images.
 
@@ -268,9 +275,10 @@ def open_pairs(
         reading: Which frames are read, and how.
         task: The name of the function, for error messages.
         stream: As for `open_clip`.
+        pairing: Which frames of a clip form pairs.
 
     Returns:
-        The first frames of all pairs; and the sequences whose consecutive frames are the pairs.
+        The first frames of all pairs; and the sequences whose frames `pairing` pairs up.
 
     Raises:
         ValueError: There is no pair, or the batches differ in length; and as `open_clip`.
@@ -280,7 +288,7 @@ def open_pairs(
         if isinstance(clip, SingleImage):
             advice = ", or give a stack of grey frames a channel axis" if getattr(source, "ndim", 0) == 3 else ""
             raise ValueError(f"{task} needs two images or a video, got one image; call {task}(first, second){advice}")
-        return first_frames(clip, task), [clip]
+        return first_frames(clip, task, pairing), [pairing.read(clip)]
 
     for name in ("every", "start", "end", "skip_broken"):
         if getattr(reading, name) != getattr(ALL_FRAMES, name):
@@ -318,16 +326,19 @@ def is_one_pair(source: Any, target: Any) -> bool:
     return target is not None and not _is_several(source)
 
 
-def first_frames(clip: Clip, task: str) -> Clip:
-    """Return the first frames of all consecutive pairs; a ValueError refuses a clip that has no pair."""
-    if clip.count is None:
-        return clip
-    if clip.count < PAIR:
-        clip.close()
-        stride = f" with every={clip.every} (--every {clip.every}); use a smaller value" if clip.every > 1 else ""
-        name = clip.files[0] if clip.files else "the clip"
-        raise ValueError(f"{name} has too few frames: {task} needs two, got one{stride}")
-    return clip.part(slice(-1))
+def first_frames(clip: Clip, task: str, pairing: Pairing = CONSECUTIVE) -> Clip:
+    """Return the first frames of all pairs; a ValueError refuses a clip that has no pair."""
+    firsts = pairing.sources(clip)
+    if firsts.count != 0:
+        return firsts
+
+    clip.close()
+    name = clip.files[0] if clip.files else "the clip"
+    if pairing != CONSECUTIVE:
+        gap = pairing.offset * clip.every
+        raise ValueError(f"{name} has too few frames: {task} needs two that are {gap} apart; use a smaller gap")
+    stride = f" with every={clip.every} (--every {clip.every}); use a smaller value" if clip.every > 1 else ""
+    raise ValueError(f"{name} has too few frames: {task} needs two, got one{stride}")
 
 
 def _check_time_axis(frames: np.ndarray | Tensor) -> None:

@@ -42,8 +42,13 @@ class Network(Common, total=False):
     dtype: Dtype
 
 
-class Features(Network, total=False):
+class Motion(Network, total=False):
+    gap: int | None
+
+
+class Features(Motion, total=False):
     layer: int
+    motion: bool
 
 
 class Flow(Common, total=False):

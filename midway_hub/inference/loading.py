@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, Union, cast
 import torch
 
 import midway_hub
+from midway_hub._utils.warnings import warn_user
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.inference.stored_models import StoredModel
 from midway_hub.media.finding import files_below
@@ -26,11 +27,10 @@ from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
 from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.registry import (
-    DEFAULTS,
-    FULL_DEFAULT,
+    DEFAULT_CHECKPOINT,
+    FLOW_MODEL,
     RELEASES,
     TOYS,
-    Default,
     RegisteredName,
     UnknownModelError,
     best_first,
@@ -54,37 +54,35 @@ Device: TypeAlias = str | torch.device | None
 Dtype: TypeAlias = str | torch.dtype | None
 
 
-def model_for(task: str, model: Model, stored: StoredModel | None = None, **options: Any) -> tuple[MidwayNetwork, str]:
+def model_for(
+    model: Model, stored: StoredModel | None = None, *, default: str = DEFAULT_CHECKPOINT, **options: Any
+) -> tuple[MidwayNetwork, str]:
     """Return the network that a task runs, and its name.
 
-    It is the first of: the model that was named, the stored name, a checkpoint with the stored digest, the task's
-    default, and its fallback. A toy that was not named comes with a warning.
+    It is the first of: the model that was named, the stored name, a checkpoint with the stored digest, and the default.
 
     Args:
-        task: A key of `DEFAULTS`.
         model: What the user passed.
         stored: The model of the folder, head or classifier that the task continues.
+        default: The task's default checkpoint.
         **options: For `get_model`, which also describes the errors.
     """
-    default = DEFAULTS[task]
-    warn = options.get("warn", warn_caller)
     if model is None and stored is not None and (match := _load_stored(stored, default, options)):
-        warn_if_toy(match[1], warn, task=task, is_stored=True)
+        warn_if_toy(match[1], options.get("warn", warn_user))
         return match
-    if model is None:
-        warn_if_toy(default.model, warn)
     return get_model(model, default=default, **options)
 
 
-def warn_if_toy(name: str, warn: Callable[[str], None], *, task: str = "features", is_stored: bool = False) -> None:
-    """Warn if a model that the user did not name is a toy, and propose a real one for the task."""
+def warn_if_toy(name: str, warn: Callable[[str], None]) -> None:
+    """Warn if the model that made some existing files, and that therefore continues them, is a toy."""
     if name in TOYS:
-        real = FULL_DEFAULT.model if DEFAULTS[task].model in TOYS else DEFAULTS[task].model
-        reason = " and start again, since the toy made the existing files" if is_stored else ""
-        warn(f"{name} is a tiny model trained on synthetic scenes; for real footage use -m {real}{reason}")
+        warn(
+            f"The existing files were made by {name}, a tiny model trained on synthetic scenes, so it runs again. "
+            f"For real footage, start again with {DEFAULT_CHECKPOINT}."
+        )
 
 
-def _load_stored(stored: StoredModel, default: Default, options: dict[str, Any]) -> tuple[MidwayNetwork, str] | None:
+def _load_stored(stored: StoredModel, default: str, options: dict[str, Any]) -> tuple[MidwayNetwork, str] | None:
     """Return the model with the stored name or digest; None if there is no name, and no checkpoint has the digest."""
     if not stored.name:
         return _find_by_digest(stored, default, options)
@@ -100,14 +98,14 @@ def _load_stored(stored: StoredModel, default: Default, options: dict[str, Any])
         raise
 
 
-def _find_by_digest(stored: StoredModel, default: Default, options: dict[str, Any]) -> tuple[MidwayNetwork, str] | None:
+def _find_by_digest(stored: StoredModel, default: str, options: dict[str, Any]) -> tuple[MidwayNetwork, str] | None:
     """Return the registered checkpoint that has a stored digest, without any download."""
     if stored.matches is None:
         return None
     options = {**options, "offline": True, "keep": False}
-    tasks = get_entry(default.model).task
+    tasks = get_entry(default).task
     alike_first = sorted(best_first(list_models()), key=lambda name: get_entry(name).task != tasks)
-    for name in dict.fromkeys([default.model, *alike_first]):
+    for name in dict.fromkeys([default, *alike_first]):
         with suppress(OSError, ValueError):  # it is not in the cache, or lacks this precision
             net, _ = get_model(RegisteredName(name), **options)
             if stored.matches(net):
@@ -122,7 +120,8 @@ def get_model(
     dtype: Dtype = None,
     offline: bool = False,
     precision_for: str | None = None,
-    default: Default = FULL_DEFAULT,
+    default: str = DEFAULT_CHECKPOINT,
+    fallback: str | None = None,
     warn: Callable[[str], None] = warn_caller,
     keep: bool = True,
 ) -> tuple[MidwayNetwork, str]:
@@ -136,7 +135,8 @@ def get_model(
         offline: Use cached files only.
         precision_for: The task of `best_precision`.
         default: What None stands for.
-        warn: Called with a message if the default's fallback is used; default: issues a `FallbackWarning`.
+        fallback: What None stands for while the default cannot be downloaded; default: that is an error.
+        warn: Called with a message if the fallback is used; default: issues a `FallbackWarning`.
         keep: Share the network with later calls. Otherwise it is loaded anew, and the caller may change it.
 
     Raises:
@@ -155,10 +155,10 @@ def get_model(
     networks = _networks if keep else ModelCache(1, _version)
     device = choose_device(device)
     options: dict[str, Any] = {"dtype": _precision(dtype, device, precision_for), "local_files_only": offline}
+    if model is None and fallback is not None:
+        return networks.get_or_fall_back(default, fallback, device, warn, **options)
     if model is None:
-        if default.offline is not None:
-            return networks.get_default(device, default.offline, warn, default.model, **options)
-        model = default.model
+        model = default
     if isinstance(model, str) and is_name(model):
         return networks.get(model, device, **options), get_entry(model).name
     name = os.path.expanduser(model)  # noqa: PTH111  # a Path would drop the ./ of ./name
@@ -171,7 +171,7 @@ def get_estimator(
     *,
     dtype: Dtype = None,
     offline: bool = False,
-    default: str = DEFAULTS["flow"].model,
+    default: str = FLOW_MODEL,
 ) -> tuple[Estimator, str]:
     """Do as `get_model` for flow, whose default is the fast head, and where baselines such as DIS count too."""
     if model is None and _precision(dtype, choose_device(device), "flow") == PixelFlow.dtype:

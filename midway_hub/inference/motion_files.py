@@ -5,10 +5,11 @@ from pathlib import Path
 
 import numpy as np
 
-from midway_hub.inference.feature_files import find_extracted, read_arrays
+from midway_hub.inference.feature_files import ExtractedFile, find_extracted, read_arrays
 from midway_hub.media.sources import StrPath
 
 LATENTS = "latents_level_"  # begins the name of each level's array
+PAIR_TIMES = "pair_timestamps"  # in a file that also has features, whose `timestamps` are those of single frames
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,7 @@ class MotionTable:
 
 
 def load_motion(folder: StrPath) -> MotionTable:
-    """Read what `extract_motion` (`midway-hub motion`) wrote as one table.
+    """Read what `extract_motion` (`midway-hub motion`, or `features --motion`) wrote as one table.
 
     Args:
         folder: Its output folder, or one of its files.
@@ -45,7 +46,7 @@ def load_motion(folder: StrPath) -> MotionTable:
         ValueError: It contains no motion latents, or those of different networks or settings.
     """
     files = find_extracted(Path(folder), "motion")
-    parts = [read_arrays(file.path, lambda name: name != "metadata") for file in files]
+    parts = [_read_pairs(file) for file in files]
     columns = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
     levels = sorted((int(name.removeprefix(LATENTS)) for name in columns if name.startswith(LATENTS)), reverse=True)
     return MotionTable(
@@ -54,3 +55,11 @@ def load_motion(folder: StrPath) -> MotionTable:
         timestamps=columns["timestamps"],
         latents={level: columns[f"{LATENTS}{level}"] for level in levels},
     )
+
+
+def _read_pairs(file: ExtractedFile) -> dict[str, np.ndarray]:
+    """Read the arrays that have one row per pair."""
+    times = "timestamps" if file.metadata["kind"] == "motion" else PAIR_TIMES
+    arrays = read_arrays(file.path, lambda name: name in ("pairs", times) or name.startswith(LATENTS))
+    arrays["timestamps"] = arrays.pop(times)
+    return arrays

@@ -118,7 +118,7 @@ def get_motion_model(
         ValueError: They ask to train a loaded network.
     """
     if not uses_segmenter(model, options):
-        return model_for("segment_motion", model, device=device, dtype=dtype, offline=offline, warn=warn)
+        return model_for(model, device=device, dtype=dtype, offline=offline, warn=warn)
     if options.method is not None:
         raise ValueError(f"method={options.method!r} does not apply to a segmenter; leave it out")
     if dtype not in (None, "float32", torch.float32):

@@ -13,13 +13,15 @@ from PIL import Image, ImageDraw
 
 from midway_hub.analysis.pca import PcaBasis
 from midway_hub.inference.pictures import SAMPLES, Query, perturbation_picture
-from midway_hub.inference.results import Result, _save_npy
+from midway_hub.inference.results import ArrayResult, Result, _save_npy
 from midway_hub.media.clip import Clip, Frame, as_pixels, size_of
 from midway_hub.media.drawing import MARK, mark_box, mark_ring
 from midway_hub.media.edits import Opening, without_blank
 from midway_hub.media.video import VideoError
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.processing.geometry import nearest_from_model, place
+from midway_hub.processing.geometry import Size, nearest_from_model, place
+
+LATENTS_ENDING = "_latents"  # of the stems of their files in a folder
 
 
 class SharedColours:
@@ -51,26 +53,47 @@ class SharedColours:
 class FeatureResult(Result):
     """The patch features of an image, of several images or of a video.
 
-    `save` writes them as .npy or .npz, or to a folder as one .npy per frame. `plot` shows their first three principal
-    components as red, green and blue, with one basis for all frames and slices; a stream has that of its first frame
-    that is not blank. The drawing option is `side_by_side` (show the frame too).
+    `save` writes them as .npy or .npz, or to a folder as one .npy per frame. Latents go into an .npz, or beside a
+    frame's file as NAME_latents.npy.
+
+    `plot` shows the first three principal components of the features as red, green and blue, with one basis for all
+    frames and slices; a stream has that of its first frame that is not blank. The drawing option is `side_by_side`
+    (show the frame too).
 
     Attributes:
-        features: (D, h, w) or (T, D, h, w) float32, after the encoder's final norm; a list if the grids differ. The
-            last row and column of patches may reach beyond the frame.
+        features: (D, h, w) or (T, D, h, w) float32, after the encoder's final norm; a list if the grids differ.
+        latents: With `motion=True`, what `midway_hub.motion` returns: (P, M, D) for the pairs that start in these
+            frames. The last frames of a video start no pair. For one frame they are (M, D), or None.
         model: The name of the model that ran.
     """
 
     features: np.ndarray | list[np.ndarray]
-    _side: int | None  # short side of the network's input; None: the original size
+    latents: ArrayResult | None = None
+    _has_latents: np.ndarray | None = None  # (T,) bool, the frames that start a pair
     _patch_size: int
+    _fit: tuple[str, Size | None] = ("patches", None)  # of the processor, as `place` takes it
     _inherited_colours: SharedColours | None = None  # of the result or the stream that this is a part of
 
     _ARRAYS = ("features",)
     _FORMATS = (".npz", "")
 
     def __getitem__(self, index: int | slice) -> Self:
-        return replace(super().__getitem__(index), _inherited_colours=self._shared_colours)
+        part = replace(super().__getitem__(index), _inherited_colours=self._shared_colours)
+        if not isinstance(index, slice) or self.latents is None or self._has_latents is None:
+            return part
+        rows = np.cumsum(self._has_latents) - 1
+        has_latents = self._has_latents[index]
+        return replace(part, latents=self.latents[rows[index][has_latents]], _has_latents=has_latents)
+
+    def _row(self, position: int, frame: Frame) -> Self:
+        row = super()._row(position, frame)
+        if self.latents is None or self._has_latents is None:
+            return row
+        earlier = np.count_nonzero(self._has_latents[:position])
+        return replace(row, latents=self.latents[earlier] if self._has_latents[position] else None, _has_latents=None)
+
+    def _stacked(self) -> dict[str, np.ndarray]:
+        return super()._stacked() | ({} if self.latents is None else {"latents": np.asarray(self.latents)})
 
     @staticmethod
     def _look(*, side_by_side: bool = False) -> bool:
@@ -87,8 +110,11 @@ class FeatureResult(Result):
         if suffix:
             super()._save_arrays(out, suffix, look)
             return
-        for row, file in zip(self, self._files(out, ".npy", digits=5), strict=True):
+        companions = [] if self.latents is None else [LATENTS_ENDING]
+        for row, file in zip(self, self._files(out, ".npy", digits=5, companions=companions), strict=True):
             _save_npy(file, np.asarray(row.features))
+            if row.latents is not None:
+                _save_npy(file.with_stem(file.stem + LATENTS_ENDING), np.asarray(row.latents))
 
     def _draw(self, position: int, look: bool) -> Image.Image:
         return Image.fromarray(self._colours(self[position], side_by_side=look))
@@ -99,8 +125,7 @@ class FeatureResult(Result):
 
     def _colours(self, row: Self, *, side_by_side: bool) -> np.ndarray:
         frame = row.frame
-        side = self._side or min(size_of(frame))
-        placement, model_size = place(size_of(frame), "shortest", (side, side), self._patch_size)
+        placement, model_size = place(size_of(frame), *self._fit, self._patch_size)
         colours = self._shared_colours.basis.colours(torch.tensor(row.features)).movedim(-1, 0)
         image = as_pixels(nearest_from_model(colours, placement, model_size))
         return np.hstack([frame, image]) if side_by_side else image

@@ -5,6 +5,7 @@ A damaged file counts as one that records nothing. The code that goes on to use 
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -32,10 +33,12 @@ class StoredModel:
     Attributes:
         name: Its name or path, if that was recorded.
         matches: Tells whether a network has the recorded digest, if there is one.
+        processor: The settings of its image processor, if they were recorded.
     """
 
     name: str | None = None
     matches: Callable[[MidwayNetwork], bool] | None = None
+    processor: Mapping[str, Any] | None = None
 
 
 def name_to_store(net: Any) -> str | None:
@@ -69,9 +72,10 @@ def model_of_files(files: Iterable[Path]) -> StoredModel | None:
     for file in filter(Path.is_file, files):
         try:
             metadata = object_at(read_metadata(file))
+            request = object_at(json.loads(text_at(metadata, "request")))
         except DAMAGE:
             continue
-        if stored := _with_digest(split_source(text_at(metadata, MODEL)).get("name"), metadata):
+        if stored := _with_digest(split_source(text_at(metadata, MODEL)).get("name"), request):
             return stored
     return None
 
@@ -116,7 +120,11 @@ def _default_of(config: Mapping[str, Any]) -> str:
 def _with_digest(name: object, request: Mapping[str, Any]) -> StoredModel | None:
     if "network_sha256" not in request:
         return None
-    return StoredModel(name if isinstance(name, str) else None, partial(_has_digest, request["network_sha256"]))
+    return StoredModel(
+        name=name if isinstance(name, str) else None,
+        matches=partial(_has_digest, request["network_sha256"]),
+        processor=object_at(request, "processor") or None,
+    )
 
 
 def _has_digest(digest: str, net: MidwayNetwork) -> bool:

@@ -13,7 +13,7 @@ from midway_hub.inference.flow import FlowInput, restore_flow
 from midway_hub.inference.labels import restore_labels
 from midway_hub.inference.sizes import check_size
 from midway_hub.models.default_heads import with_default_head
-from midway_hub.models.frames import EncodedFrame
+from midway_hub.models.frames import EncodedFrame, Frames
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Features, Motion
 from midway_hub.processing import Geometry, MidwayImageProcessor, load_frame
@@ -49,10 +49,11 @@ class MotionEncoder:
         # A hook on the dynamics expects their `forward`
         self._keeps_descriptors = latents_only and net.config.has_warp_dynamics and not is_observed([net])
 
-    def encode(self, frames: Tensor) -> tuple[Features, MotionFrames]:
+    def encode(self, frames: Frames) -> tuple[Features, MotionFrames]:
         """Return the teacher's features of normalised frames (n, 3, H, W), and what `motion` needs of them."""
         net = self.net
-        grid = (frames.shape[-2] // net.patch_size, frames.shape[-1] // net.patch_size)
+        frames = net._frame(frames, "frames")
+        grid = frames.grid
         tokens = net.dynamics_tokens(frames, "teacher")
         target = self._inputs(tokens, grid)
         source = target if net.config.has_one_encoder else self._inputs(net.dynamics_tokens(frames, "student"), grid)
@@ -144,7 +145,7 @@ class MotionStream:
 
     Args:
         net: A network in eval mode.
-        processor: Turns frames into model input; default: keeps their original size.
+        processor: Turns frames into model input; default: keeps their original size, as far as whole patches allow.
         flow: Also estimate the optical flow from the previous frame.
         segmentation: Also classify every pixel.
 

@@ -16,6 +16,7 @@ from midway_hub.media.clip import size_of
 from midway_hub.media.transitions import TransitionFinder, TransitionWarning
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.heads import IGNORE
+from midway_hub.registry import FLOW_MODEL
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
 from midway_hub.tracking.mask_refiner import can_refine
 from midway_hub.tracking.object_flow import ObjectFlow
@@ -56,7 +57,9 @@ class PointTracker(BasePointTracker):
         offline: bool = False,
         bgr: bool = False,
     ) -> None:
-        net, self._model = model_for("track", model, device=device, dtype=dtype, offline=offline, precision_for="flow")
+        net, self._model = model_for(
+            model, fallback=FLOW_MODEL, device=device, dtype=dtype, offline=offline, precision_for="flow"
+        )
         if method == "flow":
             net, self._model = prepared_for("flow", net, self._model)
         self._options = TrackOptions(method=method, when_lost=when_lost, keyframes=keyframes).for_network(net)
@@ -127,7 +130,7 @@ class ObjectTracker:
         bgr: bool = False,
     ) -> None:
         short_side(size)
-        self._net, self._model = model_for("propagate", model, device=device, dtype=dtype, offline=offline)
+        self._net, self._model = model_for(model, device=device, dtype=dtype, offline=offline)
         self._flow = ObjectFlow(get_model(auxiliary_of(self._net).flow_model, self._net.device)[0])
         self._transitions = TransitionFinder()
         self._can_refine = can_refine(self._net)

@@ -221,6 +221,12 @@ class Clip(ABC):
         part.fps = self.fps / (positions.step or 1)
         return part
 
+    def at(self, positions: Iterable[int]) -> Self:
+        """Do as `part` for ascending positions that are not evenly spaced."""
+        part = copy.copy(self)
+        part.numbers = [self.numbers[position] for position in positions]
+        return part
+
     def write_video(
         self, out: str | Path, images: Iterable[np.ndarray], progress: Callable[[int], None] = lambda done: None
     ) -> int:
@@ -344,6 +350,11 @@ class VideoClip(Clip):
     def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
         with self._decoder.opened() as video:
             batch = 1 if isinstance(video, ImageReader) else batch  # so that a bad image loses no frame before it
+            if not isinstance(self.numbers, range):
+                for number in self.numbers:
+                    yield self._frame(number, video.get_frames([number], full_depth=True)[0])
+                return
+
             batches = video.iterate(self.numbers[0], self.numbers[-1] + 1, self.every, batch, full_depth=True)
             done = 0
             for numbers, frames in batches:

@@ -1,9 +1,7 @@
-"""Loading without naming a class: the default model, and an encoder of any architecture."""
+"""Loading an encoder of any architecture, without naming its class."""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -11,36 +9,16 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from midway_hub._utils.moved import moved_names
-from midway_hub.hub.connection import CorruptWeightsError, WeightsError
 from midway_hub.hub.weight_files import SEGMENTER_TYPE, stored_type
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import DEFAULT_CHECKPOINT, is_name
+from midway_hub.registry import is_name
 
 if TYPE_CHECKING:
     from midway_hub.experimental.motion_segmenter import MotionSegmenter
 
-logger = logging.getLogger("midway_hub")
 __getattr__ = moved_names(__name__)
-
-
-def best_or_fallback(
-    load: Callable[[str], MidwayNetwork], fallback: str, warn: Callable[[str], None], best: str = DEFAULT_CHECKPOINT
-) -> tuple[MidwayNetwork, str]:
-    """Call `load` with the name of the best model, or with `fallback` if that cannot be downloaded."""
-    try:
-        return load(best), best
-    except CorruptWeightsError:
-        raise
-    except WeightsError as error:
-        logger.debug("%s could not be loaded", best, exc_info=True)
-        cause = error
-    warn(
-        f"The encoder of {best} could not be downloaded, so {fallback} is used instead; its features and classes "
-        f"come from synthetic scenes. `midway-hub download {best}` gets it. The cause: {cause}"
-    )
-    return load(fallback), fallback
 
 
 def load_encoder(

@@ -49,30 +49,26 @@ class ModelCache:
                 self._networks.popitem(last=False)
             return self._networks[key]
 
-    def get_default(
-        self,
-        device: torch.device,
-        fallback: str,
-        warn: Callable[[str], None],
-        default: str,
-        **options: Any,
+    def get_or_fall_back(
+        self, name: str, fallback: str, device: torch.device, warn: Callable[[str], None], **options: Any
     ) -> tuple[MidwayNetwork, str]:
-        """Return the default network and its name; as long as it cannot be downloaded, warn and return `fallback`."""
-        from midway_hub.hub.connection import WeightsError
-        from midway_hub.models.auto import best_or_fallback
+        """Return a checkpoint and its name; as long as it cannot be downloaded, warn and return `fallback`."""
+        from midway_hub.hub.connection import CorruptWeightsError, WeightsError
 
-        def load(name: str) -> MidwayNetwork:
-            started = time.monotonic()
-            offline = options.get("local_files_only") or (name == default and started < self._retry_at)
-            try:
-                return self.get(name, device, **{**options, "local_files_only": offline})
-            except WeightsError:
-                if time.monotonic() - started > SLOW_FAILURE:
-                    self._retry_at = time.monotonic() + RETRY_AFTER
-                raise
-
-        net, name = best_or_fallback(load, fallback, warn, default)
-        return net, get_entry(name).name
+        started = time.monotonic()
+        offline = options.get("local_files_only") or started < self._retry_at
+        try:
+            return self.get(name, device, **{**options, "local_files_only": offline}), get_entry(name).name
+        except CorruptWeightsError:
+            raise
+        except WeightsError as error:
+            if time.monotonic() - started > SLOW_FAILURE:
+                self._retry_at = time.monotonic() + RETRY_AFTER
+            warn(
+                f"The encoder of {name} could not be downloaded, so the slightly less accurate {fallback} runs "
+                f"instead. `midway-hub download {name}` gets it. The cause: {error}"
+            )
+        return self.get(fallback, device, **options), get_entry(fallback).name
 
 
 def warn_caller(message: str) -> None:

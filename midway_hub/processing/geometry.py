@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 Size = tuple[int, int]
 
-FITS = ("pad", "resize", "shortest", "contain", "crop")
+FITS = ("pad", "patches", "resize", "shortest", "contain", "crop")
 UNDO_MODES = ("bilinear", "bicubic", "nearest")
 # A thin frame that is enlarged to a short side has so many patches that attention does not finish. It is refused if it
 # exceeds both of these.
@@ -60,8 +60,12 @@ class Geometry:
 def place(source: Size, fit: str, size: Size | None, multiple: int) -> tuple[Placement, Size]:
     """Decide where a frame of (height, width) goes in the model input, and how large that is: a multiple of `multiple`.
 
-    `size` is what `fit` aims at, None for the original size; for "shortest", (side, side).
+    `size` is what `fit` aims at, None for the original size; for "shortest" and "patches", (side, side).
     """
+    if fit == "patches":
+        _, model_size = place(source, "pad" if size is None else "shortest", size, multiple)
+        return Placement(source, model_size, (0, 0), model_size), model_size
+
     size = size or source
     ratios = (size[0] / source[0], size[1] / source[1])
     if fit == "pad":

@@ -77,6 +77,8 @@ class MidwayImageProcessor(BaseImageProcessor):
     both sides are multiples of `multiple`, and normalised per channel. How it is fitted:
 
     - "pad": it keeps its size. With `size`, it is padded to at least that.
+    - "patches": its short side becomes `size` (one number), if there is one. Both sides are then stretched to the next
+      multiple, so that nothing is padded. Padding would distort the last row or column of features.
     - "resize": to exactly `size`; the aspect ratio is not kept.
     - "shortest": its short side becomes `size` (one number); the aspect ratio is kept.
     - "contain": it becomes as large as fits into `size`, the aspect ratio is kept, the rest is padded.
@@ -85,9 +87,9 @@ class MidwayImageProcessor(BaseImageProcessor):
     All of it is differentiable with respect to float tensors and stays on their device.
 
     Args:
-        fit: One of the five modes above.
-        size: (height, width) in pixels, or one number for a square (for "shortest": the short side). Optional for
-            "pad", needed by the others.
+        fit: One of the modes above.
+        size: (height, width) in pixels, or one number for a square (for "patches" and "shortest": the short side).
+            Optional for "pad" and "patches", needed by the others.
         multiple: Both sides of the model input are padded to a multiple of this, usually the patch size.
         image_mean: Mean that is subtracted, per RGB channel.
         image_std: Standard deviation that is divided by, per RGB channel.
@@ -174,12 +176,15 @@ class MidwayImageProcessor(BaseImageProcessor):
         """The mean and standard deviation, as a callable."""
         return Normalisation(self.image_mean, self.image_std)
 
-    def with_short_side(self, size: int | None, *, multiple: int | None = None) -> MidwayImageProcessor:
-        """Make a processor that resizes frames to a short side, keeping their aspect ratio.
+    def with_short_side(
+        self, size: int | None, *, multiple: int | None = None, pad: bool = False
+    ) -> MidwayImageProcessor:
+        """Make a processor that resizes frames to a short side, and to whole patches.
 
         Args:
-            size: The short side in pixels; None keeps the original size.
-            multiple: Number that both sides are padded to a multiple of; default: this processor's.
+            size: The short side in pixels; None keeps the original size, as far as whole patches allow.
+            multiple: Both sides are rounded up to a multiple of this; default: this processor's.
+            pad: Reach that multiple by padding, which keeps the exact aspect ratio, instead of by resizing.
 
         Returns:
             A new processor with the normalisation and resampling of this one.
@@ -187,8 +192,9 @@ class MidwayImageProcessor(BaseImageProcessor):
         Raises:
             ValueError: `size` or `multiple` is not a positive integer.
         """
+        padded = "pad" if size is None else "shortest"
         return MidwayImageProcessor(
-            fit="pad" if size is None else "shortest",
+            fit=padded if pad else "patches",
             size=size,
             multiple=self.multiple if multiple is None else multiple,
             image_mean=self.image_mean,
@@ -521,15 +527,15 @@ def _pair(name: str, value: Any) -> Size:
 
 
 def _target_size(size: Any, fit: str) -> int | Size | None:
-    """Refuse a size that does not go with the fit; a single number becomes a square except for "shortest"."""
+    """Refuse a size that does not go with the fit; a single number becomes a square unless it is the short side."""
     if size is None:
-        if fit == "pad":
+        if fit in ("pad", "patches"):
             return None
         wanted = "the length of the short side" if fit == "shortest" else "(height, width)"
         raise ValueError(f"fit={fit!r} needs size, {wanted} in pixels")
-    if fit == "shortest":
+    if fit in ("patches", "shortest"):
         if not _is_count(size):
-            raise ValueError(f"fit='shortest' takes size as one number, the length of the short side, got {size!r}")
+            raise ValueError(f"fit={fit!r} takes size as one number, the length of the short side, got {size!r}")
         return int(size)
     return (int(size), int(size)) if _is_count(size) else _pair("size", size)
 
@@ -587,16 +593,18 @@ def _check_dense(dense: Any, geometry: Any, mode: str, fill: float) -> None:
 
 def _fit_in_words(fit: str, size: int | Size | None, multiple: int, resample: str) -> str:
     target = by(size) if isinstance(size, tuple) else size
+    short_side = f"until their short side is {target}, and " if size else ""
     how = {
+        "patches": f"are resized {short_side}to the next multiples of {multiple}",
         "pad": "keep their size" + (f" and are padded to at least {target}" if size else ""),
         "resize": f"are resized to {target}, whatever their aspect ratio",
         "shortest": f"are resized until their short side is {target}, keeping the aspect ratio",
         "contain": f"are resized to fit into {target}, keeping the aspect ratio, and padded to it",
         "crop": f"are resized to cover {target}, keeping the aspect ratio, and cropped to its centre",
     }[fit]
-    padding = f"Padding repeats the edge on the right and at the bottom, up to multiples of {multiple}."
+    padding = f" Padding repeats the edge on the right and at the bottom, up to multiples of {multiple}."
     resizing = "" if fit == "pad" else f" Resizing is {resample} and antialiased."
-    return f"Frames {how}. {padding}{resizing}"
+    return f"Frames {how}.{'' if fit == 'patches' else padding}{resizing}"
 
 
 def _placement_in_words(placement: Placement, model_size: Size) -> str:

@@ -1,4 +1,4 @@
-"""Which checkpoint each task uses by default, and the names of external encoders and of flow baselines."""
+"""The default checkpoints, and the names of external encoders and of flow baselines."""
 
 from dataclasses import dataclass
 
@@ -29,14 +29,6 @@ class Release:
     point_tracker: str
 
 
-@dataclass(frozen=True)
-class Default:
-    """The checkpoint of a task if none is named, and the one that stands in while that cannot be downloaded."""
-
-    model: str
-    offline: str | None = None
-
-
 TOY_MODEL: str = RegisteredName("midway_pico")  # tiny, offline, and trained on synthetic scenes
 
 RELEASES = {  # oldest first; a released row never changes
@@ -56,26 +48,8 @@ RELEASES = {  # oldest first; a released row never changes
 FIRST_RELEASE = RELEASES["v2"]  # also that of networks and files that name none
 CURRENT = [*RELEASES.values()][-1]
 
-FULL_DEFAULT = Default(CURRENT.full_model, offline=TOY_MODEL)
-DEFAULTS = {
-    "flow": Default(CURRENT.flow_model),  # also of `live`, `adapt-flow` and `fit-video`
-    "segment": FULL_DEFAULT,
-    "propagate": FULL_DEFAULT,
-    "segment_motion": FULL_DEFAULT,
-    "index": FULL_DEFAULT,
-    "pca": FULL_DEFAULT,  # also of `mh.features`
-    "perturb": FULL_DEFAULT,
-    "track": Default(CURRENT.full_model, offline=CURRENT.flow_model),
-    "app": Default(CURRENT.full_model, offline=CURRENT.flow_model),  # also of `demo`
-    # Also of `mh.motion`, `embed_clip` and `classify`. It is fixed, to keep stored vectors comparable.
-    "embed": Default(RELEASES["v2"].full_model, offline=TOY_MODEL),
-    # Of the commands `features`, `motion` and `trajectories`. It is fixed, because programs rely on its shapes.
-    "features": Default(TOY_MODEL),
-}
-
-DEFAULT_CHECKPOINT = CURRENT.full_model
-FLOW_MODEL = DEFAULTS["flow"].model
-EMBEDDING_MODEL = DEFAULTS["embed"].model
+DEFAULT_CHECKPOINT = CURRENT.full_model  # of every function and command but those for flow
+FLOW_MODEL = CURRENT.flow_model  # of `flow`, `live` and `fit-video`
 ALL_PAIRS_HEAD = RELEASES["v2"].flow_head
 ALL_PAIRS_HEAD_V3 = RELEASES["v3"].flow_head
 
@@ -88,12 +62,7 @@ TASKS = ("features", "motion", "flow", "segmentation")
 HEAD_TASKS = ("flow", "segmentation")  # the tasks that a head does
 FLOW_BASELINES = ("dis", "raft_large", "raft_small")  # flow estimators of other libraries, beside `ptlflow:NAME`
 
-_SUPERSEDED = [
-    name
-    for release in RELEASES.values()
-    for name in (release.full_model, release.flow_model)
-    if all(name != default.model for default in DEFAULTS.values())
-]
+_SUPERSEDED = [name for each in RELEASES.values() if each != CURRENT for name in (each.full_model, each.flow_model)]
 RECOMMENDED = (DEFAULT_CHECKPOINT, FLOW_MODEL, "midway_vits_bdd100k")  # as in the README
 PREDECESSORS = ("midway_dinov2", MOTION_MODEL, "midway_vits_flow", "midway_pico_flow", *_SUPERSEDED)
 TOYS = (TOY_MODEL, "midway_pico_fast", "midway_pico_synthetic", "midway_pico_untrained")

@@ -25,7 +25,7 @@ from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.retrieval.descriptors import WindowJob, WindowSettings, usual_processor
+from midway_hub.retrieval.descriptors import WindowJob, WindowSettings, index_processor
 from midway_hub.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project_appearance, project_motion
 
 # Maximum dimensions in the table, so that millions of windows fit into memory
@@ -61,7 +61,7 @@ def build_index(
     Args:
         inputs: Videos, multi-page TIFFs, folders of frames, and folders or `.txt` lists of them.
         model: Name of the network, for searches to load it; default: the folder it was loaded from.
-        processor: Makes model input; default: `usual_processor`.
+        processor: Makes model input; default: `index_processor`.
         stretch: As for `open_video`; searches then stretch their query too.
         overwrite: Replace an index that was made with other options, instead of an `OutputExistsError`.
         rank: Number of this process, from 0; default: from torchrun or srun.
@@ -69,7 +69,7 @@ def build_index(
     """
     windows = windows or WindowSettings()
     folder = Path(output)
-    processor = processor or usual_processor(net)
+    processor = processor or index_processor(net)
     settings = Settings(net, Reading(reader=reader, stretch=stretch), batch, processor, "safetensors", windows.apart)
     recorded = {} if overwrite else read_record(folder, RECORD)  # an existing index keeps its descriptor
     job = WindowJob(settings, windows, uses_clip=net.config.dynamics and (not recorded or "descriptor" in recorded))

@@ -15,8 +15,10 @@ from torch import Tensor
 
 from midway_hub._utils.batching import Batcher, Marked, mark_first
 from midway_hub.actions.descriptor import DESCRIPTOR, FrameFeatures, describe, frame_features
-from midway_hub.inference.features import Rows, model_inputs
+from midway_hub.inference.features import Rows, feature_processor, model_inputs
 from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings
+from midway_hub.inference.sizes import Size
+from midway_hub.inference.stored_models import StoredModel
 from midway_hub.media.clip import Frame
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MidwayNetwork
@@ -183,6 +185,6 @@ def describe_moment(
     return descriptor, start, end
 
 
-def usual_processor(net: MidwayNetwork) -> MidwayImageProcessor:
-    """Return the default processor: 16 patches along the short side, which is fast and accurate enough."""
-    return net.image_processor.with_short_side(16 * net.config.patch_size)
+def index_processor(net: MidwayNetwork, size: Size = None, stored: StoredModel | None = None) -> MidwayImageProcessor:
+    """Do as `feature_processor`, with a default of 16 patches along the short side: fast, and accurate enough."""
+    return feature_processor(net, size, stored, default=16 * net.config.patch_size)

@@ -374,7 +374,7 @@ class PatchTracker:
     def __init__(self, net: MidwayNetwork, options: TrackOptions, size: int | None) -> None:
         self._net = net
         self._options = options
-        self._processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size)
+        self._processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size, pad=True)
         self._tracker: Tracker | None = None
 
     def step(self, frame: Any) -> None:

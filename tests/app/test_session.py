@@ -16,7 +16,7 @@ from midway_hub.app.clips import Limits, VideoClip
 from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
 from midway_hub.inference.loading import get_model
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import FLOW_MODEL, TOY_MODEL
+from midway_hub.registry import TOY_MODEL
 
 pytestmark = pytest.mark.usefixtures("small_inputs")
 
@@ -131,16 +131,10 @@ def test_the_model_that_users_start_with_stays_whatever_else_is_used(loads):
     assert loads.names == ["first", "a", "b", "c", "d"]
 
 
-def test_without_its_encoder_the_default_model_gives_way_to_a_bundled_one_and_says_so(tmp_path, monkeypatch):
+def test_missing_encoder_is_an_error(tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
-    warnings = []
-    networks = Models("cpu", offline=True)
-    model = networks.load_default(None, warnings.append)
-    assert model.name == FLOW_MODEL
-    assert warnings == [model.warning]
-    assert "midway_dinov2_v3" in model.warning
-    with pytest.raises(OSError, match="dinov2"):
-        networks.load_default("midway_dinov2_v2")
+    with pytest.raises(OSError, match="facebook/dinov2-small"):
+        Models("cpu", offline=True).load_default(None)
 
 
 def test_the_newer_work_of_a_kind_ends_the_older_and_leaves_other_kinds_alone():

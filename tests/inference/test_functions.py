@@ -2,7 +2,6 @@
 
 import io
 import itertools
-import logging
 import pickle
 
 import numpy as np
@@ -13,13 +12,12 @@ from safetensors.numpy import load_file
 from tiny_networks import make_tiny_net
 
 import midway_hub as mh
-from midway_hub._legacy.inference import labels_of, load_default
+from midway_hub._legacy.inference import labels_of
 from midway_hub._utils import progress as _progress
-from midway_hub.hub.connection import WeightsUnavailableError
 from midway_hub.inference import collecting, extract_features, extract_motion, loading
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video.writer import write_video
-from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL
+from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.tracks import Tracks
 
 HEIGHT, WIDTH = 64, 80
@@ -210,20 +208,6 @@ def test_a_model_is_loaded_once_and_again_when_its_files_change(net, tmp_path):
     assert loading.get_model(str(tmp_path), "cpu")[0] is first
     (tmp_path / "README.md").write_text("changed")
     assert loading.get_model(tmp_path, "cpu")[0] is not first
-
-
-def test_only_the_default_model_falls_back_when_it_cannot_be_downloaded(net, monkeypatch, caplog):
-    def from_pretrained(name, **options):
-        if name == DEFAULT_CHECKPOINT:
-            raise WeightsUnavailableError("no connection")
-        return net
-
-    monkeypatch.setattr(mh.MidwayNetwork, "from_pretrained", from_pretrained)
-    with caplog.at_level(logging.WARNING):
-        assert load_default(fallback=FLOW_MODEL) == (net, FLOW_MODEL)
-    assert FLOW_MODEL in caplog.text
-    with pytest.raises(WeightsUnavailableError):
-        load_default(DEFAULT_CHECKPOINT)
 
 
 @pytest.mark.parametrize(

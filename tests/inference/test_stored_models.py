@@ -33,16 +33,15 @@ def test_a_bug_is_not_damage(error, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("task", "model", "stored", "count"),
+    ("model", "stored", "count"),
     [
-        ("embed", None, StoredModel(TOY_MODEL), 1),
-        ("features", None, StoredModel(matches=lambda net: True), 1),
-        ("features", None, None, 1),
-        ("embed", TOY_MODEL, StoredModel(TOY_MODEL), 0),
-        ("flow", None, StoredModel(FLOW_MODEL), 0),
+        (None, StoredModel(TOY_MODEL), 1),
+        (None, StoredModel(matches=lambda net: net.load_report.name == TOY_MODEL), 1),
+        (TOY_MODEL, StoredModel(TOY_MODEL), 0),
+        (None, StoredModel(FLOW_MODEL), 0),
     ],
 )
-def test_an_unnamed_toy_warns_once(task, model, stored, count):
+def test_an_unnamed_toy_warns_once(model, stored, count):
     messages = []
-    model_for(task, model, stored, warn=messages.append)
+    model_for(model, stored, warn=messages.append)
     assert [TOY_MODEL in message and "midway_dinov2" in message for message in messages] == [True] * count

@@ -3,7 +3,6 @@
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 from hub_client import small_network
@@ -12,9 +11,7 @@ import midway_hub as mh
 from midway_hub.hub import FallbackWarning, WeightsUnavailableError
 from midway_hub.inference import loading
 from midway_hub.models import cache
-from midway_hub.registry import DEFAULT_CHECKPOINT, DEFAULTS, EMBEDDING_MODEL, TOY_MODEL
-
-IMAGE = np.zeros((32, 32, 3), np.uint8)
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL
 
 
 class Loader:
@@ -26,7 +23,7 @@ class Loader:
 
     def __call__(self, name, **options):
         self.calls.append((name, options.get("local_files_only", False)))
-        if name in (DEFAULT_CHECKPOINT, EMBEDDING_MODEL) and not self.online:
+        if name == DEFAULT_CHECKPOINT and not self.online:
             raise WeightsUnavailableError("no connection")
         return small_network()
 
@@ -49,7 +46,7 @@ def test_threads_share_one_load(loader):
 
 
 def test_spellings_share_one_network(loader, tmp_path, monkeypatch):
-    assert network() is network(default=DEFAULTS["track"]) is network("midway_dinov2_v3")
+    assert network() is network(fallback=FLOW_MODEL) is network("midway_dinov2_v3")
     assert network("midway_vits") is network("midway_vits_bdd100k")
     monkeypatch.chdir(tmp_path)
     Path("net").mkdir()
@@ -65,13 +62,13 @@ def test_least_recent_is_dropped(loader):
 def test_fallback_warns_until_download(loader):
     loader.online = False
     for _ in range(2):
-        with pytest.warns(FallbackWarning, match=TOY_MODEL) as caught:
-            mh.embed(IMAGE, size=32, device="cpu")
+        with pytest.warns(FallbackWarning, match=FLOW_MODEL) as caught:
+            network(fallback=FLOW_MODEL)
         assert caught[0].filename == __file__
-    assert loader.calls.count((TOY_MODEL, False)) == 1
+    assert loader.calls.count((FLOW_MODEL, False)) == 1
 
     loader.online = True
-    _, name = loading.get_model(None, "cpu")
+    _, name = loading.get_model(None, "cpu", fallback=FLOW_MODEL)
     assert (name, type(name)) == (DEFAULT_CHECKPOINT, str)
 
 
@@ -80,7 +77,7 @@ def test_timeout_is_not_repeated(loader, monkeypatch):
     loader.online = False
     for _ in range(2):
         with pytest.warns(FallbackWarning):
-            network()
+            network(fallback=FLOW_MODEL)
     assert [local for name, local in loader.calls if name == DEFAULT_CHECKPOINT] == [False, True]
 
 

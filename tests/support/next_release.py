@@ -73,7 +73,7 @@ def check_defaults():
     for line in ("pca a.png", "perturb a.png a.png --at 20,20", "index a.mp4 -o moments"):
         assert command(line, "--size", 28) == "full_next"
     for task in (mh.embed, mh.motion, mh.embed_clip):
-        assert task("a.mp4", **SMALL).model == "midway_dinov2_v2"
+        assert task("a.mp4", **SMALL).model == "full_next"
 
     # All tabs get their model from `Models`.
     models = Models("cpu")

@@ -339,7 +339,8 @@ def evaluate_dynamics(
         # Preprocess the pair. Estimators without a network get the default processor, with ImageNet's normalisation.
         reader = methods[name]
         processor: Any = getattr(reader, "image_processor", MidwayImageProcessor())
-        inputs = processor.with_short_side(short_side, multiple=reader.patch_size)([sample.first, sample.second])
+        padding = processor.with_short_side(short_side, multiple=reader.patch_size, pad=True)
+        inputs = padding([sample.first, sample.second])
         truth = patch_truth(sample, inputs.geometry, patch_size=reader.patch_size)
 
         started = time.perf_counter()

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.batching.clips import Marked, results_by_clip
+from midway_hub._utils.batching.pairs import CONSECUTIVE, Pairing
 from midway_hub._utils.batching.rows import Row, gather
 from midway_hub._utils.batching.transfer import upload
 from midway_hub._utils.iterators import with_keys
@@ -135,19 +136,16 @@ class Batcher:
 
         return with_keys(items, partial(self.map, prepare_rows, sizes=sizes))
 
-    def map_pairs(self, estimate: Callable[[B, B], Iterable[R]], rows: Iterable[Marked[Row[B]]]) -> Iterator[R | None]:
-        """Yield the result of the pair that ends in each frame; None for the first frame of a clip.
+    def map_pairs(
+        self, estimate: Callable[[B, B], Iterable[R]], rows: Iterable[Marked[Row[B]]], pairing: Pairing = CONSECUTIVE
+    ) -> Iterator[R | None]:
+        """Yield the result of the pair that ends in each frame; None if there is none, as in the first frame of a clip.
 
         Args:
             estimate: Maps the gathered source frames and target frames to one result per pair; as for `map`.
             rows: From `map_rows`.
+            pairing: Which of them form pairs.
         """
-
-        def pair_up() -> Iterator[tuple[Row[B] | None, Row[B]]]:
-            previous = None
-            for is_first, row in rows:
-                yield None if is_first else previous, row
-                previous = row
 
         def estimate_batch(batch: list[tuple[Row[B] | None, Row[B]]]) -> list[R | None]:
             sources = [source for source, _ in batch if source is not None]
@@ -155,7 +153,7 @@ class Batcher:
             results = iter(estimate(gather(sources), gather(targets)) if sources else ())
             return [None if source is None else next(results) for source, _ in batch]
 
-        return self.map(estimate_batch, pair_up(), lambda pair: pair[1].sizes)
+        return self.map(estimate_batch, pairing.pair_up(rows), lambda pair: pair[1].sizes)
 
     def map_clips(
         self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]], clips: Iterable[Iterable[Frame]]

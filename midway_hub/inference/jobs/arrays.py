@@ -6,13 +6,14 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol, cast
 
 import numpy as np
 import torch
 
-from midway_hub._utils.batching import Batcher, check_batch
+from midway_hub._utils.batching import CONSECUTIVE, Batcher, Pairing, check_batch
 from midway_hub._utils.reuse import IDENTITY, describe_mismatch, files_identity, is_sample_proof, network_identity
 from midway_hub._utils.version import __version__
 from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
@@ -37,6 +38,7 @@ from midway_hub.inference.jobs.runner import (
 from midway_hub.inference.jobs.sharing import may_be_alone
 from midway_hub.inference.jobs.truncation import inspect_arrays
 from midway_hub.inference.sizes import of_one_clip
+from midway_hub.inference.stored_models import StoredModel, model_of_files
 from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
@@ -122,7 +124,11 @@ class Frames:
         return len(self.numbers)
 
     def __iter__(self) -> Iterator[Frame]:
-        for frame in of_one_clip(self.clip):
+        return self.read(CONSECUTIVE)
+
+    def read(self, pairing: Pairing) -> Iterator[Frame]:
+        """Decode the frames in which a pair starts or ends."""
+        for frame in of_one_clip(pairing.read(self.clip)):
             self.frame_size = self.frame_size or size_of(frame.pixels)
             yield frame
 
@@ -402,9 +408,10 @@ def output_of(name: str, folder: Path, format: str) -> Path:
     return folder / (below + slash + fitting(last, f".{format}", folder))
 
 
-def outputs_of(sources: Sources, folder: Path, format: str) -> Iterator[Path]:
-    """Yield the paths of the sources' outputs. The folder may also have those of other sources and models."""
-    return (output_of(source.name, folder, format) for source in sources.items)
+def model_of_folder(folder: Path, sources: Sources, format: str) -> StoredModel | None:
+    """Return the model that made the outputs of some sources; if they have none yet, that of the folder's others."""
+    own = (output_of(source.name, folder, format) for source in sources.items)
+    return model_of_files(chain(own, _outputs_below(folder)))
 
 
 def _describe_files(source: Source) -> list[dict[str, int | str]]:

@@ -13,7 +13,7 @@ import numpy as np
 from midway_hub._utils.reuse import describe_mismatch
 from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays, read_metadata
 from midway_hub.inference.features import FeatureOptions, feature_processor
-from midway_hub.inference.jobs.arrays import ArrayJob, Extractor, Settings, output_of, outputs_of
+from midway_hub.inference.jobs.arrays import ArrayJob, Extractor, Settings, model_of_folder, output_of
 from midway_hub.inference.jobs.features import FeatureExtractor
 from midway_hub.inference.jobs.merging import STATE, merge_outputs
 from midway_hub.inference.jobs.provenance import as_metadata
@@ -60,13 +60,14 @@ def extract_embeddings(
 
     Args:
         output: A .parquet file.
-        size: Short side of the network's input in pixels, or `"original"`; default: 224.
+        size: Short side of the network's input in pixels, or `"original"`; default: that of an existing table, or 224.
         reading: Which frames of each video are read, and how. If all inputs are images, it selects among them.
 
     Returns:
         What this process did. Its `table` is None while other processes have work left, or if all sources failed.
     """
-    settings = Settings(net, reading, batch, feature_processor(net, size), "safetensors")
+    stored = None if overwrite else model_of_table(Path(output), inputs, clips=False)
+    settings = Settings(net, reading, batch, feature_processor(net, size, stored), "safetensors")
     sources, frames = _select_images(find_table_sources(inputs, clips=False), reading)
     return run_embedding_job(
         FeatureExtractor(settings, FeatureOptions(keep=(VECTORS,))),
@@ -124,11 +125,10 @@ def check_table(path: Path) -> None:
 
 
 def model_of_table(table: Path, inputs: Sequence[StrPath], *, clips: bool) -> StoredModel | None:
-    """Return the model that made a table's parts for some inputs; without any parts, the one that made the table."""
+    """Return the model that made a table's parts, or without any the table itself."""
     parts = table.with_suffix(PARTS_SUFFIX)
-    if not parts.is_dir():
-        return model_of_files([table])
-    return model_of_files(outputs_of(find_table_sources(inputs, clips=clips), parts, "safetensors"))
+    stored = model_of_folder(parts, find_table_sources(inputs, clips=clips), "safetensors") if parts.is_dir() else None
+    return stored or model_of_files([table])
 
 
 def run_embedding_job(

@@ -1,30 +1,35 @@
 """Features and motion of images and videos, one output file for each."""
 
-import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 
-from midway_hub._utils.batching import Batcher
+from midway_hub._utils.batching import Pairing
 from midway_hub.config import normalise_layers
 from midway_hub.inference.feature_files import Format
-from midway_hub.inference.features import FeatureOptions, Rows, features_of_frames, motion_of_frames
-from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings, run
+from midway_hub.inference.features import (
+    FeatureOptions,
+    FrameRows,
+    Rows,
+    by_source,
+    feature_processor,
+    features_of_frames,
+    motion_of_frames,
+)
+from midway_hub.inference.inputs import open_source
+from midway_hub.inference.jobs.arrays import Extractor, Frames, Settings, names_a_file, run
 from midway_hub.inference.jobs.runner import Extraction, Progress
-from midway_hub.media.clip import Frame, Reading, VideoClip
-from midway_hub.media.sources import StrPath, find_motion_sources, find_sources
+from midway_hub.inference.motion_files import PAIR_TIMES
+from midway_hub.media.clip import Clip, Frame, Reading
+from midway_hub.media.sources import Source, StrPath, find_motion_sources, find_sources
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.processing import MidwayImageProcessor
 
 KEEPABLE = ("last", "cls")
-MEASURED = 448
-"""Short side in pixels up to which it is measured how long frames take; a single one of 4K may take minutes."""
 
 
 def extract_features(
@@ -36,6 +41,8 @@ def extract_features(
     keep: Sequence[str] = KEEPABLE,
     network: Network = "teacher",
     output_format: OutputFormat = "grid",
+    motion: bool = False,
+    gap: int | None = None,
     every: int = 1,
     start: int = 0,
     end: int | None = None,
@@ -67,12 +74,14 @@ def extract_features(
         keep: What to store of the last block: `"last"`, `"cls"`, both or neither.
         network: `"teacher"` (plain features) or `"student"`.
         output_format: `"grid"` or `"tokens"`.
+        motion: Also store the arrays of `extract_motion`, from the same pass of the encoder. The inputs are then found
+            as there, and the times of the pairs are called `pair_timestamps`.
+        gap: With `motion`, as for `extract_motion`.
         every: Keep every k-th frame of a clip.
         start: Number of the first frame of a clip.
         end: Number of the frame before which a clip stops.
         batch: Frames per forward pass; default: as many as suit the device.
-        processor: Turns frames into model input; default: the checkpoint's, which usually keeps the original size and
-            pads to whole patches.
+        processor: Turns frames into model input; default: that of `midway_hub.features`.
         format: Of the files in a folder: `"safetensors"`, `"npz"` or `"parquet"`.
         reader: The video reader, as for `open_video`.
         stretch: Map the range of values of each source to the full scale, as for `open_video`.
@@ -98,12 +107,19 @@ def extract_features(
     net.encoder(network)
     if output_format not in ("grid", "tokens"):
         raise ValueError(f"output_format must be 'grid' or 'tokens', got {output_format!r}")
-    settings = Settings(
-        net, Reading(every, start, end, reader, stretch), batch, processor or net.image_processor, format
-    )
-    kept = tuple(name for name in KEEPABLE if name in keep)
-    job = FeatureExtractor(settings, FeatureOptions(kept, wanted, network, output_format))
-    sources = find_sources(inputs)
+    if gap is not None and not motion:
+        raise ValueError(f"gap={gap!r} (--gap) applies to motion latents; add motion=True (--motion)")
+    if motion and (Path(output).suffix.lower()[1:] if names_a_file(Path(output)) else format) in ("npy", "parquet"):
+        raise ValueError(
+            f"features and latents differ in their number of rows, so {output} cannot store both as .npy or .parquet; "
+            "use safetensors or npz"
+        )
+
+    reading = Reading(every, start, end, reader, stretch)
+    settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
+    options = FeatureOptions(tuple(name for name in KEEPABLE if name in keep), wanted, network, output_format)
+    job = _Motion(settings, gap, options) if motion else FeatureExtractor(settings, options)
+    sources = find_motion_sources(inputs) if motion else find_sources(inputs)
     return run(job, settings, sources, output, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress)
 
 
@@ -112,6 +128,7 @@ def extract_motion(
     inputs: StrPath | Sequence[StrPath],
     output: StrPath,
     *,
+    gap: int | None = None,
     every: int = 1,
     start: int = 0,
     end: int | None = None,
@@ -127,7 +144,7 @@ def extract_motion(
 ) -> Extraction:
     """Write the motion latents of every clip, or of a pair of images, to its own file; `load_motion` reads them.
 
-    A file of P pairs of consecutive kept frames contains `latents_level_{l}` (P, M, Dm) per level; `pairs` (P, 2)
+    A file of P pairs of frames contains `latents_level_{l}` (P, M, Dm) per level; `pairs` (P, 2)
     int64, the source and the target frame; and `timestamps` (P, 2) float64 in seconds since the first frame. Two images
     are one pair with times of 0, in `OUTPUT/A--B.safetensors`. Runs resume and share work as in `extract_features`.
 
@@ -136,12 +153,12 @@ def extract_motion(
         inputs: Clips, or folders and lists of them; or exactly two images of one size. See `find_motion_sources`.
         output: A folder. For one source it may be a file, which is replaced: .safetensors, .npz, .parquet, or .npy,
             which contains only the latents of the finest level.
-        every: Keep every k-th frame of a clip. A pair is k frames apart.
+        gap: Frames from the first of a pair to its second; default: `every`.
+        every: Start a pair in every k-th frame of a clip.
         start: Number of the first frame of a clip.
         end: Number of the frame before which a clip stops.
         batch: Frames per forward pass; default: as many as suit the device.
-        processor: Turns frames into model input; default: the checkpoint's, which usually keeps the original size and
-            pads to whole patches.
+        processor: Turns frames into model input; default: that of `midway_hub.features`.
         format: Of the files in a folder: `"safetensors"`, `"npz"` or `"parquet"`.
         reader: The video reader, as for `open_video`.
         stretch: Map the range of values of each source to the full scale, as for `open_video`.
@@ -159,49 +176,11 @@ def extract_motion(
         OutputExistsError: Outputs exist that were made with other settings; raised before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
-    net._require_dynamics()
-    settings = Settings(
-        net, Reading(every, start, end, reader, stretch), batch, processor or net.image_processor, format
-    )
-    job = _Motion(settings)
+    reading = Reading(every, start, end, reader, stretch)
+    settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
+    job = _Motion(settings, gap)
     sources = find_motion_sources(inputs)
     return run(job, settings, sources, output, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress)
-
-
-@torch.inference_mode()
-def forecast_features(
-    net: MidwayNetwork, video: StrPath, *, batch: int | None = None, limit: float = 60, **reading: Any
-) -> tuple[float, int | None]:
-    """Measure on its first frames how long the features of a video take at the original size.
-
-    `reading` are the fields of `Reading`.
-
-    Returns:
-        Seconds, and the largest short side in pixels at which they take no more than `limit` seconds; None if the
-        original size is fast enough, or if no size is.
-    """
-    with VideoClip.open(Path(video), Reading(**reading)) as clip:
-        count = len(clip.numbers)
-        frames = [frame.array for frame in islice(clip, Batcher(net.device, batch).size(clip.size))]
-    own, patch = min(frames[0].shape[:2]), net.config.patch_size
-
-    def seconds(size: int, some: Sequence[np.ndarray]) -> float:
-        started = time.perf_counter()
-        pixels = net.image_processor.with_short_side(size)(some)["pixel_values"]
-        net.encode(pixels.to(net.device)).cls.cpu()
-        return (time.perf_counter() - started) / len(some)
-
-    small, large = max(patch, min(own // 2, MEASURED // 2)), min(own, MEASURED)
-    seconds(small, frames[:1])  # the first run is slower than any other
-    if seconds(small, frames[:1]) > 0.05:  # else a batch may take about as long as one frame
-        frames = frames[:1]
-    # Layers take time in proportion to the patches, attention to their square: two measurements tell both shares.
-    (few, short), (many, long) = ((size**2, seconds(size, frames)) for size in (small, large))
-    square = max(0.0, (long / many - short / few) / (many - few)) if many > few else 0.0
-    each = long / many - square * many
-    lasts = {size: count * size**2 * (each + square * size**2) for size in (own, *range(2 * patch, own, patch))}
-    enough = [size for size, needed in lasts.items() if needed <= limit]
-    return lasts[own], None if own in enough else max(enough, default=None)
 
 
 @dataclass(frozen=True)
@@ -226,42 +205,70 @@ class FeatureExtractor(Extractor):
         return batcher.map_clips(encode, sources)
 
     def rows(self, frames: Frames, results: Iterator[tuple[Frame, Rows]]) -> Iterator[Rows]:
-        features = (row for _, row in results)
-        return _stored(features, self.settings, timestamps=frames.timestamps, frame_indices=frames.numbers)
+        for position, (_, features) in enumerate(results):
+            yield _stored(features, self.settings) | _frame_columns(frames, position)
 
 
-@dataclass(frozen=True)
 class _Motion(Extractor):
-    """The `Extractor` of motion latents."""
+    """The `Extractor` of motion latents, and of the `features` of the frames in which their pairs start."""
 
-    settings: Settings
+    def __init__(self, settings: Settings, gap: int | None, features: FeatureOptions | None = None) -> None:
+        settings.net._require_dynamics()
+        self.settings = settings
+        self.features = features
+        self.pairing, self.reading = Pairing.of(settings.reading, gap)
+        self.gap = settings.reading.every if gap is None else gap
 
     @property
     def request(self) -> dict[str, Any]:
-        return {"kind": "motion"}
+        gap = {} if self.gap == self.settings.reading.every else {"gap": self.gap}
+        if self.features is None:
+            return {"kind": "motion", **gap}
+        return {**FeatureExtractor(self.settings, self.features).request, "motion": True, **gap}
+
+    def open(self, source: Source, reading: Reading) -> Clip:
+        return open_source(source, self.reading)
 
     def count(self, frames: Frames) -> int:
-        if len(frames) < 2:
+        pairs = len(self.pairing.sources(frames.clip).numbers)
+        if not pairs:
             raise ValueError(
-                f"motion needs at least two frames, got {len(frames)} (every={self.settings.reading.every})"
+                f"motion needs at least two frames, {self.gap} apart, got {len(frames)} (every={self.reading.every})"
             )
-        return len(frames) - 1
+        return pairs if self.features is None else len(range(0, len(frames), self.pairing.stride))
 
-    def compute(self, sources: Iterable[Iterable[Frame]]) -> Generator[Iterator[tuple[Frame, Rows | None]]]:
+    def read(self, frames: Frames) -> Iterable[Frame]:
+        return frames.read(self.pairing)
+
+    def compute(self, sources: Iterable[Iterable[Frame]]) -> Generator[Iterator[tuple[Frame, FrameRows]]]:
         settings = self.settings
         batcher = settings.batcher()
-        return batcher.map_clips(partial(motion_of_frames, settings.net, settings.processor, batcher), sources)
+        options: dict[str, Any] = {"pairing": self.pairing, "features": self.features}
+        compute = partial(motion_of_frames, settings.net, settings.processor, batcher, **options)
+        return batcher.map_clips(compute, sources)
 
-    def rows(self, frames: Frames, results: Iterator[tuple[Frame, Rows | None]]) -> Iterator[Rows]:
-        times, numbers = (np.stack([each[:-1], each[1:]], axis=1) for each in (frames.timestamps, frames.numbers))
-        latents = (row for _, row in results if row is not None)
-        return _stored(latents, self.settings, timestamps=times, pairs=numbers)
+    def rows(self, frames: Frames, results: Iterator[tuple[Frame, FrameRows]]) -> Iterator[Rows]:
+        times = "timestamps" if self.features is None else PAIR_TIMES
+        for index, (_, (features, latents)) in enumerate(by_source(results, self.pairing)):
+            position = index * self.pairing.stride
+            rows: dict[str, np.ndarray] = {}
+            if features:
+                rows |= _stored(features, self.settings) | _frame_columns(frames, position)
+            if latents is not None:
+                pair = np.array([[position, position + self.pairing.offset]])
+                rows |= _stored(latents, self.settings) | {
+                    times: frames.timestamps[pair],
+                    "pairs": frames.numbers[pair],
+                }
+            if rows:
+                yield rows
 
 
-def _stored(rows: Iterable[Rows], settings: Settings, **columns: np.ndarray) -> Iterator[Rows]:
-    """Convert every row to the stored precision, and add its values of further columns."""
-    dtype = settings.stored_dtype
-    for position, row in enumerate(rows):
-        with np.errstate(over="ignore"):  # what float16 cannot hold is refused when it is stored
-            arrays = {name: values.astype(dtype, copy=False) for name, values in row.items()}
-        yield arrays | {name: column[position : position + 1] for name, column in columns.items()}
+def _frame_columns(frames: Frames, position: int) -> dict[str, np.ndarray]:
+    return {"timestamps": frames.timestamps[[position]], "frame_indices": frames.numbers[[position]]}
+
+
+def _stored(rows: Rows, settings: Settings) -> dict[str, np.ndarray]:
+    """Convert arrays to the stored precision."""
+    with np.errstate(over="ignore"):  # what float16 cannot hold is refused when it is stored
+        return {name: values.astype(settings.stored_dtype, copy=False) for name, values in rows.items()}

@@ -24,6 +24,7 @@ import torch
 from midway_hub._utils.batching import upload
 from midway_hub._utils.reuse import files_identity
 from midway_hub.inference.feature_files import read_metadata
+from midway_hub.inference.features import feature_processor
 from midway_hub.inference.jobs.arrays import ArrayJob, ArrayTask, Settings, stored_request
 from midway_hub.inference.jobs.records import ADVICE, OutputExistsError
 from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
@@ -147,7 +148,7 @@ def extract_lerobot(
         output: The folder for the new dataset. The same call resumes an interrupted run.
         gap: Frames from the first of a pair to its second.
         batch: Frames per forward pass; default: as many as suit the device.
-        processor: Turns frames into model input; default: the checkpoint's.
+        processor: Turns frames into model input; default: that of `midway_hub.features`.
         reader: The video reader, as for `open_video`.
         overwrite: Replace files that were made with other settings, instead of raising an error.
         rank: Number of this process, from 0; default: from torchrun or srun.
@@ -168,7 +169,7 @@ def extract_lerobot(
     if out.resolve().is_relative_to(root.resolve()):
         raise ValueError(f"{out} is inside the input dataset; choose a folder outside it")
     job = _Columns(Episodes.open(root), gap)
-    settings = Settings(net, Reading(reader=reader), batch, processor or net.image_processor, "parquet")
+    settings = Settings(net, Reading(reader=reader), batch, processor or feature_processor(net, None), "parquet")
     files = job.episodes.files()
     array_job = ArrayJob(
         cast(Any, job), settings, files, out, overwrite=overwrite, make=_add_columns, inputs=job.episodes.inputs

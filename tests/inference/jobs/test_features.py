@@ -13,8 +13,6 @@ from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayImageProcessor
 from midway_hub.inference import Progress, extract_features, read_metadata
-from midway_hub.inference.jobs.features import forecast_features
-from midway_hub.outputs import Features
 
 
 def extract(net, source: Path, output: Path, **options) -> dict[str, np.ndarray]:
@@ -199,19 +197,3 @@ def test_real_clips_give_the_same_whatever_the_reader_and_batch(deep_net, sample
     pyav = extract(deep_net, sample_videos / name, tmp_path / "pyav", reader="pyav", batch=1, **options)
     decord = extract(deep_net, sample_videos / name, tmp_path / "decord", reader="decord", batch=8, **options)
     assert_same(decord, pyav)
-
-
-def test_a_forecast_tells_the_largest_size_that_is_fast_enough(tiny_net, clip, monkeypatch):
-    clock, patches = [0.0], []
-
-    def encode(pixels, **options):
-        patches.append(pixels.shape[-2] * pixels.shape[-1] // 256)
-        clock[0] += len(pixels) * (patches[-1] + patches[-1] ** 2 / 24)  # as much for attention as for layers
-        return Features(last=pixels, cls=pixels, layers=(), grid=(1, 1))
-
-    monkeypatch.setattr(tiny_net, "encode", encode)
-    monkeypatch.setattr("midway_hub.inference.jobs.features.time.perf_counter", lambda: clock[0])
-    assert forecast_features(tiny_net, clip, limit=1000) == (7 * 48, None)
-    assert forecast_features(tiny_net, clip, limit=300) == (7 * 48, 48)
-    assert forecast_features(tiny_net, clip, limit=7) == (7 * 48, None)
-    assert forecast_features(tiny_net, clip, every=7, limit=50) == (48, None)

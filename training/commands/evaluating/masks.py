@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from midway_hub.cli.options import Device, PrecisionRuntime
-from midway_hub.registry import DEFAULTS
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.tracking.propagation_protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
 from midway_hub.training.commands._common import command, parsed_options
 from midway_hub.training.commands.evaluating.group import app
@@ -124,7 +124,7 @@ def objects(
             "--model",
             "-m",
             help="Checkpoint: name, Hub repo, folder or file.",
-            show_default=DEFAULTS["propagate"].model,
+            show_default=DEFAULT_CHECKPOINT,
         ),
     ] = None,
     trackers: Annotated[
@@ -142,7 +142,6 @@ def objects(
 
     Examples: evaluate objects --root /data/objects --trackers tracker,csrt -o results/objects
     """
-    from midway_hub.inference.stored_models import StoredModel
     from midway_hub.training.evaluation.objects import (
         BoxVideos,
         evaluate_objects,
@@ -152,8 +151,8 @@ def objects(
     )
 
     videos = BoxVideos(root)
-    stored = model_of_results(results.out) or StoredModel(DEFAULTS["propagate"].model)  # never score the fallback
-    _, net = PrecisionRuntime(device=place.device, dtype=place.dtype).model_for("propagate", model, stored)
+    stored = model_of_results(results.out)
+    _, net = PrecisionRuntime(device=place.device, dtype=place.dtype).model_for(model, stored)
     methods = [make_tracker(name, net) for name in words_of(trackers)]
     with results.measuring() as options:
         result = evaluate_objects(videos, methods, **options)

@@ -9,7 +9,7 @@ import typer
 
 from midway_hub._utils import console
 from midway_hub.cli.options import Device, SlideText, size_of, slide_of
-from midway_hub.registry import EMBEDDING_MODEL
+from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.training.commands._common import Json, command
 from midway_hub.training.commands.evaluating.group import app
 from midway_hub.training.commands.evaluating.options import WORLDS_HELP, Data, Place, Results, show, words_of
@@ -59,7 +59,7 @@ def actions(
     ],
     model: Annotated[
         list[str] | None,
-        typer.Option("--model", "-m", help="A checkpoint. Can be repeated.", show_default=EMBEDDING_MODEL),
+        typer.Option("--model", "-m", help="A checkpoint. Can be repeated.", show_default=DEFAULT_CHECKPOINT),
     ] = None,
     baselines: Annotated[
         str,
@@ -81,7 +81,8 @@ def actions(
 
     datasets = [ActionSet.open(folder) for folder in root]
     methods = [
-        ClipMethod.load(name, choose_device(device)) for name in (*(model or [EMBEDDING_MODEL]), *words_of(baselines))
+        ClipMethod.load(name, choose_device(device))
+        for name in (*(model or [DEFAULT_CHECKPOINT]), *words_of(baselines))
     ]
     with console.step_bars() as bars:
         results = [
