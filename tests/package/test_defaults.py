@@ -43,21 +43,26 @@ def inputs(frames, tmp_path, monkeypatch):
 
 
 def label_maps(folder):
-    return [np.asarray(Image.open(file)) for file in sorted(Path(folder).glob("*.png"))]
+    return [np.asarray(Image.open(file)) for file in sorted(Path(folder).rglob("*.png"))]
 
 
 # By command: its further arguments, the values that it wrote given its JSON, the function's result, and its array.
 TASKS = {
     "flow": (
         "-o out",
-        lambda _: [read_flow(file) for file in sorted(Path("out").rglob("*.flo"))],
+        lambda _: [read_flow(file).flow for file in sorted(Path("out").rglob("*.flo"))],
         lambda: mh.flow("clip.mp4"),
         "flow",
     ),
     "segment": ("--labels out", lambda _: label_maps("out"), lambda: mh.segment("clip.mp4"), "labels"),
-    "segment-motion": ("-o out", lambda _: label_maps("out/masks"), lambda: mh.segment_motion("clip.mp4"), "labels"),
+    "segment-motion": (
+        "-o out",
+        lambda _: np.sign(label_maps("out/masks")),
+        lambda: mh.segment_motion("clip.mp4"),
+        "labels",
+    ),
     "propagate": (
-        "--mask mask.png --labels out",
+        "--mask mask.png -o out",
         lambda _: label_maps("out"),
         lambda: mh.propagate("clip.mp4", "mask.png"),
         "labels",
@@ -73,8 +78,8 @@ TASKS = {
         None,
     ),
     "classify": (
-        "--examples actions -o out.npz",
-        lambda _: np.load("out.npz")["probabilities"].ravel(),
+        "--examples actions",
+        lambda printed: list(printed["rows"][0]["probabilities"].values()),
         lambda: mh.classify("clip.mp4", examples="actions"),
         "probabilities",
     ),
