@@ -45,6 +45,7 @@ def open_video(
 
     `"auto"` selects PyAV, which was frame-accurate on every file tested and reports corrupt frames. decord and
     torchcodec conceal corruption, so they are used only on request, and never for files that they are known to misread.
+    HDR video (PQ and HLG) is tone-mapped to SDR. It is always read with PyAV, and so is video in YCgCo.
 
     Args:
         path: The file or folder.
@@ -122,7 +123,7 @@ def _open_indexed(index: VideoIndex, reader: str, num_threads: int) -> FrameRead
     path = index.path
     if index.still and reader in ("auto", PyAVReader.name):
         return ImageFilesReader(index, [path])
-    if reader == "auto":
+    if reader == "auto" or index.needs_colour_conversion:
         return PyAVReader(index, num_threads=num_threads)
     asked = READERS[reader]
     if error := _import_error(asked):

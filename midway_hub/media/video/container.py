@@ -46,11 +46,14 @@ class FilterGraph:
         weakref.finalize(self, _take_apart, self.graph)
 
     @classmethod
-    def chain(cls, frame: VideoFrame, time_base: Fraction, **filters: str) -> FilterGraph:
-        """Put filters one after another, for pictures like `frame` with times in units of `time_base`."""
+    def chain(cls, frame: VideoFrame, time_base: Fraction, *filters: tuple[str, str | dict[str, str]]) -> FilterGraph:
+        """Chain filters, each a name and its options, for frames like `frame` with times in units of `time_base`."""
         made = cls()
         source = made.graph.add_buffer(frame, time_base=time_base)
-        between = [made.graph.add(name, arguments) for name, arguments in filters.items()]
+        between = [
+            made.graph.add(name, options) if isinstance(options, str) else made.graph.add(name, **options)
+            for name, options in filters
+        ]
         made.graph.link_nodes(source, *between, made.graph.add("buffersink")).configure()
         return made
 
@@ -303,6 +306,8 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
             announced=video.frames - sum(row[4] for row in scan.rows) if video.frames else None,
             cut=cut,
             start_time=start_time,
+            transfer=int(video.codec_context.color_trc),
+            colour_matrix=int(scan.first_frame.colorspace),
         )
 
 
@@ -530,7 +535,7 @@ def _display_matrix(frame: VideoFrame, codec: str) -> tuple[int, int, int, int] 
 
 
 def _without_profile(frame: VideoFrame) -> VideoFrame:
-    return FilterGraph.chain(frame, Fraction(1), sidedata="mode=delete:type=ICC_PROFILE")(frame)
+    return FilterGraph.chain(frame, Fraction(1), ("sidedata", "mode=delete:type=ICC_PROFILE"))(frame)
 
 
 def _sign(value: int) -> int:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from midway_hub.media.video.colour import rgb_graph
 from midway_hub.media.video.container import FilterGraph, open_container, unhidden, why
 from midway_hub.media.video.reader import NO_TIME, FrameReader, VideoError, VideoIndex, ticks
 
@@ -169,27 +170,34 @@ class RGBConverter:
 
     def __call__(self, frame: VideoFrame) -> np.ndarray:
         """The picture as displayed: (height, width, 3) uint8 or uint16, or (height, width) uint16 for grey."""
-        picture = self._graph(frame)(frame).to_ndarray()
+        import av
+
+        try:
+            picture = self._graph(frame)(frame).to_ndarray()
+        except av.FFmpegError as error:
+            raise VideoError(
+                f"{self._index.path}: its frames ({frame.format.name}, with colour matrix {frame.colorspace} of ITU-T "
+                f"H.273) cannot be converted to RGB: {why(error)}; re-encode the video with BT.709 colours"
+            ) from error
         a, b, c, d = self._index.matrix
         return picture[::d, ::a] if a else picture.swapaxes(0, 1)[::b, ::c]
 
     def _graph(self, frame: VideoFrame) -> FilterGraph:
-        key = (frame.width, frame.height, frame.format.name)
+        key = (frame.width, frame.height, frame.format.name, frame.colorspace)
         if key not in self._graphs:
             width, height = self._index.width, self._index.height
-            stored = f"{width}:{height}" if self._index.matrix[0] else f"{height}:{width}"
-            if stored != f"{frame.width}:{frame.height}" and not self._has_warned:
+            stored = (width, height) if self._index.matrix[0] else (height, width)
+            if stored != (frame.width, frame.height) and not self._has_warned:
                 self._has_warned = True
                 logging.getLogger("midway_hub").warning(
-                    "%s changes its size from %s to %dx%d. Those frames are resized to the first size, and results are "
-                    "in its pixels. To avoid that, cut the video where its size changes.",
+                    "%s changes its size from %dx%d to %dx%d. Those frames are resized to the first size, and results "
+                    "are in its pixels. To avoid that, cut the video where its size changes.",
                     self._index.path,
-                    stored.replace(":", "x"),
+                    *stored,
                     frame.width,
                     frame.height,
                 )
-            graph = FilterGraph.chain(frame, self._index.time_base, scale=stored, format=self._pixel_format)
-            self._graphs = {key: graph}
+            self._graphs = {key: rgb_graph(frame, self._index.transfer, stored, self._pixel_format)}
         return self._graphs[key]
 
 

@@ -331,6 +331,14 @@ class FrameValueError(VideoError, ValueError):
 NO_TIME = -(1 << 63)  # the time of a packet that has none
 STILL = "still"  # the format of a file that is a single picture
 IMAGES = "images"  # the format of a folder of frames or a TIFF stack
+
+# Colour tags, as numbered in ITU-T H.273
+UNSPECIFIED = 2
+YCGCO = 8  # a matrix
+PQ = 16  # a transfer
+HLG = 18  # a transfer
+HDR_TRANSFERS = (PQ, HLG)
+
 DEEP_IMAGE_MODES = ("I", "F")  # how Pillow's modes of more than 8 bits begin
 
 
@@ -384,6 +392,8 @@ class VideoIndex:
     cut: str | None  # why frames are missing at the end; None for a whole file
     start_time: float = 0.0  # seconds from the start of the file's earliest stream to the first frame
     pixel_aspect: Fraction = Fraction(1)  # width over height of a pixel as displayed
+    transfer: int = UNSPECIFIED  # the transfer characteristics
+    colour_matrix: int = UNSPECIFIED  # the matrix from RGB to the stored channels
 
     def __len__(self) -> int:
         return len(self.pts)
@@ -408,6 +418,11 @@ class VideoIndex:
         from av import VideoFormat
 
         return any(component.bits > 8 for component in VideoFormat(self.pixel_format).components)
+
+    @property
+    def needs_colour_conversion(self) -> bool:
+        """Whether a decoder's usual conversion to RGB gives wrong colours."""
+        return self.transfer in HDR_TRANSFERS or self.colour_matrix == YCGCO
 
     @property
     def duration(self) -> float:

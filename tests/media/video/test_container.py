@@ -29,14 +29,14 @@ def picture():
 
 
 def test_a_chain_applies_its_filters_in_order():
-    filters = FilterGraph.chain(picture(), Fraction(1, 25), scale="16:12", negate="", format="gray")
+    filters = FilterGraph.chain(picture(), Fraction(1, 25), ("scale", "16:12"), ("negate", ""), ("format", "gray"))
     out = filters(picture())
     assert (out.width, out.height, out.format.name) == (16, 12, "gray")
     assert out.to_ndarray() == pytest.approx(205, abs=1)
 
 
 def test_a_dropped_graph_is_freed_at_once(no_collector):
-    filters = FilterGraph.chain(picture(), Fraction(1, 25), scale="16:12")
+    filters = FilterGraph.chain(picture(), Fraction(1, 25), ("scale", "16:12"))
     graph, out = weakref.ref(filters.graph), filters(picture())
     del filters
     assert graph() is None

@@ -1,0 +1,95 @@
+"""FFmpeg filters that convert decoded frames to RGB according to their colour tags, and tone-map HDR to SDR."""
+
+from __future__ import annotations
+
+import functools
+import tempfile
+from fractions import Fraction
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from midway_hub.media.video.container import FilterGraph
+from midway_hub.media.video.reader import HDR_TRANSFERS, PQ, YCGCO
+
+if TYPE_CHECKING:
+    from av.video.frame import VideoFrame
+
+SDR_WHITE = 203.0  # cd/m² of diffuse white in HDR (ITU-R BT.2408)
+SDR_GAMMA = 2.4  # ITU-R BT.1886
+HLG_PEAK = 1000.0  # cd/m² of HLG's reference display
+HLG_GAMMA = 1.2  # the system gamma of that display
+KNEE = 0.6  # share of SDR white above which highlights are compressed
+TABLE_SIZE = 49  # points of the look-up table per channel
+
+BT2020_LUMA = np.array([0.2627, 0.6780, 0.0593])
+BT2020_TO_BT709 = np.array([[1.6605, -0.5876, -0.0728], [-0.1246, 1.1329, -0.0083], [-0.0182, -0.1006, 1.1187]])
+
+# Matrices that the filter `scale` refuses, by their numbers in ITU-T H.273, and the nearest that it takes
+_SUBSTITUTES = {3: "unknown", 10: "bt2020nc"}
+_FROM_YCGCO = "iall=bt709:ispace=ycgco:all=bt709"
+
+
+def rgb_graph(frame: VideoFrame, transfer: int, size: tuple[int, int], pixel_format: str) -> FilterGraph:
+    """Build the filters that convert frames like this one to SDR.
+
+    Args:
+        frame: A decoded frame.
+        transfer: The stream's transfer characteristics, as numbered in ITU-T H.273.
+        size: Width and height of the output.
+        pixel_format: FFmpeg's name of the output's format, such as "rgb24".
+
+    Raises:
+        av.FFmpegError: FFmpeg cannot convert the frame.
+    """
+    # `scale` only applies the matrix, but refuses the primaries and transfers that it does not know
+    matrix = _SUBSTITUTES.get(frame.colorspace, "auto")
+    filters: list[tuple[str, str | dict[str, str]]] = [
+        ("setparams", f"color_primaries=unknown:color_trc=unknown:colorspace={matrix}")
+    ]
+    if frame.colorspace == YCGCO:
+        filters.append(("colorspace", _FROM_YCGCO))
+    filters.append(("scale", f"{size[0]}:{size[1]}"))
+    if transfer not in HDR_TRANSFERS:
+        return FilterGraph.chain(frame, Fraction(1), *filters, ("format", pixel_format))
+
+    with tempfile.TemporaryDirectory(prefix="midway-hub-") as folder:  # the filter reads its table as it is built
+        table = Path(folder, "sdr.cube")
+        table.write_text(_cube_file(transfer), encoding="ascii")
+        filters += [("format", "gbrp12le"), ("lut3d", {"file": str(table)})]
+        return FilterGraph.chain(frame, Fraction(1), *filters, ("format", pixel_format))
+
+
+def tone_map(signal: np.ndarray, transfer: int) -> np.ndarray:
+    """Convert BT.2020 colours (..., 3) in PQ or HLG to BT.709 colours in SDR, both in [0, 1].
+
+    Light below `KNEE` keeps its value. Brighter colours approach white along Reinhard's curve, and keep their hue.
+    """
+    light = _pq_light(signal) if transfer == PQ else _hlg_light(signal)
+    light = (light @ BT2020_TO_BT709.T).clip(min=0) / SDR_WHITE
+
+    brightest = light.max(axis=-1, keepdims=True).clip(min=KNEE)
+    excess = (brightest - KNEE) / (1 - KNEE)
+    compressed = KNEE + (1 - KNEE) * excess / (1 + excess)
+    return (light * compressed / brightest) ** (1 / SDR_GAMMA)
+
+
+def _pq_light(signal: np.ndarray) -> np.ndarray:
+    """Return cd/m² by the EOTF of ITU-R BT.2100, table 4."""
+    power = signal ** (1 / 78.84375)
+    return 10_000 * ((power - 0.8359375).clip(min=0) / (18.8515625 - 18.6875 * power)) ** (1 / 0.1593017578125)
+
+
+def _hlg_light(signal: np.ndarray) -> np.ndarray:
+    """Return cd/m² by the EOTF of ITU-R BT.2100, table 5."""
+    scene = np.where(signal <= 0.5, signal**2 / 3, (np.exp((signal - 0.55991073) / 0.17883277) + 0.28466892) / 12)
+    return HLG_PEAK * (scene @ BT2020_LUMA)[..., None] ** (HLG_GAMMA - 1) * scene
+
+
+@functools.cache
+def _cube_file(transfer: int) -> str:
+    """Return `tone_map` as a 3D look-up table in the Cube format, in which red varies fastest."""
+    blue, green, red = np.indices((TABLE_SIZE,) * 3).reshape(3, -1) / (TABLE_SIZE - 1)
+    colours = tone_map(np.stack([red, green, blue], axis=-1), transfer)
+    return f"LUT_3D_SIZE {TABLE_SIZE}\n" + "".join(f"{r:.4f} {g:.4f} {b:.4f}\n" for r, g, b in colours.tolist())
