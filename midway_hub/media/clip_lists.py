@@ -1,10 +1,8 @@
 """Lists of clips, with or without labels: text files, CSV tables, and the annotations of UCF101 and Kinetics."""
 
-import csv
 import logging
 import os
 import re
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,9 +10,10 @@ from pathlib import Path
 
 from midway_hub.media import finding
 from midway_hub.media.clip_roots import locate_paths, locate_youtube_clips
-from midway_hub.media.csv_numbers import DELIMITERS, HEADER_LINES, Row, Table, column_name
-from midway_hub.media.files import refuse_irregular, shown
-from midway_hub.media.path_lists import COMMENT, existing_path, listed_path, read_lines
+from midway_hub.media.csv_numbers import DELIMITERS, HEADER_LINES, Table, column_name, split_rows
+from midway_hub.media.files import shown
+from midway_hub.media.path_lists import COMMENT, existing_path, listed_path
+from midway_hub.media.text import read_lines
 
 TABLE_SUFFIXES = (".csv", ".tsv")
 LIST_SUFFIXES = (finding.LIST_SUFFIX, *TABLE_SUFFIXES)
@@ -82,7 +81,7 @@ def read_clip_list(listing: Path, *, give_up: bool = False) -> tuple[list[Listed
         clips = [ListedClip(line, name, name) for line, name in enumerate(_class_names(listing).values(), start=1)]
         return _located(clips, listing, is_published=True), 0
 
-    lines = _text_lines(listing)
+    lines = read_lines(listing)
     if give_up and len(lines) > 20 * PROBED_LINES:
         with suppress(ValueError):  # the whole list may settle what its beginning leaves open
             clips, comments = _read_clips(lines[:PROBED_LINES], listing)
@@ -126,11 +125,11 @@ def clips_of_table(table: Table, listing: Path) -> list[ListedClip]:
         raise ValueError(f"{table.path} has the columns {table.header}; name that of the clips 'path'")
     label_column = _column(table.header, LABEL_COLUMNS)
     no_label = None if len(table.header) == 1 else ""
-    if unused := [name for name in table.header if name in UNITLESS_COLUMNS]:
-        logger.warning(
-            "%s: ignored the columns %s; for a part of a video, give time_start and time_end in seconds",
-            table.path,
-            ", ".join(unused),
+    has_times = any(set(pair) <= set(table.header) for pair in TIME_COLUMNS)
+    if not has_times and (unitless := [name for name in table.header if name in UNITLESS_COLUMNS]):
+        raise ValueError(
+            f"{table.path} has the columns {', '.join(unitless)}, which may select parts of its videos; give "
+            "time_start and time_end in seconds, or delete these columns to read whole videos"
         )
     if "split" in table.header:
         splits = sorted({cells[table.header.index("split")] for _, cells in table.rows} - {""})
@@ -160,22 +159,6 @@ def clips_of_table(table: Table, listing: Path) -> list[ListedClip]:
     ]
 
 
-def _text_lines(listing: Path) -> list[str]:
-    refuse_irregular(listing)
-    data = listing.read_bytes()
-    is_utf16 = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) or data[1:2] == b"\0" or b"\n\0" in data
-    if b"\0" in data and not is_utf16:
-        line = data.count(b"\n", 0, data.index(b"\0")) + 1
-        raise ValueError(f"{listing}, line {line}: there is a NUL character; save the list as UTF-8 text")
-    try:
-        return read_lines(listing)
-    except ValueError:
-        if listing.suffix.lower() not in TABLE_SUFFIXES or is_utf16:
-            raise
-    logger.warning("%s is read as Windows-1252; if names look wrong, save it as CSV (UTF-8)", listing)
-    return listing.read_text(encoding="cp1252", errors="replace").split("\n")
-
-
 # -- tables ------------------------------------------------------------------------------------------------------------
 def _find_table(lines: Sequence[str], listing: Path) -> Table | None:
     """Return the rows below the first line that names a column of paths, and preferably one of labels."""
@@ -184,7 +167,7 @@ def _find_table(lines: Sequence[str], listing: Path) -> Table | None:
         if existing_path(listing.parent, text) or _FILE_AND_REST.fullmatch(text.strip()):
             break  # the clips have begun
         for delimiter in DELIMITERS:
-            header = [column_name(cell) for _, cells in _rows([text], delimiter, listing) for cell in cells]
+            header = [column_name(cell) for _, cells in split_rows([text], delimiter, listing) for cell in cells]
             while header and not header[-1]:
                 header.pop()
             has_labels = _column(header, LABEL_COLUMNS) is not None
@@ -196,7 +179,7 @@ def _find_table(lines: Sequence[str], listing: Path) -> Table | None:
 
     _, index, delimiter, header = min(headers, key=lambda each: each[:2])
     rows = []
-    for line, cells in _rows(lines, delimiter, listing):
+    for line, cells in split_rows(lines, delimiter, listing):
         is_comment = cells[0].startswith(COMMENT) and not finding.kind_of(cells[0]) and not any(cells[1:])
         if line <= index + 1 or is_comment or cells[0].startswith(f"{COMMENT} "):
             continue
@@ -208,15 +191,6 @@ def _find_table(lines: Sequence[str], listing: Path) -> Table | None:
         if [*map(column_name, cells[: len(header)])] != header:  # which joined files repeat
             rows.append((line, cells + [""] * (len(header) - len(cells))))
     return Table(listing, header, rows, delimiter)
-
-
-def _rows(lines: Sequence[str], delimiter: str, listing: Path) -> list[Row]:
-    reader = csv.reader((f"{text}\n" for text in lines), delimiter=delimiter, skipinitialspace=True)
-    try:
-        rows = [(reader.line_num, [cell.strip().strip("\x1a") for cell in row]) for row in reader]
-    except csv.Error as error:
-        raise ValueError(f"{listing}, line {reader.line_num}: {error}") from error
-    return [(line, cells) for line, cells in rows if any(cells)]
 
 
 def _column(header: Sequence[str], names: Sequence[str]) -> int | None:

@@ -1,8 +1,6 @@
 """Numeric columns of CSV files, as programs write them and as spreadsheets of any locale save them."""
 
-import codecs
 import csv
-import io
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
@@ -11,7 +9,8 @@ from pathlib import Path
 
 import numpy as np
 
-from midway_hub.media.files import refuse_irregular, shown
+from midway_hub.media.files import shown
+from midway_hub.media.text import read_lines
 
 DELIMITERS = (",", ";", "\t", "|", " ")
 HEADER_LINES = 50  # lines that are searched for the header; titles and comments may precede it
@@ -74,14 +73,12 @@ def read_table(path: str | Path, required: Sequence[str]) -> Table:
         OSError: The file cannot be read.
     """
     path = Path(path)
-    refuse_irregular(path)
-    text = _decoded(path.read_bytes(), path)
-    start = "".join(io.StringIO(text, newline=None).readlines()[:HEADER_LINES])
-    candidates = {delimiter: _rows(start, delimiter, path) for delimiter in DELIMITERS}
+    lines = [unicodedata.normalize("NFKC", line) for line in read_lines(path)]
+    candidates = {delimiter: split_rows(lines[:HEADER_LINES], delimiter, path) for delimiter in DELIMITERS}
     delimiter, header_line, header = _find_header(candidates, required, path)
 
     rows = []
-    for line, cells in _rows(text, delimiter, path):
+    for line, cells in split_rows(lines, delimiter, path):
         if line <= header_line or cells[0].startswith("#"):
             continue
         if any(cells[len(header) :]):
@@ -126,23 +123,11 @@ def _find_header(
     )
 
 
-def _decoded(raw: bytes, path: Path) -> str:
-    if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return raw.decode("utf-16", errors="replace")
-    if b"\0" in raw:
-        raise ValueError(f"{path} is not a text file; save it as CSV (UTF-8)")
+def split_rows(lines: Sequence[str], delimiter: str, path: Path) -> list[Row]:
+    """Split the lines of a file into its rows that are not empty; a ValueError names a malformed one."""
+    reader = csv.reader((f"{line}\n" for line in lines), delimiter=delimiter, skipinitialspace=True)
     try:
-        text = raw.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        text = raw.decode("cp1252", errors="replace")
-    return text.rstrip("\x1a")  # the end-of-file mark of DOS
-
-
-def _rows(text: str, delimiter: str, path: Path) -> list[Row]:
-    """Split text into the rows that are not empty."""
-    reader = csv.reader(io.StringIO(text, newline=None), delimiter=delimiter, skipinitialspace=True)
-    try:
-        rows = [(reader.line_num, [unicodedata.normalize("NFKC", cell).strip() for cell in row]) for row in reader]
+        rows = [(reader.line_num, [cell.strip() for cell in row]) for row in reader]
     except csv.Error as error:
         raise ValueError(f"{path}, line {reader.line_num}: {error}") from error
     return [(line, cells) for line, cells in rows if any(cells)]

@@ -3,15 +3,13 @@
 import os
 import re
 import unicodedata
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from midway_hub.media.files import refuse_irregular
+from midway_hub.media.text import read_lines
 
 COMMENT = "#"
-_LINE_ENDS = re.compile(r"\r\n|\n|\r")
 _QUOTES = ('""', "''", "“”", "‘’")
 _WORD = re.compile(r"""(?:"[^"]+"|'[^']+'|“[^”]+”|‘[^’]+’)(?!\S)|["'“‘].+|\S+""")
 _REMARK = re.compile(r"\s+#")
@@ -49,21 +47,6 @@ def read_list(
         if until_missing and not all(os.access(folder / path, os.F_OK) for path in paths):
             break
     return lines, comments
-
-
-def read_lines(file: Path) -> list[str]:
-    """Return the lines of a text in UTF-8 or UTF-16, with or without a byte order mark, and any line endings.
-
-    Raises:
-        ValueError: The text has another encoding.
-    """
-    refuse_irregular(file)
-    data = file.read_bytes()
-    has_bom = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
-    try:
-        return _LINE_ENDS.split(data.decode("utf-16" if has_bom else "utf-16-le" if b"\0" in data else "utf-8-sig"))
-    except UnicodeDecodeError as error:
-        raise ValueError(f"the list {file} is neither UTF-8 nor UTF-16 text ({error}); save it as UTF-8") from None
 
 
 def _paths_of(folder: Path, text: str, columns: int) -> Iterator[str]:

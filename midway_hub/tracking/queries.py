@@ -11,6 +11,7 @@ import numpy as np
 from midway_hub.media.csv_numbers import Table, read_table
 from midway_hub.tracking.points import grid_points
 
+SUMMARY_LABEL = re.compile(r"((grand|sub)[ -]?)?(totals?|sum|mean|average|median)\W*", re.IGNORECASE)
 FRAME_COLUMNS = ("frame", "frames", "t", "frame_index", "frame_idx", "frame_number", "frame_id", "query_frame")
 TIME_COLUMNS = ("time", "seconds", "timestamp", "time_(s)", "time_s")
 FRAME_IN_NAME = re.compile(r"(\d+)(?:\.[a-z]+)?$", re.IGNORECASE)  # as in DeepLabCut's `img004.png`
@@ -73,6 +74,10 @@ def read_queries(path: str | Path, *, default_frame: int = 0) -> tuple[np.ndarra
 def queries_from_table(table: Table, *, default_frame: int = 0) -> tuple[np.ndarray, np.ndarray]:
     """Do as `read_queries` for a table with the columns `x` and `y`."""
     path = table.path
+    for line, cells in table.rows:
+        if summary := next(filter(SUMMARY_LABEL.fullmatch, cells), None):
+            raise ValueError(f"{path}, line {line}: {summary!r} sums up other rows, and is not a point; delete the row")
+
     points = table.numbers(("x", "y"))
     column = table.find(FRAME_COLUMNS)
     if column is None:

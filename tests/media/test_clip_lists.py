@@ -98,3 +98,8 @@ def test_clips_in_a_subfolder():
     assert read(write("train.csv", "video_id,tag\n1,wave\n")) == [("train/1.mp4", "wave")]
     with pytest.raises(ValueError, match=r"test, .*train"):
         read_clip_list(write("labels.csv", "1.mp4,wave\n"))
+
+
+def test_times_without_a_unit_are_refused():
+    with pytest.raises(ValueError, match="start_frame"):
+        read_clip_list(write("list.csv", "path,label,start_frame,end_frame\na.mp4,wave,0,30\na.mp4,jump,30,60\n"))

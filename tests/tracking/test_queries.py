@@ -123,6 +123,7 @@ def test_two_columns_need_no_header_and_get_the_default_frame(tmp_path, text):
         ("frame,x,y\n1.5,2,3\n", "1.5"),
         ("frame,t,x,y\n1,1,2,3\n", "frame and t"),
         ("time,x,y\n0.5,2,3\n", "time"),
+        ("name,x,y\na,1,2\nb,3,4\nTotal,4,6\n", "line 4: 'Total'"),
         ("PK\0\0", "not a text file"),
     ],
 )

@@ -9,8 +9,8 @@ import numpy as np
 
 from midway_hub.media.files import refuse_irregular
 from midway_hub.media.finding import files_in, folders
-from midway_hub.media.path_lists import read_lines
 from midway_hub.media.picture_files import opened_picture
+from midway_hub.media.text import read_lines
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.datasets import read_image, read_label_map, read_mask
 from midway_hub.training.data.sources.videos import hash_files

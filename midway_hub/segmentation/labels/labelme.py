@@ -47,7 +47,7 @@ def is_labelme_export(path: Path) -> bool:
 
 def read_labelme_export(path: Path) -> Drawing:
     """Return an exported label map as one shape per class, since every export numbers its classes anew."""
-    classes = read_class_file(path.with_name(EXPORTED_NAMES))
+    classes = read_class_file(path.with_name(EXPORTED_NAMES)).classes
     shapes = [Bitmap(each.name, partial(_exported_mask, path, each.value)) for each in classes]
     with opened_picture(path, "label map") as (image, _):
         return Drawing(annotation=path, reference=EXPORTED_IMAGE, shapes=shapes, size=image.size)

@@ -15,6 +15,7 @@ from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels.class_files import (
     BACKGROUND,
     CLASS_FILE,
+    IGNORED,
     UNLABELLED,
     ClassFile,
     LabelClass,
@@ -30,7 +31,6 @@ from midway_hub.segmentation.labels.mask_files import (
     WHITE,
     Histogram,
     MaskSummary,
-    has_adjacent_bands,
     merge_histograms,
     pack,
     read_mask,
@@ -81,10 +81,12 @@ def open_masks(pairs: Sequence[tuple[Path, Path]], listed: ClassFile) -> LabelFo
     elif coloured:
         reading = _read_colours(histogram, painted, listed, place)
     elif levels := _grey_levels(histogram, painted, listed):
+        listed.check_values(set(levels))
         reading = _read_greys(histogram, levels, listed, place)
     else:
+        listed.check_values(set(histogram.pixels) - {IGNORE, TRANSPARENT})
         reading = _read_numbers(histogram, listed, place)
-        _warn_of_ambiguous_numbers(masks, histogram, listed)
+        _check_numbers(masks, histogram, listed)
 
     # Leave out what is marked as unlabelled, and number the rest
     classes = [each for each in reading.classes if is_class(each.name) and not (listed.sparse and each.value == 0)]
@@ -141,25 +143,13 @@ def _is_coloured(masks: list[MaskSummary], listed: ClassFile) -> bool:
 
     indexed = [mask for mask in masks if mask.palette is not None]
     if _is_quantised(indexed, listed):
-        logger.warning(
-            "%s seems to have soft edges, so the masks are read by colour and not by index. If every index is a class, "
-            "list them all in %s.",
-            indexed[0].path,
-            CLASS_FILE,
-        )
         return True
 
     colours = {pack(each.colour) for each in listed.classes if each.colour is not None}
     if colours:
         if _matches_colours(masks, listed, colours):
             return True
-        if indexed:
-            logger.warning(
-                "The palette of %s has colours that are not in %s, so index i is read as the class of line i. If the "
-                "colours are what counts, list those of the masks.",
-                indexed[0].path,
-                listed.source,
-            )
+        _check_palettes(indexed, listed)
         return False
 
     if conflict := _palette_conflict(indexed):
@@ -168,7 +158,6 @@ def _is_coloured(masks: list[MaskSummary], listed: ClassFile) -> bool:
                 f"{conflict}, so it is unclear which class is which. Give each class in {listed.source} its colour, "
                 "such as 'road #804080'."
             )
-        logger.warning("%s, so the masks are read by colour and not by index.", conflict)
         return True
     return not listed.classes and any(mask.histogram.is_soft() for mask in indexed)
 
@@ -178,14 +167,7 @@ def _is_quantised(indexed: list[MaskSummary], listed: ClassFile) -> bool:
     indices = {index for mask in indexed for index in mask.histogram.pixels}
     if indices <= {IGNORE, *(each.value for each in listed.classes)}:
         return False
-    if not merge_histograms(indexed, MaskSummary.colour).has_blends():
-        return False
-
-    # Thin classes may have such colours too, but they lie on regions and not on each other
-    summary = max(indexed, key=lambda mask: len(mask.histogram.pixels))
-    is_thin = np.array([summary.histogram.is_narrow(index) for index in range(WHITE + 1)])
-    values = read_mask(summary.path).values
-    return has_adjacent_bands(np.where(is_thin[values], values.astype(np.int32) + 1, 0))
+    return merge_histograms(indexed, MaskSummary.colour).has_blends()
 
 
 def _matches_colours(masks: list[MaskSummary], listed: ClassFile, colours: set[int]) -> bool:
@@ -198,6 +180,19 @@ def _matches_colours(masks: list[MaskSummary], listed: ClassFile, colours: set[i
     values = {each.value for each in listed.classes}
     numbers_fit = all(value in values or value == IGNORE for _, value in regions)
     return len(shown & (colours | {TRANSPARENT})) >= 2 and not (numbers_fit and set(unlisted) - {IGNORE})
+
+
+def _check_palettes(indexed: Sequence[MaskSummary], listed: ClassFile) -> None:
+    """Refuse to read masks by index if the class file gives the colour of an index to another class."""
+    by_colour = {pack(each.colour): each for each in listed.classes if each.colour is not None}
+    by_value = {each.value: each for each in listed.classes}
+    for mask in indexed:
+        for index, colour in (mask.palette or {}).items():
+            if colour and colour in by_colour and index in by_value and by_value[index].colour != unpack(colour):
+                raise ValueError(
+                    f"In {listed.source}, index {index} of {mask.path} is {by_value[index].name!r}, but its colour "
+                    f"{_show(colour)} is {by_colour[colour].name!r}. List all colours of the masks, or none."
+                )
 
 
 def _palette_conflict(indexed: Sequence[MaskSummary]) -> str | None:
@@ -313,15 +308,6 @@ def _read_greys(histogram: Histogram, levels: Sequence[int], listed: ClassFile, 
             aliases[value] = nearest
 
     shown = some_of([*map(str, levels)], 8)
-    if len(levels) > 2 and WHITE in levels and not listed.classes:
-        logger.warning(
-            "The masks in %s contain %s, which are read as greys, so white is a class. If 255 means unlabelled, list "
-            "the other values in %s, such as '%d, road'.",
-            place,
-            shown,
-            CLASS_FILE,
-            levels[1],
-        )
     return _Reading(f"grey masks with one class per level ({shown})", classes, aliases)
 
 
@@ -343,16 +329,17 @@ def _read_numbers(histogram: Histogram, listed: ClassFile, place: Path) -> _Read
 # -- messages ----------------------------------------------------------------------------------------------------------
 
 
-def _warn_of_ambiguous_numbers(masks: Sequence[MaskSummary], histogram: Histogram, listed: ClassFile) -> None:
-    """Warn of label maps that may be black-and-white masks, or scribbles on 0."""
+def _check_numbers(masks: Sequence[MaskSummary], histogram: Histogram, listed: ClassFile) -> None:
+    """Refuse label maps that may be black-and-white masks, and warn of those that may be scribbles on 0."""
     pixels = histogram.pixels
     if WHITE not in {each.value for each in listed.classes} and set(pixels) == {0, 1, WHITE}:
         mixed = not any({1, WHITE} <= mask.histogram.pixels.keys() for mask in masks)
         if mixed or pixels[1] < MIN_PIXELS:
-            logger.warning(
-                "The masks contain 0, 1 and 255, and 255 is read as unlabelled, as in %s. If it is the object, save "
-                "all masks with only 0 and 255.",
-                next(mask.path for mask in masks if WHITE in mask.histogram.pixels),
+            raise ValueError(
+                f"The masks contain 0, 1 and 255, and the 255 in "
+                f"{next(mask.path for mask in masks if WHITE in mask.histogram.pixels)} may be the object or "
+                f"unlabelled. Save all masks with only 0 and 255, or list the values in {CLASS_FILE}, with the line "
+                f"'255, {IGNORED}'."
             )
 
     share = pixels[0] / pixels.total()

@@ -26,7 +26,8 @@ WHITE_16_BIT = 65535
 MIN_PIXELS = 16  # rarer values are stray pixels
 MIN_INTERIOR = 0.3  # share of a value's pixels that begin a uniform 2x2 block, if it fills regions
 TOLERANCE = 16  # levels of 255 within which two colours look the same
-MIN_BLEND_SHARE = 0.25  # of the colours of a quantised soft mask, which lie between those of its regions
+MIN_TRANSITIONS = 2  # colours between regions that show soft edges; a single one may be a class of outlines
+EDGE_WIDTHS = (1, 2, 4, 7)  # pixels from a soft edge at which the regions beside it are looked for
 MAX_BAND_INTERIOR = 0.85  # as `MIN_INTERIOR`, in a band that is up to 6 pixels wide
 MIN_INNER_STEPS = 0.3  # share of a soft mask's changes of value that do not touch the background
 MAX_CANDIDATES = 1024  # most frequent values that are examined
@@ -49,10 +50,21 @@ class Mask:
 
 @dataclass(frozen=True)
 class Histogram:
-    """How many pixels have each value, and how many of them begin a uniform 2x2 block."""
+    """Counts by value.
+
+    Attributes:
+        pixels: All pixels.
+        interior: Those that begin a uniform 2x2 block.
+        transitions: Those whose colour is a blend of two others on opposite sides of them.
+    """
 
     pixels: Counter[int]
     interior: Counter[int]
+    transitions: Counter[int]
+
+    def is_transition(self, value: int) -> bool:
+        """Return whether a value mostly lies between two others, both in the image and in colour."""
+        return self.pixels[value] >= MIN_PIXELS and 2 * self.transitions[value] > self.pixels[value]
 
     def is_solid(self, value: int) -> bool:
         """Return whether a value fills regions, unlike the values of soft edges."""
@@ -67,13 +79,8 @@ class Histogram:
         return len(self.pixels) > TOLERANCE and 2 * sum(map(self.is_solid, self.pixels)) < len(self.pixels)
 
     def has_blends(self) -> bool:
-        """Return whether many colours are thin and lie between those of regions, as after quantising soft edges."""
-        points = {value: np.array(unpack(value), dtype=float) for value in self.pixels if value != TRANSPARENT}
-        regions = [point for value, point in points.items() if self.is_solid(value)]
-        if not 2 <= len(regions) <= TOLERANCE or len(points) > MAX_CANDIDATES:  # many regions have any colour between
-            return False
-        distinct = [point for point in points.values() if np.abs(point - regions).max(1).min() >= TOLERANCE]
-        return sum(_is_blend(point, regions) for point in distinct) >= max(2, MIN_BLEND_SHARE * len(points))
+        """Return whether several colours are those of soft edges, however few quantising has left."""
+        return sum(map(self.is_transition, self.pixels)) >= MIN_TRANSITIONS
 
     def painted(self, *, coloured: bool) -> list[int]:
         """Return the values that were painted on purpose, in order: not stray pixels, nor blends of two others."""
@@ -87,7 +94,9 @@ class Histogram:
             if value == TRANSPARENT or len(painted) > WHITE:
                 continue
             point = np.array(unpack(value) if coloured else [value], dtype=float)
-            if not self.is_solid(value) or (quantised and self.is_narrow(value)):
+            if quantised and self.is_transition(value):
+                is_edge = True
+            elif not self.is_solid(value) or (quantised and self.is_narrow(value)):
                 is_edge = _is_blend(point, list(painted.values()))
             else:  # a wide blur ends in flat bands of almost the region's colour
                 is_near = any(np.abs(point - other).max() < TOLERANCE for other in painted.values())
@@ -146,7 +155,7 @@ def summarise_mask(path: Path) -> MaskSummary:
     """Read a mask as `read_mask` does, and count its values."""
     mask = read_mask(path)
     values = mask.values
-    histogram = histogram_of(values)
+    histogram = histogram_of(mask)
     return MaskSummary(
         path=path,
         size=(values.shape[1], values.shape[0]),
@@ -156,11 +165,38 @@ def summarise_mask(path: Path) -> MaskSummary:
     )
 
 
-def histogram_of(values: np.ndarray) -> Histogram:
-    """Count the values (H, W) of a mask."""
+def histogram_of(mask: Mask) -> Histogram:
+    """Count the values of a mask."""
+    values = mask.values
     corner = values[:-1, :-1]
     uniform = (corner == values[1:, :-1]) & (corner == values[:-1, 1:]) & (corner == values[1:, 1:])
-    return Histogram(pixels=_count(values), interior=_count(corner[uniform]))
+    histogram = Histogram(pixels=_count(values), interior=_count(corner[uniform]), transitions=Counter())
+
+    if (mask.coloured or mask.palette is not None) and len(histogram.pixels) <= MAX_CANDIDATES:
+        narrow = np.isin(values, [*filter(histogram.is_narrow, histogram.pixels)])
+        colours = values if mask.palette is None else np.array(mask.palette, np.int32)[values]
+        histogram.transitions.update(_count(values[narrow][_are_transitions(colours, *np.nonzero(narrow))]))
+    return histogram
+
+
+def _are_transitions(colours: np.ndarray, rows: np.ndarray, columns: np.ndarray) -> np.ndarray:
+    """Return for some pixels of colours (H, W) whether they blend two other colours on opposite sides of them."""
+    margin = max(EDGE_WIDTHS)
+    padded = np.pad(colours.clip(min=0), margin, mode="edge")
+
+    def points(down: int, right: int) -> np.ndarray:
+        packed = padded[rows + margin + down, columns + margin + right]
+        return np.stack([packed >> 16, packed >> 8 & 255, packed & 255], axis=1).astype(np.float32)
+
+    own = points(0, 0)
+    is_transition = np.zeros(len(rows), bool)
+    for width in EDGE_WIDTHS:
+        for down, right in ((width, 0), (0, width)):
+            start = points(-down, -right)
+            end = points(down, right)
+            is_distinct = (own != start).any(1) & (own != end).any(1) & (np.abs(end - start).max(1) >= TOLERANCE)
+            is_transition |= is_distinct & _lies_between(own, start, end)
+    return is_transition
 
 
 def has_adjacent_bands(values: np.ndarray) -> bool:
@@ -172,11 +208,12 @@ def has_adjacent_bands(values: np.ndarray) -> bool:
 
 def merge_histograms(masks: list[MaskSummary], key: Callable[[MaskSummary, int], int]) -> Histogram:
     """Add up the histograms of some masks, after passing each mask's values through `key`."""
-    total = Histogram(pixels=Counter(), interior=Counter())
+    total = Histogram(pixels=Counter(), interior=Counter(), transitions=Counter())
     for mask in masks:
         for value, count in mask.histogram.pixels.items():
             total.pixels[key(mask, value)] += count
             total.interior[key(mask, value)] += mask.histogram.interior[value]
+            total.transitions[key(mask, value)] += mask.histogram.transitions[value]
     return total
 
 
@@ -282,7 +319,12 @@ def _is_blend(point: np.ndarray, colours: list[np.ndarray]) -> bool:
     if not colours:
         return False
     start, end = np.array(list(combinations_with_replacement(colours, 2))).transpose(1, 0, 2)
+    return bool(_lies_between(point, start, end).any())
+
+
+def _lies_between(point: np.ndarray, start: np.ndarray, end: np.ndarray) -> np.ndarray:
+    """Return (N,) whether colours (N, C) or one colour (C,) are close to the lines from `start` to `end` (N, C)."""
     direction = end - start
     position = ((point - start) * direction).sum(1) / (direction**2).sum(1).clip(min=1)
     nearest = start + position.clip(0, 1)[:, None] * direction
-    return bool(np.abs(point - nearest).max(1).min() < TOLERANCE)
+    return np.abs(point - nearest).max(1) < TOLERANCE

@@ -336,7 +336,7 @@ def _interpret_colours(mask: Mask, name: str) -> ObjectMask:
         return _threshold(_brightness(mask), "an image without uniform regions")
     values = mask.values.clip(min=0)
     distinct, positions = np.unique(values, return_inverse=True)
-    colours = histogram_of(values).painted(coloured=True) if _is_soft(mask) else distinct.tolist()
+    colours = histogram_of(Mask(values, coloured=True)).painted(coloured=True) if _is_soft(mask) else distinct.tolist()
     _check_count(len(colours) - 1, name)
 
     # Without black, the background is the most frequent colour of the border
@@ -355,7 +355,7 @@ def _interpret_colours(mask: Mask, name: str) -> ObjectMask:
 
 
 def _interpret_numbers(values: np.ndarray, name: str, *, binary: bool) -> ObjectMask:
-    histogram = histogram_of(values)
+    histogram = histogram_of(Mask(values))
     levels = sorted(set(histogram.pixels) - {0})
     if levels == [WHITE]:
         return _one_object(values > 0, "one object, white on black")
@@ -392,7 +392,9 @@ def _interpret_numbers(values: np.ndarray, name: str, *, binary: bool) -> Object
 def _is_soft(mask: Mask) -> bool:
     """Return whether most values form thin bands that touch each other. Many tiny objects touch only the background."""
     values = mask.values.clip(min=0)
-    histogram = histogram_of(values)
+    histogram = histogram_of(replace(mask, values=values))
+    if histogram.has_blends():
+        return True
     num_thin = sum(not histogram.is_solid(value) for value in histogram.pixels)
     if num_thin < max(MIN_EDGE_VALUES, len(histogram.pixels) / 2) or values.max() < MIN_VISIBLE_GREY:
         return False
@@ -401,7 +403,7 @@ def _is_soft(mask: Mask) -> bool:
 
 def _is_photograph(mask: Mask) -> bool:
     """Return whether most opaque pixels are outside uniform regions."""
-    histogram = histogram_of(mask.values)
+    histogram = histogram_of(Mask(mask.values))
     opaque = {value: count for value, count in histogram.pixels.items() if value != TRANSPARENT}
     uniform = sum(count for value, count in opaque.items() if histogram.is_solid(value))
     return len(opaque) > MAX_GREY_LEVELS and uniform < MIN_PAINTED_SHARE * sum(opaque.values())

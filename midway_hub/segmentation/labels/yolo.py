@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 
 from midway_hub.media.files import shown
-from midway_hub.media.path_lists import read_lines
+from midway_hub.media.text import read_lines
 from midway_hub.segmentation.labels.class_files import IGNORED, UNLABELLED, ClassFile
 from midway_hub.segmentation.labels.shapes import Drawing, Polygon, as_points, parsing, rectangle, warn_of_boxes
 
@@ -30,12 +30,15 @@ def read_yolo(paths: Sequence[Path], listed: ClassFile) -> tuple[list[Drawing], 
     offset = int(bool(listed.classes) and listed.classes[0].name == UNLABELLED)
     names = {each.value - offset: each.name for each in listed.classes[offset:]}
 
+    rows = {path: _read_rows(path) for path in paths}
+    listed.check_values({class_id + offset for each in rows.values() for class_id, _ in each})
+
     drawings = []
     box_count = 0
     for path in paths:
         boxes = []
         polygons = []
-        for class_id, points in _read_rows(path):
+        for class_id, points in rows[path]:
             if listed.classes and class_id not in names:
                 raise ValueError(f"{path} contains the class {class_id}, which is not in {listed.source}. Add it.")
             if len(points) == 2:

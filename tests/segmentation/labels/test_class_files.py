@@ -25,7 +25,7 @@ FILES = {
 @pytest.mark.parametrize(("name", "text"), FILES.values(), ids=FILES)
 def test_formats(tmp_path, name, text, encoding):
     (tmp_path / name).write_text(text, encoding=encoding, newline="\n" if encoding == "utf-8" else "\r\n")
-    classes = read_class_file(tmp_path / name)
+    classes = read_class_file(tmp_path / name).classes
     assert [(each.value, each.name.strip("_")) for each in classes] == [(0, "background"), (1, "sky"), (2, "road")]
 
 
@@ -40,7 +40,7 @@ def test_formats(tmp_path, name, text, encoding):
 )
 def test_names_stay_text(tmp_path, name, text, names):
     (tmp_path / name).write_text(text)
-    assert [each.name for each in read_class_file(tmp_path / name)] == names
+    assert [each.name for each in read_class_file(tmp_path / name).classes] == names
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_splits_must_agree(tmp_path):
 )
 def test_columns_are_found_by_their_headers(tmp_path, text):
     (tmp_path / "class_dict.csv").write_text(text)
-    classes = [(each.value, each.name, each.colour) for each in read_class_file(tmp_path / "class_dict.csv")]
+    classes = [(each.value, each.name, each.colour) for each in read_class_file(tmp_path / "class_dict.csv").classes]
     assert classes == [(0, "road", (128, 64, 128)), (1, "car", (0, 0, 142))]
 
 
@@ -91,42 +91,43 @@ def test_a_malformed_row_below_headers_is_named(tmp_path, row):
 
 
 @pytest.mark.parametrize(
-    ("text", "ignored"),
+    "text",
     [
-        ("idx,name,r,g,b\n1,road,1,2,3\n4,car,0,0,9", None),
-        ("name,r,g,b,Grey Level\nroad,1,2,3,1\ncar,0,0,9,4", None),
-        ("label,name,color\n1,road,#804080\n4,car,#00008e", None),
-        ("class,meaning,color\n1,road,#804080\n4,car,#00008e", None),
-        (",idx,name,color\n0,1,road,#804080\n1,4,car,#00008e", ""),
-        ("idx,name,category_id\n1,road,7\n4,car,8", "category_id"),
-        ("id,classname,category\n1,road,flat\n4,car,vehicle", "category"),
-        ("id,term,category\n1,road,flat\n4,car,vehicle", "category"),
-        ("id,supercategory,category\n1,flat,road\n4,vehicle,car", "supercategory"),
-        ("id,short,class\n1,rd,road\n4,cr,car", "short"),
-        ("id,name,color\n1,road,grey\n4,car,blue", "color"),
-        ("id,term,count\n1,road,70\n4,car,80", "count"),
+        "idx,name,r,g,b\n1,road,1,2,3\n4,car,0,0,9",
+        "name,r,g,b,Grey Level\nroad,1,2,3,1\ncar,0,0,9,4",
+        "label,name,color\n1,road,#804080\n4,car,#00008e",
+        "class,meaning,color\n1,road,#804080\n4,car,#00008e",
+        ",idx,name,color\n0,1,road,#804080\n1,4,car,#00008e",
+        "idx,name,category_id\n1,road,7\n4,car,8",
+        "id,classname,category\n1,road,flat\n4,car,vehicle",
+        "id,supercategory,category\n1,flat,road\n4,vehicle,car",
+        "id,name,color\n1,road,grey\n4,car,blue",
+        "id,term,count\n1,road,70\n4,car,80",
+        "Wert;Class;Color\n1;road;#804080\n4;car;#00008e",
+        "1,road,#804080\n4,car,0,0,142",
     ],
 )
-def test_columns_are_used_or_named(tmp_path, recwarn, text, ignored):
-    (tmp_path / "_classes.csv").write_text(text)
-    assert [(each.value, each.name) for each in read_class_file(tmp_path / "_classes.csv")] == [(1, "road"), (4, "car")]
-    messages = [str(each.message) for each in recwarn if each.category is UserWarning]
-    assert [str([ignored]) in message for message in messages] == [True] * (ignored is not None)
+def test_other_columns_are_ignored(tmp_path, text):
+    assert read_table(tmp_path, text) == [(1, "road"), (4, "car")]
+
+
+@pytest.mark.parametrize("header", ["id,term,category", "id,short,class", "id,title,class", "id,label,class"])
+def test_two_columns_of_names_are_refused(tmp_path, header):
+    with pytest.raises(ValueError, match=r"_classes\.csv") as error:
+        read_table(tmp_path, f"{header}\n1,road,flat\n4,car,vehicle")
+    assert all(repr(title) in str(error.value) for title in header.split(",")[1:])
 
 
 def read_table(tmp_path, text):
     (tmp_path / "_classes.csv").write_text(text)
-    return [(each.value, each.name) for each in read_class_file(tmp_path / "_classes.csv")]
+    return [(each.value, each.name) for each in read_class_file(tmp_path / "_classes.csv").classes]
 
 
-@pytest.mark.filterwarnings("ignore:In .* the pixel values:UserWarning")
 @pytest.mark.parametrize(
     ("text", "values"),
     [
         ("7,road\n4,car", (7, 4)),
         ("Wert,Name\n7,road\n4,car", (7, 4)),
-        ("idx,term,class\n7,road,flat\n4,car,vehicle", (7, 4)),
-        ("id,title,class\n7,road,flat\n4,car,vehicle", (7, 4)),
         ("index,name,id\n0,road,7\n1,car,4", (7, 4)),
         ("name,val,color\nroad,7,#804080\ncar,4,#00008e", (7, 4)),
         ("name,class_no,r,g,b\nroad,7,1,2,3\ncar,4,0,0,9", (7, 4)),
@@ -144,7 +145,7 @@ def read_table(tmp_path, text):
         ("r,g,b,name\n1,2,3,road\n4,5,6,car", (0, 1)),
         ("name,r,g,b,code\nroad,1,2,3,RD\ncar,0,0,9,CR", (0, 1)),
         ("name,r,g,b,pixels\nroad,1,2,3,5040\ncar,0,0,9,5600", (0, 1)),
-        ("name,color,masks,level,number\nroad,#804080,3,1,5\ncar,#00008e,9,2,6", (0, 1)),
+        ("name,color,masks,level,count\nroad,#804080,3,1,5\ncar,#00008e,9,2,6", (0, 1)),
         ("priority,name,color\n2,road,#804080\n1,car,#00008e", (0, 1)),
         ("idx,name,r,g,b\n7,road,1,2,3\n4,car,0,0,9", (7, 4)),
         ("name,color,label_value\nroad,#804080,7\ncar,#00008e,4", (7, 4)),
@@ -157,19 +158,6 @@ def test_tables_of_earlier_releases(tmp_path, text, values):
     assert read_table(tmp_path, text) == list(zip(values, ("road", "car"), strict=True))
 
 
-def test_values_by_position_are_named(tmp_path):
-    with pytest.warns(UserWarning, match="Wert"):
-        assert read_table(tmp_path, "Wert;Class;Color\n1;road;#804080\n4;car;#00008e") == [(1, "road"), (4, "car")]
-
-
-@pytest.mark.parametrize(("first", "other"), [("id", "value"), ("idx", "class_id")])
-def test_two_columns_of_values_must_agree(tmp_path, first, other):
-    with pytest.raises(ValueError, match=f"'{first}'.*'{other}'"):
-        read_table(tmp_path, f"{first},name,{other}\n0,road,7\n1,car,4")
-    with pytest.warns(UserWarning, match=first):
-        assert read_table(tmp_path, f"{first},name,{other}\n7,road,7\n4,car,4") == [(7, "road"), (4, "car")]
-
-
 def test_extra_columns_in_any_order_change_nothing(tmp_path):
     generator = random.Random(0)
     names = ["other", "sky", "road"]
@@ -180,7 +168,7 @@ def test_extra_columns_in_any_order_change_nothing(tmp_path):
             columns[generator.choice(["id", "Pixel Value", "value", "index", "class_id"])] = values
         else:
             values = [0, 1, 2]
-        for title in generator.sample(["pixels", "priority", "count", "level", "number", "masks", "area"], 2):
+        for title in generator.sample(["pixels", "priority", "count", "level", "masks", "area"], 2):
             columns[title] = generator.choice([[3, 2, 1], [5600, 5040, 5041], [0, 1, 2]])
         columns[generator.choice(["note", "supercategory", "description"])] = ["a", "b", "c"]
 
@@ -188,5 +176,17 @@ def test_extra_columns_in_any_order_change_nothing(tmp_path):
         rows = [titles, *zip(*(columns[title] for title in titles), strict=True)]
         delimiter = generator.choice(",;\t")
         text = "\n".join(delimiter.join(map(str, row)) for row in rows)
-        with pytest.warns(UserWarning, match="_classes.csv"):
-            assert read_table(tmp_path, text) == list(zip(values, names, strict=True)), text
+        assert read_table(tmp_path, text) == list(zip(values, names, strict=True)), text
+
+
+def test_deep_yaml_is_refused(tmp_path):
+    (tmp_path / "data.yaml").write_text("names: " + "[" * 1000)
+    with pytest.raises(ValueError, match=r"data\.yaml.*nested"):
+        read_class_file(tmp_path / "data.yaml")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1252"])
+@pytest.mark.parametrize("names", [["sky", "°C"], ["é"], ["Straße", "€5"]])
+def test_short_files_keep_their_letters(tmp_path, names, encoding):
+    (tmp_path / "classes.txt").write_text("\n".join(names), encoding=encoding)
+    assert [each.name for each in read_class_file(tmp_path / "classes.txt").classes] == names

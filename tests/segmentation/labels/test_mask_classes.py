@@ -112,6 +112,9 @@ def test_unnamed_colours(read, masks):
 
 QUANTISERS = {
     "default": lambda image: image.quantize(),
+    "6 colours": lambda image: image.quantize(6),
+    "6 colours by median cut": lambda image: image.quantize(6, method=Image.Quantize.MEDIANCUT),
+    "6 colours in RGB": lambda image: image.quantize(6).convert("RGB"),
     "8 colours": lambda image: image.quantize(8),
     "16 colours": lambda image: image.quantize(16),
     "octree": lambda image: image.quantize(method=Image.Quantize.FASTOCTREE),
@@ -183,18 +186,49 @@ def test_ids_are_no_greys(read, mask):
     np.testing.assert_array_equal(read([mask])[1][0], mask)
 
 
+def test_possible_scribbles_are_reported(read, caplog):
+    read([changed(changed(0 * BANDS, 5, 1), 9, 2)])
+    assert "_unlabelled_" in caplog.text
+
+
 @pytest.mark.parametrize(
-    ("masks", "text", "value"),
+    "text",
     [
-        ([np.uint8([0, 128, 255])[BANDS]], None, "0, 128, 255"),
-        ([OBJECT, 255 * OBJECT], None, "1.png"),
-        ([changed(changed(0 * BANDS, 5, 1), 9, 2)], None, "_unlabelled_"),
-        ([indexed(BANDS)], "a #111111\nb #222222\nc #333333", "0.png"),
+        "name,pixel values,color\nroad,2,#804080\nsky,1,#4682b4\nother,0,#000000",
+        "name,number\nroad,2\nsky,1\nother,0",
+        "class,IDs\nroad,2\nsky,1\nother,0",
+        "Nr,name,color\n2,road,#804080\n1,sky,#4682b4\n0,other,#000000",
+        "id,name,train_id\n0,other,9\n1,sky,0\n2,road,1",
+        "id,name,pixel value\n1,other,0\n2,sky,1\n0,road,2",
+        "name,color,pixels\nother,#111111,500\nsky,#222222,600\nroad,#333333,700",
     ],
 )
-def test_ambiguity_warns(read, masks, text, value, caplog):
-    read(masks, text)
-    assert value in caplog.text
+def test_tables_name_their_values(read, text, caplog):
+    classes, (labels,) = read([indexed(BANDS)], text)
+    assert [classes[label] for label in labels[::32, 0]] == ["sky", "other", "road"]
+    assert not caplog.records
+
+
+def test_a_table_from_1_leaves_0_unlabelled(read):
+    classes, (labels,) = read([BANDS], "1, sky\n2, road")
+    assert classes == ("sky", "road")
+    np.testing.assert_array_equal(labels, BANDS - np.uint8(1))
+
+
+@pytest.mark.parametrize(
+    ("mask", "text", "value"),
+    [
+        (BANDS, "id,name\n1,other\n2,sky\n3,road", "'id'.*from 0"),
+        (BANDS, "1, other\n2, sky\n3, road", "from 0"),
+        (BANDS + 1, "other\nsky\nroad", "from 0.*from 1"),
+        (BANDS, "name,color,Wert\nroad,#804080,2\nsky,#4682b4,1\nother,#000000,0", "from 0.*'Wert'"),
+        (BANDS, "id,name,value\n0,other,2\n1,sky,0\n2,road,1", "'value'.*'id'"),
+        (BANDS, "id,name,train_id\n7,other,0\n8,sky,1\n11,road,2", "'id'.*'train_id'"),
+    ],
+)
+def test_two_numberings_are_named(read, mask, text, value):
+    with pytest.raises(ValueError, match=value):
+        read([mask], text)
 
 
 @pytest.mark.parametrize(
@@ -202,6 +236,8 @@ def test_ambiguity_warns(read, masks, text, value, caplog):
     [
         ([indexed(BANDS), indexed(ORDER[BANDS], COLOURS[ORDER])], "a\nb\nc", "#4682b4"),
         ([blurred(COLOURS[BANDS], 2).quantize()], "a\nb\nc", "classes.txt"),
+        ([OBJECT, 255 * OBJECT], None, "1.png"),
+        ([indexed(BANDS)], "a #111111\nb #804080\nc #333333", "#804080"),
         ([BANDS, COLOURS[BANDS]], None, "0.png"),
         ([np.random.default_rng(0).integers(256, size=(96, 64, 3), dtype=np.uint8)], None, "labels"),
     ],

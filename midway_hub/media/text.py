@@ -1,0 +1,36 @@
+"""Text files, as editors and spreadsheets save them."""
+
+import math
+import re
+from pathlib import Path
+
+from charset_normalizer import from_bytes
+
+from midway_hub.media.files import refuse_irregular
+
+ENCODINGS = ["utf_8", "utf_16", "cp1252"]
+
+
+def read_lines(path: Path) -> list[str]:
+    """Return the lines of a file in UTF-8, UTF-16 or Windows-1252, without their endings.
+
+    Raises:
+        OSError: The file cannot be read.
+        ValueError: It is not text.
+    """
+    refuse_irregular(path)
+
+    data = path.read_bytes()
+    encodings = ["utf_16_le"] if data[1:2] == b"\0" else ENCODINGS  # without a byte order mark
+
+    # Paths and numbers are not prose, so the library's ranking by language would garble some valid UTF-8
+    matches = from_bytes(data, cp_isolation=encodings, threshold=math.inf, preemptive_behaviour=False)
+    match = min(matches, key=lambda match: match.encoding == "cp1252", default=None)
+    if match is None:
+        raise ValueError(f"{path} is not a text file; save it as UTF-8")
+
+    lines = re.split(r"\r\n|\n|\r", str(match).rstrip("\x1a"))  # without the end-of-file mark of DOS
+    for number, line in enumerate(lines, start=1):
+        if "\0" in line:
+            raise ValueError(f"{path} is not a text file: line {number} has a NUL character; save it as UTF-8")
+    return lines
