@@ -7,6 +7,7 @@ from torch import Tensor, nn
 
 from midway_hub.config import MidwayConfig, PairDecoderConfig
 from midway_hub.models.layers.initialisation import SelfInitialising
+from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import RopeAttention, grid_places, rotated, rotation
 
 EPSILON = 1e-6  # of the layer norms
@@ -85,9 +86,10 @@ class PairDecoder(SelfInitialising):
             x = hidden.scatter(1, keep[..., None].expand(-1, -1, visible.shape[2]), visible)
         angles = rotation(grid_places(grid, x.device), self.head_width)
         found = []
-        for block in self.blocks:
-            x = block(x, memory, angles, angles)
-            found.append(x)
+        with fast_products(x):
+            for block in self.blocks:
+                x = block(x, memory, angles, angles)
+                found.append(x)
         return found
 
     def hooks(self) -> tuple[int, ...]:

@@ -10,6 +10,7 @@ from midway_hub.config import MidwayConfig
 from midway_hub.models.layers.blocks import CrossBlock, GatingUnit, SelfAttentionBlock
 from midway_hub.models.layers.modes import without_gradients
 from midway_hub.models.layers.positions import resize_position_embedding
+from midway_hub.models.layers.products import fast_products
 from midway_hub.outputs import Motion
 
 
@@ -37,7 +38,8 @@ class DynamicsLevel(nn.Module):
     def _run(self, block: nn.Module, *inputs: Tensor | None) -> Tensor:
         if self.gradient_checkpointing and torch.is_grad_enabled():
             return self._gradient_checkpointing_func(block, *inputs)
-        return block(*inputs)
+        with fast_products(inputs[0]):
+            return block(*inputs)
 
     def exchange(self, tokens: Tensor) -> Tensor:
         """Run the midway path over motion, source and target tokens together, (B, M + 2(1+N), Dm)."""

@@ -19,6 +19,7 @@ from midway_hub.models.dynamics.subpatch import SubpatchRefinement
 from midway_hub.models.layers.initialisation import SelfInitialising
 from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.layers.positions import resize_position_embedding
+from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import grid_places
 from midway_hub.outputs import Motion
 
@@ -132,7 +133,9 @@ class WarpDynamics(SelfInitialising):
 
     def _describe_quarters(self, normalised: Tokens, grid: Grid) -> tuple[Tensor, Tensor]:
         assert self.subpatch is not None
-        return self.subpatch.descriptors(torch.cat([normalised[block] for block in self.subpatch_blocks], 2), grid)
+        features = torch.cat([normalised[block] for block in self.subpatch_blocks], 2)
+        with fast_products(features):
+            return self.subpatch.descriptors(features, grid)
 
     def descriptors(self, contents: Tokens, grid: Grid) -> dict[str, Tensor]:
         """Reduce the `contents` of frames to what `match` compares, whether they are sources or targets.
@@ -143,10 +146,11 @@ class WarpDynamics(SelfInitialising):
         normalised = _normalised(contents)
 
         # From the top down, each level adds its block's descriptors
-        total = self.describe[str(self.top)](normalised[self.top])
-        descriptors = {}
-        for name in self.levels:
-            total = descriptors[name] = total + self.describe[name](normalised[int(name)])
+        with fast_products(normalised[self.top]):
+            total = self.describe[str(self.top)](normalised[self.top])
+            descriptors = {}
+            for name in self.levels:
+                total = descriptors[name] = total + self.describe[name](normalised[int(name)])
 
         if self.subpatch is not None:
             descriptors["quarters"], descriptors["group"] = self._describe_quarters(normalised, grid)

@@ -15,6 +15,7 @@ from midway_hub.hub.connection import CorruptWeightsError
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.published import PublishedMixin
 from midway_hub.models.global_state import quiet_loading
+from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.recording import make_recordable, recorded
 from midway_hub.processing.validation import check_size
 
@@ -122,7 +123,7 @@ class ExternalEncoder(PublishedMixin):
         self._warn_if_trained_unasked()
         patches = (images.shape[-2] // self.patch_size) * (images.shape[-1] // self.patch_size)
         clips = images if self.span == 1 or images.ndim == 5 else images[:, None]
-        with recorded({layer: self._blocks[layer] for layer in layers}) as found:
+        with recorded({layer: self._blocks[layer] for layer in layers}) as found, fast_products(clips):
             self.module(clips, **self._options)
         if self.span > 1:
             for layer, tokens in found.items():

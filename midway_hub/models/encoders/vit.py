@@ -18,6 +18,7 @@ from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.int8 import Int8Blocks
 from midway_hub.models.encoders.published import PublishedMixin
 from midway_hub.models.layers.positions import resize_position_embedding
+from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import RopeBlock, grid_places, rotation
 from midway_hub.processing.validation import check_size
 
@@ -211,15 +212,16 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         recompute = getattr(self, "_gradient_checkpointing_func", partial(checkpoint, use_reentrant=False))
 
         outputs: dict[int, Tensor] = {}
-        for index, block in enumerate(islice(self.blocks, max(layers) + 1)):
-            if self.int8 is not None and not masking:
-                x = self.int8(index, block, x)
-            elif self.grad_checkpointing and torch.is_grad_enabled():
-                x = recompute(partial(block, **masking), x, *angles)
-            else:
-                x = block(x, *angles, **masking)
-            if index in layers:
-                outputs[index] = self.norm(x)
+        with fast_products(x):
+            for index, block in enumerate(islice(self.blocks, max(layers) + 1)):
+                if self.int8 is not None and not masking:
+                    x = self.int8(index, block, x)
+                elif self.grad_checkpointing and torch.is_grad_enabled():
+                    x = recompute(partial(block, **masking), x, *angles)
+                else:
+                    x = block(x, *angles, **masking)
+                if index in layers:
+                    outputs[index] = self.norm(x)
         return [outputs[index] for index in layers]
 
 

@@ -12,6 +12,7 @@ from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import register_head
 from midway_hub.models.heads.class_sets import ClassSet
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
+from midway_hub.models.layers.products import fast_products
 from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, several
 
 UPSAMPLING = 4  # cells per patch side at which probabilities are refined
@@ -82,7 +83,8 @@ class PatchClassifier(nn.Module):
 
     def forward(self, features: Tensor) -> Tensor:
         features = self.norm(features)
-        return self.linear(features) + self.output(self.dropout(F.gelu(self.hidden(features))))
+        with fast_products(features):
+            return self.linear(features) + self.output(self.dropout(F.gelu(self.hidden(features))))
 
 
 def refine(logits: Tensor, frames: Tensor, dilations: Sequence[int]) -> Tensor:

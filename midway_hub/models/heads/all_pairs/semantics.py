@@ -6,6 +6,7 @@ from torch import Tensor, nn
 
 from midway_hub.models.heads.base import HeadInput
 from midway_hub.models.layers.correlation import unit
+from midway_hub.models.layers.products import fast_products
 
 DESCRIPTOR_DIM = 32
 
@@ -34,8 +35,9 @@ class TokenReader(nn.Module):
         """Map a frame, its unit descriptors and its context (B, C, h, w) to wider unit descriptors and a context."""
         patches = [frame.tokens[layer][:, 1:] for layer in sorted(frame.tokens)]
         patches = [F.layer_norm(each - each.mean(1, keepdim=True), each.shape[2:]) for each in patches]
-        coarse = self.patches(torch.cat(patches, 2)).mT.unflatten(2, frame.grid)
-        fine = F.pixel_shuffle(self.quarters(patches[0]).mT.unflatten(2, frame.grid), 2)
+        with fast_products(context):
+            coarse = self.patches(torch.cat(patches, 2)).mT.unflatten(2, frame.grid)
+            fine = F.pixel_shuffle(self.quarters(patches[0]).mT.unflatten(2, frame.grid), 2)
 
         coarse, fine = (F.interpolate(maps, context.shape[2:], mode="bilinear") for maps in (coarse, fine))
         semantic = unit((coarse[:, :DESCRIPTOR_DIM] + fine).float())
