@@ -137,8 +137,8 @@ def flow(
 
     Note:
         Three grey frames look like one colour image, so give them a channel axis. For a tensor, this also holds for one
-        and for four frames. A clip with its channels first, (C, T, H, W), is refused. With four frames it looks like
-        three RGBA frames, and only gets a warning. With three frames it cannot be recognised at all.
+        and for four frames. A clip with its channels first, (C, T, H, W), is refused. With three frames it cannot be
+        recognised.
 
         torch's threads usually work on separate batches. They share one batch for iterators, above 1080p, on Windows,
         and while forward hooks or torch modes are active. With forward hooks, the default batch is one frame.

@@ -36,14 +36,15 @@ from midway_hub.media.clip import (
 from midway_hub.media.files import some_of
 from midway_hub.media.finding import files_in, is_hidden, kind_of
 from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.picture_files import is_alpha
 from midway_hub.media.series import select_frames
 from midway_hub.media.sources import Source, find_sources, missing_file
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
-from midway_hub.media.video.depth import RANGE_SAMPLES, evenly_spaced, to_unit_range, value_range, warn_if_narrow
+from midway_hub.media.video.depth import RANGE_SAMPLES, Range, default_range, evenly_spaced, to_unit_range, value_range
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
 from midway_hub.media.video.reader import FrameValueError
 from midway_hub.media.video.timing import IMAGE_TIMING, Timing, decord_timing, read_opencv_capture
-from midway_hub.processing.arrays import is_grey_stack, pixels_from_array
+from midway_hub.processing.arrays import colour_values, is_grey_stack, pixels_from_array
 from midway_hub.processing.frames import decode_frame
 
 STACK_AXES = 4  # of an array of frames: (T, H, W, C) or (T, C, H, W)
@@ -72,7 +73,7 @@ class ImageClip(Clip):
         self._timing = timing
         self._images = {number: _local_image(image) for number, image in images.items()}
         self._reading = reading
-        self._range: tuple[float, float] | None = None
+        self._range: Range | None = None
         self.files = tuple(image for image in self._images.values() if isinstance(image, Path))
         self._has_stems = len({file.stem.casefold() for file in self.files}) == len(self._images)
         self.numbers = [number for number in self._images if not reading.skip_broken or self._is_readable(number)]
@@ -104,30 +105,38 @@ class ImageClip(Clip):
 
     def _load(self, image: Any, number: int) -> Pixels:
         pixels, name = decode_frame(image, "the image" if self.count == 1 else f"frame {number}")
-        stretch = self._reading.stretch
-        if self._range is None and (stretch or pixels.dtype in (np.uint16, torch.uint16)):
-            self._range = value_range(map(_as_numpy, self._range_samples(pixels)))
-            if not stretch:
-                warn_if_narrow(self.files[0] if self.files else "the input", *self._range)
-
         is_array = pixels is image
         flip = is_array and self._reading.bgr
-        if not stretch and pixels.dtype == np.uint8 and pixels.shape[2:] == (3,) and 0 not in pixels.shape:
+        is_plain = pixels.dtype == np.uint8 and pixels.shape[2:] == (3,) and 0 not in pixels.shape
+        if is_plain and not self._reading.stretch:
             return np.array(pixels[..., ::-1] if flip else pixels, order="C")
-        if stretch or not is_array:
+
+        stretch = None
+        if self._reading.stretch:
+            stretch = self._measure_range(colour_values(pixels, name))
+        elif not is_array or pixels.dtype in ("<u2", ">u2", torch.uint16):
+            colours = colour_values(pixels, name)
+            stretch = default_range(colours, partial(self._measure_range, colours))
+
+        # Files and stretched arrays may contain any type of number
+        if not is_array or (stretch and colour_values(pixels, name).dtype.kind == "i"):
             try:
-                values = to_unit_range(_as_numpy(pixels), self._range if stretch else None)
+                values = to_unit_range(pixels.numpy(force=True) if isinstance(pixels, Tensor) else pixels, stretch)
             except ValueError as error:
                 raise ValueError(f"{name} cannot be read: {error}") from None
             pixels = torch.from_numpy(values) if isinstance(pixels, Tensor) else values
+            stretch = None
 
-        frame = pixels_from_array(pixels, name).detach()
+        frame = pixels_from_array(pixels, name, stretch).detach()
         return frame.flip(0) if flip else frame
 
-    def _range_samples(self, current: np.ndarray | Tensor) -> Iterable[np.ndarray | Tensor]:
-        """Return the images on which the range of values is measured."""
-        numbers = (self.numbers[position] for position in evenly_spaced(len(self.numbers), RANGE_SAMPLES))
-        return (decode_frame(self._images[number], f"frame {number}")[0] for number in numbers)
+    def _measure_range(self, current: np.ndarray) -> Range:
+        """Return the range of values of the clip, whose frame `current` is being read."""
+        if self._range is None:
+            numbers = (self.numbers[position] for position in evenly_spaced(len(self.numbers), RANGE_SAMPLES))
+            frames = (decode_frame(self._images[number], f"frame {number}") for number in numbers)
+            self._range = value_range(colour_values(*frame) for frame in frames)
+        return self._range
 
 
 class SingleImage(ImageClip):
@@ -139,7 +148,10 @@ class SingleImage(ImageClip):
 
 
 class ImageStream(ImageClip):
-    """The images of an iterator, which may be endless and is read once. The range of values is that of the first."""
+    """The images of an iterator, which may be endless and is read once.
+
+    Its range of values is that of the frames so far, and with `stretch` that of the first.
+    """
 
     def __init__(self, images: Iterator[tuple[int, Any]], reading: Reading, timing: Timing = IMAGE_TIMING) -> None:
         super().__init__({}, reading, timing)
@@ -164,8 +176,13 @@ class ImageStream(ImageClip):
             if not self._reading.skip_broken or self._is_readable(number):
                 yield self._frame(number, self._read_one(number))
 
-    def _range_samples(self, current: np.ndarray | Tensor) -> Iterable[np.ndarray | Tensor]:
-        return [current]
+    def _measure_range(self, current: np.ndarray) -> Range:
+        if self._range is None:
+            self._range = value_range([current])
+        elif not self._reading.stretch:
+            low, high = value_range([current])
+            self._range = (min(low, self._range[0]), max(high, self._range[1]))
+        return self._range
 
 
 def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = False, collection: bool = False) -> Clip:
@@ -342,7 +359,7 @@ def first_frames(clip: Clip, task: str, pairing: Pairing = CONSECUTIVE) -> Clip:
 
 
 def _check_time_axis(frames: np.ndarray | Tensor) -> None:
-    """Refuse a stack of frames that is (C, T, H, W), as video models take it, and warn if it may be."""
+    """Refuse a stack of frames that is (C, T, H, W), as video models take it."""
     shape = tuple(frames.shape)
     if shape[0] not in (GREY, RGB) or shape[-1] in (GREY, RGB, RGBA):
         return
@@ -352,7 +369,9 @@ def _check_time_axis(frames: np.ndarray | Tensor) -> None:
     if shape[1] not in ((GREY, RGB, RGBA) if is_tensor else (RGB,)):
         raise ValueError(f"expected a clip {expected} with 1, 3 or 4 channels, got shape {shape}. {advice}")
     if shape[:2] == (RGB, RGBA):
-        logger.warning("A clip of shape %s is read as %s, with RGBA frames. %s.", shape, expected, advice)
+        fourth = frames[:, 3].float().numpy(force=True) if isinstance(frames, Tensor) else frames[:, 3]
+        if fourth.min() != fourth.max() and not is_alpha(fourth / fourth.max()):
+            raise ValueError(f"expected a clip {expected}, but the fourth channel of {shape} is not alpha. {advice}")
 
 
 def _is_several(source: Any) -> bool:
@@ -508,15 +527,9 @@ def _snapshot(image: Any, reading: Reading) -> Any:
     """Copy the pixels of an image in memory, so that the iterator that yielded it may overwrite them."""
     if isinstance(image, Image.Image):
         pixels = decode_frame(image, "frame")[0]
-        return Image.fromarray(pixels) if reading.bgr else pixels  # an array would count as BGR
+        return pixels[..., ::-1] if reading.bgr and pixels.ndim == RGB else pixels  # an array counts as BGR
     if isinstance(image, Tensor):
         return image.detach().clone()
     if hasattr(image, "asnumpy"):  # decord's
         return image.asnumpy()
     return image.copy() if isinstance(image, np.ndarray) else _file_content(image)
-
-
-def _as_numpy(pixels: np.ndarray | Tensor) -> np.ndarray:
-    if isinstance(pixels, np.ndarray):
-        return pixels
-    return (pixels.float() if pixels.is_floating_point() else pixels).numpy(force=True)  # NumPy has no bfloat16

@@ -21,6 +21,8 @@ from PIL import Image
 
 from midway_hub._utils.urls import is_url, server_of
 from midway_hub.media.video import open_video
+from midway_hub.media.video.colour import rgb_graph
+from midway_hub.media.video.container import FilterGraph
 from midway_hub.media.video.writer import SQUARE
 
 DEVICES = {"linux": ("v4l2", "/dev/video{}"), "darwin": ("avfoundation", "{}:none")}
@@ -237,8 +239,13 @@ def open_camera(camera: str) -> ThreadedSource:
     def frames(stopped: threading.Event) -> Generator[TimedFrame]:
         with _open_container(description, address, input_format) as container:
             started = time.monotonic()
+            graphs: dict[tuple, FilterGraph] = {}
             for number, frame in enumerate(_decode_frames(name, container)):
-                yield TimedFrame(number, time.monotonic() - started, frame.to_ndarray(format="rgb24"))
+                key = (frame.width, frame.height, frame.format.name, frame.colorspace)
+                if key not in graphs:
+                    transfer = container.streams.video[0].codec_context.color_trc
+                    graphs = {key: rgb_graph(frame, transfer, (frame.width, frame.height), "rgb24")}
+                yield TimedFrame(number, time.monotonic() - started, graphs[key](frame).to_ndarray())
 
     return ThreadedSource(name, frames)
 

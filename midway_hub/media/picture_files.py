@@ -2,6 +2,8 @@
 
 import io
 import os
+import re
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -22,6 +24,8 @@ with suppress(ImportError):  # what iPhones photograph in
 
 _ORIENTATION, _TURNED = 0x0112, (5, 6, 7, 8)  # EXIF, 4.6.5: those whose width is the height of what is stored
 _BITS, _PHOTOMETRIC, _WHITE_IS_ZERO = 258, 262, 0  # TIFF 6.0, section 8
+_DEEP_COLOUR = re.compile(r"(RGB[AX]?;16)([BLN])")  # Pillow's raw modes of 16-bit colour, and their byte order
+_SMOOTH = 1.5 / 255  # mean second difference that rounding gives a smooth fade
 _DEEP, _FULL = ("PNG", "PPM"), 65535
 
 
@@ -29,8 +33,8 @@ def read_picture(source: str | os.PathLike[str] | bytes, name: str = "picture") 
     """Read a picture as 8-bit RGB, from a path, an http(s) URL, or what such a file holds; errors call it `name`.
 
     Returns:
-        (H, W, 3) uint8, turned upright as its EXIF orientation says. Deeper pictures are rounded to 8 bits, grey is
-        repeated, transparent pixels are grey, and a colour profile is not applied.
+        (H, W, 3) uint8, turned upright as its EXIF orientation says. Deeper pictures are scaled to their bit
+        depth, grey is repeated, transparent pixels are grey, and a colour profile is not applied.
 
     Raises:
         ValueError: As `opened_picture` and `upright_pixels`, or floats outside [0, 1].
@@ -39,8 +43,6 @@ def read_picture(source: str | os.PathLike[str] | bytes, name: str = "picture") 
         pixels = upright_pixels(image, title)
     if pixels.dtype == np.uint8:
         return pixels
-    if pixels.dtype == np.uint16:
-        return np.rint(pixels / (_FULL / 255)).astype(np.uint8)[..., None].repeat(3, axis=2)
     from midway_hub.processing.arrays import pixels_from_array
 
     return (pixels_from_array(pixels, title).movedim(0, -1).numpy() * 255).round().astype(np.uint8)
@@ -80,15 +82,20 @@ def opened_picture(source: str | os.PathLike[str] | bytes, name: str) -> Iterato
 def upright_pixels(image: Image.Image, name: str, *, background: int = BACKGROUND) -> np.ndarray:
     """Decode a PIL image (of several pictures the current one), turned upright and composited over a grey level.
 
-    An alpha channel that is the same everywhere is ignored, and so is the colour key of a grey or RGB file.
+    An alpha channel that is the same everywhere is ignored, and so are a fourth band that is not alpha (see
+    `is_alpha`) and the colour key of a grey or RGB file.
 
     Returns:
-        (H, W, 3) uint8 RGB; of grey with more than 8 bits (H, W) uint16, whose white is 65535; of 32-bit whole numbers
-        and floats (H, W) as they are stored.
+        (H, W, 3) uint8 RGB, or uint16 for 16-bit PNG and TIFF files without transparency; of grey with more than 8
+        bits (H, W) uint16; of 32-bit whole numbers and floats (H, W) as they are stored.
 
     Raises:
         ValueError: The file behind it is damaged, or its colours have no way to RGB.
     """
+    deep = _deep_colours(image, name)
+    if deep is not None and (deep.shape[2] == 3 or not is_alpha(deep[..., 3] / _FULL)):
+        return np.ascontiguousarray(deep[..., :3])
+
     decoded = upright(image, name)
     if image.mode.startswith("I;16") or (image.mode == "I" and image.format in _DEEP):
         return _full_scale(np.asarray(decoded).astype(np.uint16), image)
@@ -99,12 +106,49 @@ def upright_pixels(image: Image.Image, name: str, *, background: int = BACKGROUN
             decoded = decoded.convert(decoded.mode.upper())
         if decoded.mode in ("RGBA", "LA", "PA", "P"):  # a palette may have alpha values of its own
             decoded = decoded.convert("RGBA")
-            least_alpha, most_alpha = decoded.getchannel("A").getextrema()
-            if least_alpha != most_alpha:
+            alpha = np.asarray(decoded.getchannel("A"))
+            may_be_band = image.mode == "RGBA" and background == BACKGROUND  # a mask's layer may be translucent
+            if alpha.min() != alpha.max() and (not may_be_band or is_alpha(alpha / 255)):
                 decoded = Image.alpha_composite(Image.new("RGBA", decoded.size, (*[background] * 3, 255)), decoded)
         return np.array(decoded.convert("RGB"))
     except ValueError as error:
         raise ValueError(f"{name} has the unsupported colour mode {image.mode} ({error}); save it as RGB") from error
+
+
+def is_alpha(band: np.ndarray) -> bool:
+    """Return whether the fourth band (H, W) of an image, in [0, 1], is its opacity.
+
+    Opacity is mostly 0 or 1, or fades smoothly from one to the other. A measurement such as near infrared has texture,
+    and mostly lies in between.
+    """
+    low = band.min()
+    high = band.max()
+    if 2 * np.count_nonzero((band == 0) | (band == 1)) >= band.size:
+        return bool(low != high)
+    curvature = sum(np.abs(np.diff(band, 2, axis)).sum() for axis in (-2, -1)) / band.size
+    return bool(low == 0 and high == 1 and curvature < _SMOOTH)
+
+
+def _deep_colours(image: Image.Image, name: str) -> np.ndarray | None:
+    """Decode 16-bit colour as (H, W, 3 or 4) uint16; None for any other image, and for one that is already decoded.
+
+    Pillow keeps only the high byte of such colour. In the opposite byte order, it keeps the low byte.
+    """
+    is_deep = _DEEP_COLOUR.search(str(getattr(image, "tile", [])[:1]))
+    file = getattr(image, "fp", None)
+    if not is_deep or file is None or (image.format == "PNG" and getattr(image, "is_animated", False)):
+        return None
+
+    is_big_endian = is_deep[2] == "B" or (is_deep[2] == "N" and sys.byteorder == "big")
+    planes = []
+    for mode in (is_deep[0], is_deep[1] + ("L" if is_big_endian else "B")):
+        copy = Image.open(file)
+        copy.seek(image.tell())
+        copy.tile = [
+            tile._replace(args=(mode, *tile.args[1:]) if isinstance(tile.args, tuple) else mode) for tile in copy.tile
+        ]
+        planes.append(np.asarray(upright(copy, name), np.uint16))
+    return planes[0] << 8 | planes[1]
 
 
 def upright(image: Image.Image, name: str) -> Image.Image:

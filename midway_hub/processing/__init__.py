@@ -8,8 +8,9 @@ channels-first, (H, W), (C, H, W), (T, C, H, W) or (B, T, C, H, W). C is 1 (grey
 usual axis has another length and the other candidate has length 3, that one is used: a tensor
 (480, 640, 3) is read as (H, W, C), an array (3, 480, 640) as (C, H, W).
 
-Values: uint8 is 0..255, uint16 is 0..65535, floats are in [0, 1] already. Grey is repeated to RGB. An image with alpha
-is composited over mid-grey, unless its alpha is the same everywhere.
+Values: uint8 is 0..255, and floats are in [0, 1] already. uint16 is scaled to the bit depth that its values use, or
+stretched if they use a narrow range. Grey is repeated to RGB. An image with alpha is composited over mid-grey. A fourth
+channel that is constant, or mostly neither 0 nor opaque, such as near infrared, is ignored.
 """
 
 from importlib import import_module

@@ -7,6 +7,8 @@ import torch
 from torch import Tensor
 
 from midway_hub.media.drawing import BACKGROUND
+from midway_hub.media.picture_files import is_alpha
+from midway_hub.media.video.depth import Range, default_range
 from midway_hub.processing.validation import FLOATS, bounds
 
 _CHANNELS = (1, 3, 4)
@@ -20,8 +22,13 @@ _TOLERANCE = 1e-4
 MIN_STACK_SIDE = 16  # pixels; a shorter axis may be a channel axis, so that the array is not taken for grey frames
 
 
-def pixels_from_array(array: np.ndarray | Tensor, name: str) -> Tensor:
-    """Read an array or tensor (H, W), (..., H, W, C) or (..., C, H, W) as RGB; errors call it `name`.
+def pixels_from_array(array: np.ndarray | Tensor, name: str, stretch: Range | None = None) -> Tensor:
+    """Read an array or tensor (H, W), (..., H, W, C) or (..., C, H, W) as RGB.
+
+    Args:
+        array: uint8, uint16, or floats in [0, 1].
+        name: What errors call it.
+        stretch: The values that become black and white; default for uint16: its `default_range`.
 
     Returns:
         (..., 3, H, W) float32 in [0, 1], contiguous, on the tensor's device. A float tensor keeps its gradient.
@@ -35,10 +42,28 @@ def pixels_from_array(array: np.ndarray | Tensor, name: str) -> Tensor:
         pixels = pixels[None]
     elif channels_last:
         pixels = pixels.movedim(-1, -3)
-    pixels = _to_unit(pixels, name)
+    if stretch is None and pixels.dtype == torch.uint16:
+        stretch = default_range(colour_values(array, name))
+    pixels = _to_unit(pixels, name, is_stretched=stretch is not None)
+
+    alpha = None
     if pixels.shape[-3] == 4:
-        pixels = _composite(*pixels.split([3, 1], dim=-3))
+        pixels, alpha = pixels.split([3, 1], dim=-3)
+    if stretch is not None:
+        low, high = stretch
+        pixels = ((pixels - low) / (high - low or 1.0)).clamp(0, 1)
+    if alpha is not None:
+        pixels = _composite(pixels, alpha)
     return pixels.expand(*pixels.shape[:-3], 3, *pixels.shape[-2:]).contiguous()
+
+
+def colour_values(array: np.ndarray | Tensor, name: str) -> np.ndarray:
+    """Return the values of images without their fourth channel, in their own layout and on their own scale."""
+    if array.ndim > 2:
+        array = array[..., :3] if _is_channels_last(array, name) else array[..., :3, :, :]
+    if isinstance(array, np.ndarray):
+        return array.astype(array.dtype.newbyteorder("="), copy=False)
+    return (array.float() if array.is_floating_point() else array).numpy(force=True)  # NumPy has no bfloat16
 
 
 def is_grey_stack(array: np.ndarray | Tensor) -> bool:
@@ -49,9 +74,10 @@ def is_grey_stack(array: np.ndarray | Tensor) -> bool:
 
 
 def _composite(colours: Tensor, alpha: Tensor) -> Tensor:
-    """Composite colours (..., 3, H, W) over the background. An image whose alpha is constant counts as opaque."""
-    varies = (alpha != alpha[..., :1, :1]).any(dim=(-2, -1), keepdim=True)
-    alpha = torch.where(varies, alpha, 1.0)
+    """Composite colours (..., 3, H, W) over the background, in the images whose fourth band `is_alpha`."""
+    bands = alpha.reshape(-1, *alpha.shape[-2:]).numpy(force=True)
+    has_alpha = torch.tensor([*map(is_alpha, bands)], device=alpha.device).reshape(*alpha.shape[:-2], 1, 1)
+    alpha = torch.where(has_alpha, alpha, 1.0)
     return colours * alpha + BACKGROUND / 255 * (1 - alpha)
 
 
@@ -89,7 +115,7 @@ def _as_tensor(array: np.ndarray | Tensor, name: str) -> Tensor:
     )
 
 
-def _to_unit(pixels: Tensor, name: str) -> Tensor:
+def _to_unit(pixels: Tensor, name: str, *, is_stretched: bool) -> Tensor:
     full = _FULL_SCALE.get(pixels.dtype)
     pixels = pixels.to(torch.float32, memory_format=torch.contiguous_format)
     if full is not None:
@@ -98,7 +124,7 @@ def _to_unit(pixels: Tensor, name: str) -> Tensor:
     if not (math.isfinite(low) and math.isfinite(high)):
         broken = int((~pixels.isfinite()).sum())
         raise ValueError(f"{name} contains {broken} values that are NaN or infinite, out of {pixels.numel()}")
-    if low < -_TOLERANCE or high > 1 + _TOLERANCE:
+    if not is_stretched and (low < -_TOLERANCE or high > 1 + _TOLERANCE):
         advice = "Clamp or rescale them"
         if low >= 0 and 2 < high <= 255:
             advice = "They look like 0..255: divide by 255, or pass uint8"

@@ -61,10 +61,8 @@ def test_flow_of_a_clip_is_the_flow_of_its_pairs(target_network, options):
 @pytest.mark.whole
 def test_a_video_is_read_once_and_every_frame_encoded_once(tmp_path, net, clip, monkeypatch):
     read, encoded = [], []
-    decode, encode = PyAVReader._read_full_depth, net.student.tokens
-    monkeypatch.setattr(
-        PyAVReader, "_read_full_depth", lambda self, indices: (read.extend(indices), decode(self, indices))[1]
-    )
+    decode, encode = PyAVReader._read, net.student.tokens
+    monkeypatch.setattr(PyAVReader, "_read", lambda self, indices: (read.extend(indices), decode(self, indices))[1])
     monkeypatch.setattr(
         net.student, "tokens", lambda images, layers: (encoded.extend(images), encode(images, layers))[1]
     )

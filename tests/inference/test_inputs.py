@@ -96,7 +96,7 @@ def test_streamed_results_are_saved_with_their_frame(tmp_path):
 
 
 @pytest.mark.parametrize("form", ["arrays", "tensor", "iterator", "folder", "stack"])
-def test_a_narrow_range_is_reported_and_can_be_stretched(form, tmp_path, caplog):
+def test_a_narrow_range_is_stretched(form, tmp_path, caplog):
     frames = GREY.astype(np.uint16) + 8000
     (tmp_path / "frames").mkdir()
     for number, frame in enumerate(frames):
@@ -112,9 +112,8 @@ def test_a_narrow_range_is_reported_and_can_be_stretched(form, tmp_path, caplog)
         }[form]
 
     assert np.abs(read(source(), stream=True, stretch=True)[..., 0] - GREY.astype(int)).max() <= 1
+    assert np.abs(read(source(), stream=True)[..., 0] - GREY.astype(int)).max() <= 1
     assert not caplog.records
-    assert np.ptp(read(source(), stream=True)) <= 1
-    assert len(caplog.records) == 1
 
 
 def test_the_functions_take_stretch(net):
@@ -319,10 +318,10 @@ def test_points_as_in_the_command(tmp_path, monkeypatch, points):
 
 def test_channels_before_time(caplog):
     clip = torch.from_numpy(FRAMES).permute(3, 0, 1, 2)
-    for source in (clip, clip[:1], clip.numpy(), clip[:, :4].numpy()):
+    for source in (clip, clip[:1], clip.numpy(), clip[:, :4], clip[:, :4].numpy()):
         with pytest.raises(ValueError, match=r"\(C, T, H, W\)"):
             open_clip(source)
     assert open_clip(clip[:, :3]).count == 3
+    opaque = torch.cat([clip[:, :3], torch.full_like(clip[:, :1], 255)], dim=1)
+    assert open_clip(opaque).count == 3
     assert not caplog.text
-    assert open_clip(clip[:, :4]).count == 3
-    assert "(3, 4, 32, 48)" in caplog.text

@@ -92,6 +92,9 @@ def test_palettes_give_their_colours_over_grey(tmp_path, depth, clear):
 def test_colour_and_alpha_of_pngs_give_the_colours_over_grey(tmp_path, colour, chunks, depth):
     channels = {RGB: 3, RGB_ALPHA: 4, GREY_ALPHA: 2}[colour]
     samples = np.random.default_rng(3).integers(0, 2**depth, (*SIZE, channels))
+    if colour != RGB:
+        samples[8:16, :, -1] = 0
+        samples[16:, :, -1] = 2**depth - 1
     path = write_png(tmp_path / "a.png", samples, depth, colour, chunks=chunks)
     seen = samples[..., :1].repeat(3, axis=2) if colour == GREY_ALPHA else samples[..., :3]
     alpha = 1 if colour == RGB else samples[..., -1:] / (2**depth - 1)

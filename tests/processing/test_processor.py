@@ -192,7 +192,7 @@ def test_grey_is_repeated_to_three_channels(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("unused", [False, True])
 def test_alpha_is_composited_over_grey_unless_it_is_constant(tmp_path: Path, unused: bool) -> None:
-    pixels = np.dstack([picture(16, 20), picture(16, 20, seed=1)[..., 0] * (not unused)])
+    pixels = np.dstack([picture(16, 20), np.linspace(0, 255, 20).astype(np.uint8)[None].repeat(16, 0) * (not unused)])
     alpha = 1 if unused else pixels[..., 3:] / 255
     expected = (pixels[..., :3] * alpha + 128 * (1 - alpha)) / 255
     Image.fromarray(pixels).save(tmp_path / "alpha.png")

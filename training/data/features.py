@@ -35,7 +35,6 @@ from midway_hub.media.files import fitting, no_empty_folder, read_json
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.processing.validation import need_finite
 from midway_hub.training.data.clip import Clip, SampleError, choose_in_shots, make_clips, no_clip_error
-from midway_hub.training.data.contrast import needs_stretch, warn_of_narrow_range
 from midway_hub.training.data.needs import PAIR, Frames, Needs
 from midway_hub.training.data.packs.forecast import HEADERS, Forecast, check_room, free_bytes, read_headers
 from midway_hub.training.data.packs.layout import PackSettings, frames_to_keep
@@ -496,8 +495,6 @@ def _write_video(
     """
     try:
         with writer.opener(name) if writer.opener else open_video(path, reader=writer.reader) as video:
-            if not video.stretch and needs_stretch(video):
-                warn_of_narrow_range(name)
             frame_indices = writer.numbers(video) if writer.chosen is None else np.array(writer.chosen[name])
             shard_frames = writer.facts.shard_frames
             num_shards = max(1, math.ceil(len(frame_indices) / shard_frames))

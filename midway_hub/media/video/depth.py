@@ -1,7 +1,6 @@
 """Frames of more than 8 bits: their range of values, and conversion between them and 8-bit frames."""
 
-import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import numpy as np
 
@@ -11,8 +10,10 @@ OUTLIERS = 1e-4  # share of the pixels at each end that does not count for the r
 _FULL_SCALE = {np.dtype(np.uint8): 255, np.dtype(np.uint16): 65535}
 _TOLERANCE = 1e-4  # by which floats may leave [0, 1], as in `load_frame`
 RANGE_SAMPLES = 16  # frames, spread over a clip, on which its range of values is measured
+SENSOR_DEPTHS = (8, 10, 12, 14, 16)  # bits of the counts that cameras store in 16-bit pixels
 
-logger = logging.getLogger("midway_hub")
+Range = tuple[float, float]
+"""A lowest and a highest value, on the scale of `as_float`."""
 
 
 def as_float(pixels: np.ndarray) -> np.ndarray:
@@ -25,7 +26,7 @@ def as_uint8(frames: np.ndarray) -> np.ndarray:
     return frames if frames.dtype == np.uint8 else np.rint(frames * 255).astype(np.uint8)
 
 
-def value_range(frames: Iterable[np.ndarray]) -> tuple[float, float]:
+def value_range(frames: Iterable[np.ndarray]) -> Range:
     """Return the lowest and highest value of some frames on the scale of `as_float`, ignoring outliers."""
     finite = (values[np.isfinite(values)] for values in map(as_float, frames))
     bounds = [np.quantile(values, [OUTLIERS, 1 - OUTLIERS], method="nearest") for values in finite if values.size]
@@ -39,18 +40,45 @@ def evenly_spaced(length: int, count: int) -> list[int]:
     return np.unique(np.linspace(0, length - 1, count).round().astype(int)).tolist()
 
 
-def warn_if_narrow(name: object, low: float, high: float) -> None:
-    """Log a warning if the range of values of the clip called `name` is narrow."""
-    if high - low < NARROW_RANGE:
-        logger.warning(
-            "%s: the frames use a narrow range (%.2g%% of the full scale) and will look almost uniform to the "
-            "network; use --stretch (stretch=True in Python) to increase the contrast",
-            name,
-            100 * (high - low),
-        )
+def default_range(pixels: np.ndarray, clip_range: Callable[[], Range] | None = None) -> Range | None:
+    """Return the values of a frame of more than 8 bits that become black and white.
+
+    For uint16, these are the limits of the smallest of `SENSOR_DEPTHS` that contains the clip's values. If the clip
+    uses only a narrow part of that scale, as thermal footage does, they are the limits of that part.
+
+    Args:
+        pixels: The frame.
+        clip_range: Returns the `value_range` of its clip, so that all frames are scaled alike; None for a single image.
+
+    Returns:
+        The range for `to_unit_range`; None for floats that stay as they are.
+    """
+    if pixels.dtype == np.uint8:
+        return None
+    is_integer = pixels.dtype == np.uint16
+    low, high = value_range([pixels])
+    if high - low >= NARROW_RANGE or low < 0 or high > 1:
+        return (0.0, 1.0) if is_integer else None
+
+    white = _white_above(high)
+    if clip_range is not None:
+        low, high = clip_range()
+    if not is_integer:
+        return (low, high) if 0 < high - low < NARROW_RANGE else None
+
+    # A frame that is far brighter than those on which the clip was measured keeps its own depth
+    clip_white = _white_above(high)
+    if white <= clip_white and 0 < high - low < NARROW_RANGE * clip_white:
+        return low, high
+    return 0.0, max(white, clip_white)
 
 
-def to_unit_range(pixels: np.ndarray, stretch: tuple[float, float] | None = None) -> np.ndarray:
+def _white_above(value: float) -> float:
+    """Return white in the smallest of `SENSOR_DEPTHS` that contains a value, both on the scale of `as_float`."""
+    return next(((2**bits - 1) / 65535 for bits in SENSOR_DEPTHS if round(value * 65535) < 2**bits), 1.0)
+
+
+def to_unit_range(pixels: np.ndarray, stretch: Range | None = None) -> np.ndarray:
     """Convert pixels to float32 in [0, 1].
 
     Args:

@@ -89,6 +89,10 @@ class TiffStackReader(ImageReader):
                 logger.warning("%s has %s per frame; only the first is read. Split them in ImageJ", path, counts)
             self._image.seek(self._pages[0])
             self._describe(index_images(path, self._image, len(self._pages), cut=cut), num_threads=1)
+
+            # Measuring the page has decoded it, and Pillow keeps only 8 bits of colour
+            self._image.close()
+            self._image = Image.open(path, formats=["TIFF"])
         except BaseException:
             self._image.close()
             raise

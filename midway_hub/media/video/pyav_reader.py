@@ -218,20 +218,20 @@ class PyAVReader(FrameReader):
         self._careful = Decoder(index, 1)
         self._run: _Run | None = None
         self._health: dict[int, _Health] = {}
-        self._to_rgb = RGBConverter(index)
-        deep = index.pixel_format.startswith(_DEEP_GREY)
-        self._to_full_depth = RGBConverter(index, "gray16le") if deep else self._to_rgb
-        self._to_stretch = RGBConverter(index, "rgb48le") if index.is_deep and not deep else self._to_full_depth
+
+        # Colour of 10 or 12 bits is stored at its full scale, but 16-bit pixels may contain counts of fewer bits
+        if index.pixel_format.startswith(_DEEP_GREY):
+            self._to_pixels = self._to_stretch = RGBConverter(index, "gray16le")
+        else:
+            self._to_pixels = RGBConverter(index, "rgb48le" if index.bits == 16 else "rgb24")
+            self._to_stretch = RGBConverter(index, "rgb48le") if index.is_deep else self._to_pixels
 
     @staticmethod
     def refusal(index: VideoIndex) -> str | None:
         return None
 
     def _read(self, indices: Sequence[int]) -> Iterator[np.ndarray]:
-        return (self._to_rgb(self._frame(number)) for number in indices)
-
-    def _read_full_depth(self, indices: Sequence[int]) -> Iterator[np.ndarray]:
-        return (self._to_full_depth(self._frame(number)) for number in indices)
+        return (self._to_pixels(self._frame(number)) for number in indices)
 
     def _read_to_stretch(self, indices: Sequence[int]) -> Iterator[np.ndarray]:
         return (self._to_stretch(self._frame(number)) for number in indices)

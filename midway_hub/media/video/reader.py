@@ -25,10 +25,10 @@ from midway_hub.media.video.depth import (
     NARROW_RANGE,
     RANGE_SAMPLES,
     as_uint8,
+    default_range,
     evenly_spaced,
     to_unit_range,
     value_range,
-    warn_if_narrow,
 )
 
 _open_readers: weakref.WeakSet[FrameReader] = weakref.WeakSet()
@@ -99,15 +99,14 @@ class FrameReader(ABC):
 
     @abstractmethod
     def _read(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
-        """Decode frames of strictly increasing numbers, each (height, width, 3) uint8 or as in `_read_full_depth`."""
+        """Decode frames of strictly increasing numbers.
 
-    def _read_full_depth(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
-        """Decode frames like `_read`, but grey frames of more than 8 bits as (height, width) in their own type."""
-        return self._read(indices)
+        Each is (height, width, 3) uint8 or uint16, or (height, width) in its own type for grey of more than 8 bits.
+        """
 
     def _read_to_stretch(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
-        """Decode frames like `_read_full_depth`, and colour of more than 8 bits as (height, width, 3) uint16."""
-        return self._read_full_depth(indices)
+        """Decode frames like `_read`, but all colour of more than 8 bits as uint16."""
+        return self._read(indices)
 
     @abstractmethod
     def _release(self) -> None:
@@ -125,7 +124,7 @@ class FrameReader(ABC):
 
         Args:
             indices: Frame numbers in any order; repeats allowed, negatives count from the end.
-            full_depth: Keep the precision of frames of more than 8 bits: 16-bit and float images, and grey video.
+            full_depth: Keep the precision of frames of more than 8 bits: grey 16-bit and float images and video.
 
         Returns:
             (n, height, width, 3) uint8, RGB. With `full_depth`, float32 in [0, 1] if frames have more than 8 bits.
@@ -163,22 +162,16 @@ class FrameReader(ABC):
         if not numbers:
             return
         stretch = self._measure_range() if self.stretch else None
-        read = self._read_full_depth if full_depth else self._read
-        if self.stretch:
-            read = self._read_to_stretch
-        deep = False
+        read = self._read_to_stretch if self.stretch else self._read
         for number, pixels in zip(numbers, read(numbers), strict=True):
             if pixels.dtype == np.uint8 and stretch is None:
                 yield pixels
                 continue
             try:
-                values = to_unit_range(np.atleast_3d(pixels), stretch)
+                values = to_unit_range(np.atleast_3d(pixels), stretch or default_range(pixels, self._measure_range))
             except ValueError as error:
                 raise FrameValueError(f"{self.path}: frame {number} cannot be read: {error}") from None
-            deep = full_depth and pixels.dtype != np.uint8 and pixels.ndim == 2
-            yield values if deep else as_uint8(values)
-        if deep and self._range is None:
-            warn_if_narrow(self.path, *self._measure_range())
+            yield values if full_depth and pixels.dtype != np.uint8 and pixels.ndim == 2 else as_uint8(values)
 
     def has_narrow_range(self) -> bool:
         """Return whether frames have more than 8 bits and use so few of their values that they should be stretched."""
@@ -411,13 +404,17 @@ class VideoIndex:
 
     @property
     def is_deep(self) -> bool:
-        """Whether the frames have more than 8 bits per channel. Pillow keeps these only of grey images."""
+        """Whether the frames have more than 8 bits per channel. Of images, this is known only for grey."""
         if self.format in (STILL, IMAGES):
             return self.pixel_format.startswith(DEEP_IMAGE_MODES)
+        return self.bits > 8
 
+    @property
+    def bits(self) -> int:
+        """The bits per channel of a video stream."""
         from av import VideoFormat
 
-        return any(component.bits > 8 for component in VideoFormat(self.pixel_format).components)
+        return max(component.bits for component in VideoFormat(self.pixel_format).components)
 
     @property
     def needs_colour_conversion(self) -> bool:

@@ -278,27 +278,26 @@ def thermal(tmp_path):
     )
 
 
-def test_16_bit_frames_give_the_same_flow_from_a_folder_as_from_a_pair(run, thermal, tmp_path, caplog):
+def test_16_bit_frames_give_the_same_flow_from_a_folder_as_from_a_pair(run, thermal, tmp_path):
     assert run("flow", thermal, "-o", tmp_path / "out", "--format", "npy")[0] == 0
-    assert "--stretch" in caplog.text
     assert run("flow", thermal / "000.png", thermal / "001.png", "-o", tmp_path / "pair.npy")[0] == 0
     np.testing.assert_allclose(np.load(tmp_path / "out" / "000.npy"), np.load(tmp_path / "pair.npy"), atol=1e-6)
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_stretching_is_recorded_and_silences_the_note(run, thermal, tmp_path, caplog, command):
+def test_stretching_is_recorded(run, thermal, tmp_path, command):
     assert run(command, thermal, "-o", tmp_path / "out", "--stretch")[0] == 0
-    assert "narrow" not in caplog.text
     code, _, err = run(command, thermal, "-o", tmp_path / "out")
     assert (code, "stretch" in err) == (1, True)
 
 
-def test_stretching_makes_narrow_frames_differ(net, thermal, tmp_path):
+def test_narrow_frames_are_stretched_by_default(net, thermal, tmp_path):
     spread = {}
     for stretch in (False, True):
         extract_features(net, thermal, tmp_path / str(stretch), stretch=stretch)
         spread[stretch] = load_features(tmp_path / str(stretch), kind="mean").features.std(0).mean()
-    assert spread[True] > 20 * spread[False] > 0
+    assert spread[False] == pytest.approx(spread[True])
+    assert spread[False] > 0
 
 
 def test_the_header_says_when_the_first_frame_is_shown(net, tmp_path):

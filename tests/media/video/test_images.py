@@ -99,16 +99,17 @@ def test_16_bit_frames_equal_those_of_single_images(tmp_path, write):
 
 
 @pytest.mark.parametrize("write", DEEP_WRITERS)
-def test_a_narrow_range_is_reported_once(tmp_path, write, caplog):
+def test_a_narrow_range_is_stretched(tmp_path, write, caplog):
     with open_video(write(tmp_path, THERMAL)) as video:
-        list(video.iterate(batch=1, full_depth=True))
-    assert caplog.text.count("--stretch") == 1
-
-
-def test_a_wide_range_is_not_reported(tmp_path, caplog):
-    with open_video(write_stack(tmp_path, (THERMAL - 7000) * 300)) as video:
-        video.get_frames([0], full_depth=True)
+        frames = video.get_frames(range(4), full_depth=True)
+    np.testing.assert_allclose(frames[..., 0], (THERMAL - 7000) / 199, atol=1e-4)
     assert not caplog.text
+
+
+def test_a_wide_range_stays(tmp_path):
+    frames = (THERMAL - 7000) * 300
+    with open_video(write_stack(tmp_path, frames)) as video:
+        np.testing.assert_allclose(video.get_frames([0], full_depth=True)[0, ..., 0], frames[0] / 65535, atol=1e-6)
 
 
 @pytest.mark.parametrize("write", DEEP_WRITERS)
@@ -138,10 +139,10 @@ def test_floats_outside_the_unit_range_need_stretching(tmp_path):
 
 
 def test_given_images_keep_their_order_and_may_differ_in_depth(tmp_path):
-    files = sorted(write_folder(tmp_path, [THERMAL[0], np.full((24, 32), 51, np.uint8)]).iterdir())
+    files = sorted(write_folder(tmp_path, [THERMAL[0] * 8, np.full((24, 32), 51, np.uint8)]).iterdir())
     with open_images(files[::-1]) as video:
         frames = video.get_frames([0, 1], full_depth=True)
-    np.testing.assert_allclose(frames[..., 0], [np.full((24, 32), 0.2), THERMAL[0] / 65535], rtol=1e-6)
+    np.testing.assert_allclose(frames[..., 0], [np.full((24, 32), 0.2), THERMAL[0] * 8 / 65535], rtol=1e-6)
 
 
 @pytest.mark.parametrize(("name", "codec"), [("late.mp4", "aac"), ("late.mkv", "flac"), ("late.ts", "mp2")])

@@ -15,7 +15,6 @@ from midway_hub.media.edits import shows_motion
 from midway_hub.media.video import VideoError
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.data.contrast import warn_of_narrow_range
 from midway_hub.training.data.dataset import TooManyRejectedError
 from midway_hub.training.data.footage import choose_held_out
 from midway_hub.training.data.needs import Frames
@@ -183,11 +182,9 @@ def test_caches_stretch(either_cache, dtype):
 
 
 @pytest.mark.parametrize(("write", "overrides"), [(write_stack, ()), (write_images, FOLDERS)])
-def test_uncached_sources_warn(write, overrides, caplog):
-    warn_of_narrow_range.cache_clear()
+def test_uncached_sources_stretch(write, overrides):
     write(thermal(24))
-    sample(open_source(configure("frame_cache=null", *overrides)), 2)
-    assert caplog.text.count("frame_cache={}") == 1
+    assert np.ptp(sample(open_source(configure("frame_cache=null", *overrides)), 1)[0].first) > 150
     assert np.ptp(sample(cached("frame_cache=null", "frame_cache={}", *overrides)[0], 1)[0].first) > 150
 
 

@@ -11,9 +11,8 @@ import numpy as np
 
 from midway_hub.media.files import some_of
 from midway_hub.media.finding import count_endings
-from midway_hub.media.picture_files import opened_picture, read_picture
+from midway_hub.media.picture_files import read_picture
 from midway_hub.media.series import Series, series_of
-from midway_hub.media.video.reader import DEEP_IMAGE_MODES
 from midway_hub.training.data.clip import (
     TIME_TOLERANCE,
     Clip,
@@ -22,7 +21,6 @@ from midway_hub.training.data.clip import (
     find_pair_ranges,
     no_clip_error,
 )
-from midway_hub.training.data.contrast import is_flat, warn_of_narrow_range
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings, TimeUnit
 from midway_hub.training.data.sources.label_maps import is_named_as_labels, looks_like_labels
@@ -296,14 +294,9 @@ def read_frame(source: Path | bytes, name: str) -> np.ndarray:
         SampleError: It cannot be read.
     """
     try:
-        frame = read_picture(source, name)
-        if is_flat(frame):
-            with opened_picture(source, name) as (image, _):
-                if image.mode.startswith(DEEP_IMAGE_MODES):
-                    warn_of_narrow_range(str(PurePosixPath(name).parent))
+        return read_picture(source, name)
     except (OSError, ValueError) as error:
         raise SampleError(name, f"cannot be read as an image: {error}") from error
-    return frame
 
 
 class FrameSource:

@@ -14,7 +14,7 @@ from midway_hub.media.finding import count_endings
 from midway_hub.media.sources import Source, find_sources
 from midway_hub.media.video import VideoError, available_readers, open_video
 from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
-from midway_hub.training.data.contrast import STRETCH_ADVICE, is_flat, warn_of_narrow_range
+from midway_hub.training.data.contrast import STRETCH_ADVICE
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings
 
@@ -194,8 +194,6 @@ def clips_of_video(
         except (VideoError, OSError) as error:
             reason, task_option, _ = _message_without_path(error, path).partition("use --stretch")
             raise SampleError(name, reason + STRETCH_ADVICE if task_option else reason) from error
-        if video.index.is_deep and all(map(is_flat, images.values())):
-            warn_of_narrow_range(name)
         return make_clips(clip_indices, images, name, frame_numbers, video.timestamps)
 
 
