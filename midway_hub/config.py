@@ -240,7 +240,10 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             folder = completed_folder(name, kwargs.get("cache_dir"))
             return super().get_config_dict(folder if folder.is_dir() else completed_repository(name), **kwargs)
         if not registry.is_name(pretrained_model_name_or_path):
-            return super().get_config_dict(pretrained_model_name_or_path, **kwargs)
+            try:
+                return super().get_config_dict(pretrained_model_name_or_path, **kwargs)
+            except RecursionError:
+                raise ValueError(f"the configuration of {pretrained_model_name_or_path} is nested too deeply") from None
         entry = registry.get_entry(str(pretrained_model_name_or_path))
         if entry.bundled and entry.base is None and not entry.head_only:
             return super().get_config_dict(registry.bundled_folder(entry), **kwargs)

@@ -12,11 +12,15 @@ _SIGNS = (
 )
 
 
+class TooLargeError(MemoryError, ValueError):
+    """An input is refused before memory is allocated for it; the message says how much it needs, and what to do."""
+
+
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether an error says that there is not enough memory."""
+    """Return whether an error says that an allocation failed."""
     if isinstance(error, RuntimeError):
         return any(sign in str(error) for sign in _SIGNS)
-    return isinstance(error, MemoryError)
+    return isinstance(error, MemoryError) and not isinstance(error, TooLargeError)
 
 
 def release_free_memory() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,6 +14,7 @@ from midway_hub.hub.registered import Bundled, Composed, Published
 from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.resolution import locate
 from midway_hub.hub.weight_files import CONFIG, MODEL_TYPE, PREPROCESSOR, check_safetensors, read_object
+from midway_hub.media.files import load_json
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 PATCH_SIZE = 16  # the default of `MidwayConfig`
@@ -78,7 +78,7 @@ def resolve_preprocessor(
     if location.is_file():
         metadata = check_safetensors(location)
         with contextlib.suppress(ValueError):  # invalid metadata is reported when the weights are loaded
-            values = values or json.loads(metadata.get("config", "{}"))
+            values = values or load_json(metadata.get("config", "{}"))
     elif file is None and values is None:
         contents = ", ".join(sorted(path.name for path in folder.iterdir())) or "nothing"
         raise WeightsNotFoundError(

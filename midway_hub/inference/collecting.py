@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import numpy as np
 import psutil
 
+from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.progress import Lines, Progress, no_progress
 
 MEMORY_SHARE = 0.5  # of the machine's memory that one result may take
@@ -35,24 +36,38 @@ def with_progress(items: Iterable[T], task: str, total: int | None, progress: bo
             yield item
 
 
+class MemoryBudget:
+    """The memory that the arrays of one result may take together."""
+
+    def __init__(self) -> None:
+        self._memory = total_memory()
+        self._reserved: dict[object, int] = {}
+
+    def reserve(self, owner: object, size: int) -> None:
+        """Set the bytes that one array will need; a MemoryError refuses a result that is too large."""
+        self._reserved[owner] = size
+        needed = sum(self._reserved.values())
+        if needed > MEMORY_SHARE * self._memory:
+            raise TooLargeError(
+                f"the result needs at least {needed / GB:.3g} GB, too much for the {self._memory / GB:.3g} GB of "
+                "memory here; pass stream=True to get it frame by frame, or every=K for fewer frames"
+            )
+
+
 class Stack:
     """Stacks arrays as they arrive; if their `count` is known, without holding them twice."""
 
-    def __init__(self, count: int | None) -> None:
+    def __init__(self, count: int | None, budget: MemoryBudget) -> None:
         self._count = count
-        self._memory = total_memory()
+        self._budget = budget
         self._stacked: np.ndarray | None = None
         self._rows: list[np.ndarray] = []
 
     def append(self, array: np.ndarray) -> None:
         """Add a row; a MemoryError refuses a result that is too large, with a `count` already at the first."""
         position = len(self._rows)
-        needed = array.nbytes * (self._count or 2 * (position + 1))  # without a count, stacking copies the rows
-        if needed > MEMORY_SHARE * self._memory:
-            raise MemoryError(
-                f"the result needs {needed / GB:.3g} GB, too much for the {self._memory / GB:.3g} GB of memory here; "
-                "pass stream=True to get it frame by frame, or every=K for fewer frames"
-            )
+        rows = self._count or 2 * (position + 1)  # without a count, stacking copies the rows
+        self._budget.reserve(self, rows * array.nbytes)
 
         if position == 0 and self._count is not None:
             self._stacked = np.empty((self._count, *array.shape), array.dtype)

@@ -21,7 +21,7 @@ import psutil
 
 from midway_hub._utils.deletion import delete_tree
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum
-from midway_hub.media.files import publish, safetensors_header, some_of, whole_file
+from midway_hub.media.files import load_json, publish, safetensors_header, some_of, whole_file
 from midway_hub.media.finding import files_below
 from midway_hub.media.sources import StrPath
 from midway_hub.media.tables import write_csv
@@ -234,7 +234,7 @@ def read_metadata(path: StrPath) -> dict[str, str]:
         return {name: text for name, text in check_safetensors(path).items() if name != CHECKSUM}
     try:
         with zipfile.ZipFile(path) as archive, archive.open("metadata.npy") as entry:
-            return json.loads(str(np.lib.format.read_array(entry, allow_pickle=False)))
+            return load_json(str(np.lib.format.read_array(entry, allow_pickle=False)))
     except (zipfile.BadZipFile, KeyError, ValueError, EOFError) as error:
         raise ValueError(f"{path} is truncated, damaged, or not a feature or motion file: {error}") from error
 
@@ -395,7 +395,7 @@ def find_extracted(place: Path, kind: str) -> list[ExtractedFile]:
             )
         if "source_name" not in metadata:
             raise ValueError(f"{path} is a table of many inputs; pass it alone, or move it out of {place}")
-        source = path.relative_to(root).parent / "--".join(json.loads(metadata["source_name"]))
+        source = path.relative_to(root).parent / "--".join(load_json(metadata["source_name"]))
         files.append(ExtractedFile(path, source.as_posix(), metadata))
     if not files:
         formats = ", ".join(FORMATS)
@@ -430,7 +430,7 @@ def read_arrays(path: Path, wanted: Callable[[str], bool]) -> dict[str, np.ndarr
         from pyarrow import parquet
 
         held = parquet.ParquetFile(path).schema_arrow
-        shapes = {name: json.loads(held.field(name).metadata[b"shape"]) for name in held.names if wanted(name)}
+        shapes = {name: load_json(held.field(name).metadata[b"shape"]) for name in held.names if wanted(name)}
         columns = parquet.read_table(path, columns=[*shapes]).combine_chunks()
         flat = {name: columns[name].combine_chunks() for name in shapes}
         return {

@@ -18,7 +18,7 @@ from midway_hub._utils.batching import Batcher, Pairing
 from midway_hub._utils.progress import Progress
 from midway_hub.inference import flow as flow_task
 from midway_hub.inference import keywords
-from midway_hub.inference.collecting import Stack, reporter, with_progress
+from midway_hub.inference.collecting import MemoryBudget, Stack, reporter, with_progress
 from midway_hub.inference.inputs import SingleImage, first_frames, is_one_pair, open_clip, open_pairs, read_one_pair
 from midway_hub.inference.keywords import StrPath
 from midway_hub.inference.labels import SegmentOptions, Slide
@@ -131,7 +131,7 @@ def flow(
         A result whose `flow` is (H, W, 2) for two images, (B, H, W, 2) for a batch, and (T-1, H, W, 2) for a clip.
 
     Raises:
-        MemoryError: The result is too large for memory; use `stream=True`.
+        MemoryError: The result is too large for memory (use `stream=True`), or the frames are (use `size=`).
         OSError: A file or the model cannot be read or downloaded.
         ValueError: There are fewer than two frames, their sizes differ, or an option is invalid.
 
@@ -884,16 +884,17 @@ def _named(results: Iterable[R], model: str) -> Iterator[R]:
     return (replace(result, model=model) for result in results)
 
 
-def _collected(results: Iterable[R], clip: Clip, *, single: bool = False) -> R:
+def _collected(results: Iterable[R], clip: Clip, *, single: bool = False, budget: MemoryBudget | None = None) -> R:
     """Return one result for a whole clip; that of a `single` image or pair has no time axis."""
     if single:
         (result,) = results
         return result
+    budget = budget or MemoryBudget()
     stacks: dict[str, Stack] = {}
     for result in results:
         for name, array in result._arrays().items():
             if name not in stacks:
-                stacks[name] = Stack(clip.count)
+                stacks[name] = Stack(clip.count, budget)
             stacks[name].append(array)
     arrays = {name: stack.result() for name, stack in stacks.items()}
     return replace(result, **arrays, _source=clip, _has_time_axis=True)
@@ -904,13 +905,16 @@ def _collected_with_latents(
 ) -> "midway_hub.FeatureResult":
     """Do as `_collected` for features with latents, which only the frames `firsts` have."""
     latents: list[ArrayResult | None] = []
+    budget = MemoryBudget()
 
     def noting_latents() -> Iterator["midway_hub.FeatureResult"]:
         for result in results:
             latents.append(result.latents)
+            if result.latents is not None:  # stacking copies them
+                budget.reserve("latents", 2 * result.latents.nbytes * (firsts.count or len(latents)))
             yield result
 
-    collected = _collected(noting_latents(), clip)
+    collected = _collected(noting_latents(), clip, budget=budget)
     stacked = _stacked((row for row in latents if row is not None), firsts, single=False)
     return replace(collected, latents=stacked, _has_latents=np.array([row is not None for row in latents]))
 
@@ -935,7 +939,7 @@ def _stacked(rows: Iterable[ArrayResult], clip: Clip, *, single: bool) -> ArrayR
     if single:
         (row,) = rows
         return row
-    stack = Stack(clip.count)
+    stack = Stack(clip.count, MemoryBudget())
     origins: list[FrameOrigin] = []
     for row in rows:
         stack.append(np.asarray(row))

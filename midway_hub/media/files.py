@@ -18,11 +18,26 @@ from midway_hub._utils.deletion import OWN_HIDDEN_NAME, delete_tree
 
 IS_WINDOWS = os.name == "nt"  # where a file that is open or mapped cannot be replaced, renamed or deleted
 
+MAX_NESTING = 100  # levels of lists and objects in JSON; code that walks more could exhaust the stack
+
 _seek_lock = threading.Lock()
 
 
 class DamagedFileError(ValueError):
     """A file is not as it was written, as after a power cut; the message names it and says what to do."""
+
+
+def load_json(text: str | bytes) -> Any:
+    """Parse any JSON value; a ValueError refuses what is malformed, or nested deeper than `MAX_NESTING`."""
+    with suppress(RecursionError):
+        value = json.loads(text)
+        level = [[value]]
+        for _ in range(MAX_NESTING + 1):
+            children = (node.values() if isinstance(node, dict) else node for node in level)
+            level = [child for each in children for child in each if isinstance(child, (dict, list))]
+            if not level:
+                return value
+    raise ValueError(f"it is nested too deeply, by more than {MAX_NESTING} levels")
 
 
 def read_json(path: Path, remedy: str = "", *, keys: Iterable[str] = ()) -> dict[str, Any]:
@@ -38,8 +53,8 @@ def read_json(path: Path, remedy: str = "", *, keys: Iterable[str] = ()) -> dict
 def parse_json(raw: bytes, place: Path | str, remedy: str = "", keys: Iterable[str] = ()) -> dict[str, Any]:
     """Parse what `read_json` reads; errors call it by its `place`."""
     try:
-        value = json.loads(raw)
-    except (ValueError, RecursionError) as error:
+        value = load_json(raw)
+    except ValueError as error:
         raise damaged(place, _what_is_wrong(raw, error), remedy) from None
     return need_keys(value, place, remedy, keys)
 
@@ -70,7 +85,7 @@ def _what_is_wrong(raw: bytes, error: Exception) -> str:
         return "invalid UTF-8 at byte 0"
     if isinstance(error, json.JSONDecodeError):
         return f"line {error.lineno}, column {error.colno}: {error.msg}"
-    return "it is nested too deeply"
+    return str(error)
 
 
 # What is given as a file is a file: a FIFO or a device has no end, and opening one may wait for ever.

@@ -192,6 +192,14 @@ def test_a_result_that_is_too_large_is_refused_and_streams(net, files, monkeypat
     assert len(list(mh.segment(FRAMES, model=net, stream=True))) == 3
 
 
+def test_the_arrays_of_a_result_count_together(monkeypatch):
+    frames = [FRAMES[0]] * 101
+    flow_bytes = 100 * HEIGHT * WIDTH * 8
+    monkeypatch.setattr(collecting, "total_memory", lambda: 3 * flow_bytes)
+    with pytest.raises(MemoryError, match="stream=True"):
+        mh.flow(frames, bidirectional=True)
+
+
 def test_progress_goes_to_stderr_or_to_a_function(net, monkeypatch, capsys):
     monkeypatch.setattr(_progress, "FIRST", 0.0)
     calls = []

@@ -1,6 +1,5 @@
 """Point tracking on BADJA (Biggs et al. 2018): manually annotated animal joints in DAVIS videos, scored by PCK."""
 
-import json
 import logging
 import time
 from collections.abc import Mapping, Sequence
@@ -13,6 +12,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub.inference import TrackStyle
+from midway_hub.media.files import load_json
 from midway_hub.media.labels import read_binary_mask
 from midway_hub.media.picture_files import read_picture
 from midway_hub.tracking.tracks import TrackedFrame
@@ -85,7 +85,7 @@ class BadjaVideos:
 
         # Read the joints, which are stored as (y, x), and keep those that are visible in the first annotated frame
         try:
-            labels = sorted(json.loads(file.read_bytes()), key=lambda label: label["image_path"])
+            labels = sorted(load_json(file.read_bytes()), key=lambda label: label["image_path"])
             numbers = np.array([int(Path(label["image_path"]).stem) for label in labels])
             joints = np.array([label["joints"] for label in labels], dtype=np.float64)[..., ::-1]
             visible = np.array([label["visibility"] for label in labels], dtype=bool)

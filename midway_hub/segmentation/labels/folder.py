@@ -1,6 +1,5 @@
 """Recognising the format of a folder of labelled images."""
 
-import json
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -9,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub._utils.urls import redact_urls
-from midway_hub.media.files import refuse_irregular, some_of
+from midway_hub.media.files import load_json, refuse_irregular, some_of
 from midway_hub.media.finding import entries, files_below, files_in
 from midway_hub.media.natural_order import natural_key
 from midway_hub.media.splits import SPLITS
@@ -139,7 +138,7 @@ def _read_json(files: Sequence[Path]) -> dict[str, _Annotations]:
             continue
         refuse_irregular(path)
         with parsing(path):
-            document = json.loads(path.read_bytes())
+            document = load_json(path.read_bytes())
             for kind, (matches, read) in JSON_FORMATS.items():
                 if matches(document):
                     formats[kind].files.append(path)

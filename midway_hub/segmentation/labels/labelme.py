@@ -1,6 +1,5 @@
 """labelme's JSON, with one file per image, and its export of single images, with one folder per image."""
 
-import json
 from base64 import b64decode
 from functools import partial
 from pathlib import Path
@@ -8,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from midway_hub.media.files import load_json
 from midway_hub.media.picture_files import opened_picture, read_picture
 from midway_hub.segmentation.labels.class_files import read_class_file
 from midway_hub.segmentation.labels.samples import Size
@@ -85,4 +85,4 @@ def _decode_mask(png: bytes, size: Size) -> np.ndarray:
 
 
 def _read_embedded_image(path: Path) -> np.ndarray:
-    return read_picture(b64decode(json.loads(path.read_bytes())["imageData"]), f"the image in {path}")
+    return read_picture(b64decode(load_json(path.read_bytes())["imageData"]), f"the image in {path}")

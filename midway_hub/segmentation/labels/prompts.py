@@ -1,6 +1,5 @@
 """Masks as prompts: the objects that `propagate` and `track` follow. They are decoded like the masks of examples."""
 
-import json
 import logging
 import os
 from collections.abc import Mapping, Sequence
@@ -13,7 +12,7 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.media.files import refuse_irregular
+from midway_hub.media.files import load_json, refuse_irregular
 from midway_hub.media.labels import LossyFormatError, object_numbers, read_label_map
 from midway_hub.media.picture_files import opened_picture, upright
 from midway_hub.models.heads import IGNORE
@@ -274,7 +273,7 @@ def _channels_last(mask: Any, name: str) -> np.ndarray:
 def _read_labelme(path: Path) -> ObjectMask:
     refuse_irregular(path)
     with parsing(path):
-        document = json.loads(path.read_bytes())
+        document = load_json(path.read_bytes())
         if not labelme.is_labelme(document):
             raise ValueError("expected the JSON file that labelme writes for one image")
         (drawing,) = labelme.read_labelme(path, document)

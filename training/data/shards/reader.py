@@ -20,7 +20,7 @@ from itertools import starmap
 from pathlib import Path, PurePosixPath
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
-from midway_hub.media.files import read_at
+from midway_hub.media.files import load_json, read_at
 from midway_hub.media.finding import IMAGE_SUFFIXES, VIDEO_SUFFIXES, is_hidden
 from midway_hub.media.natural_order import natural_key
 from midway_hub.media.series import series_of
@@ -371,7 +371,7 @@ def video_column(schema: Schema, column: str | None, name: str) -> str:
     Raises:
         ShardError: There is no such column, or it does not contain bytes.
     """
-    features = json.loads((schema.metadata or {}).get(b"huggingface", b"{}")).get("info", {}).get("features") or {}
+    features = load_json((schema.metadata or {}).get(b"huggingface", b"{}")).get("info", {}).get("features") or {}
     videos = [key for key, feature in features.items() if isinstance(feature, dict) and feature.get("_type") == "Video"]
     binary = [field.name for field in schema if _is_binary(field.type)]
     candidates = [column] if column is not None else [*videos, *binary]
