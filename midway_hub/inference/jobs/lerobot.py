@@ -12,7 +12,7 @@ import shutil
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
@@ -25,9 +25,11 @@ from midway_hub._utils.batching import upload
 from midway_hub._utils.reuse import files_identity
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.features import feature_processor
-from midway_hub.inference.jobs.arrays import ArrayJob, ArrayTask, Settings, stored_request
+from midway_hub.inference.jobs.arrays import ArrayJob, ArrayTask, Settings, output_of, stored_request
+from midway_hub.inference.jobs.lerobot_statistics import Statistics, aggregate, episode_statistics, with_statistics
 from midway_hub.inference.jobs.records import ADVICE, OutputExistsError
 from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
+from midway_hub.inference.stored_models import object_at
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import BLANK, CHECKSUM, fill_checksum
@@ -80,9 +82,7 @@ class Episodes:
         for path in sorted(path for path in files_below(root / EPISODES) if path.suffix == ".parquet"):
             columns = [name for name in parquet.read_schema(path).names if name.startswith(wanted)]
             rows |= {row["episode_index"]: row for row in parquet.read_table(path, columns=columns).to_pylist()}
-        short = {key: key.rpartition(".")[2] for key in keys}
-        endings = short if len(set(short.values())) == len(keys) else {key: key for key in keys}
-        return cls(root, info, rows, {f".{endings[key]}" if len(keys) > 1 else "": key for key in keys})
+        return cls(root, info, rows, _by_suffix(keys))
 
     def files(self) -> Sources:
         """Return the parquet files that hold the episodes' rows."""
@@ -108,6 +108,28 @@ class Episodes:
         chunk, file = (row[f"videos/{camera}/{what}_index"] for what in ("chunk", "file"))
         name = self.info["video_path"].format(video_key=camera, chunk_index=chunk, file_index=file)
         return self.root / name, row[f"videos/{camera}/from_timestamp"]
+
+
+def _by_suffix(cameras: list[str]) -> dict[str, str]:
+    """Return the keys of cameras by the suffixes of their columns: the shortest names that tell them apart."""
+    if len(cameras) == 1:
+        return {"": cameras[0]}
+    for names in ([key.rpartition(".")[2] for key in cameras], cameras):
+        suffixes = [f".{name}".replace("image", "camera") for name in names]
+        if len(set(suffixes)) == len(cameras):
+            return dict(zip(suffixes, cameras, strict=True))
+    return {f".camera{number}": key for number, key in enumerate(cameras)}
+
+
+def _with_stored_suffixes(episodes: Episodes, out: Path) -> Episodes:
+    """Keep the column names with which an output was started."""
+    for source in episodes.files().items:
+        with suppress(OSError, ValueError):
+            request = stored_request(read_metadata(output_of(source.name, out, "parquet")))
+            cameras = object_at(request, "cameras")
+            if [*cameras.values()] == [*episodes.cameras.values()]:
+                return replace(episodes, cameras=cameras)
+    return episodes
 
 
 @dataclass(frozen=True)
@@ -140,7 +162,8 @@ def extract_lerobot(
 
     New columns per camera: `latent_action`, the motion latents of the finest level from a frame to the one `gap`
     frames later, (M·Dm,); near an episode's end to its last frame. `features`, the frame's CLS token, (D,). Where there
-    are several cameras, their names follow: `latent_action.top`. Videos are linked, not copied, where possible.
+    are several cameras, their names follow: `latent_action.top`. In these, "image" becomes "camera",
+    because LeRobot takes any column with that word for an image.
 
     Args:
         net: A network with dynamics, in eval mode.
@@ -168,7 +191,8 @@ def extract_lerobot(
     root, out = Path(dataset), Path(output)
     if out.resolve().is_relative_to(root.resolve()):
         raise ValueError(f"{out} is inside the input dataset; choose a folder outside it")
-    job = _Columns(Episodes.open(root), gap)
+    episodes = Episodes.open(root)
+    job = _Columns(episodes if overwrite else _with_stored_suffixes(episodes, out), gap)
     settings = Settings(net, Reading(reader=reader), batch, processor or feature_processor(net, None), "parquet")
     files = job.episodes.files()
     array_job = ArrayJob(
@@ -200,6 +224,8 @@ def _foreign_files(episodes: Episodes, out: Path) -> list[Path]:
         if not (out / below).is_file():
             continue
         is_same = _has_same_entries if below in (INFO, STATS) else _is_copy
+        if _is_episode_table(below):
+            is_same = _has_same_episodes
         if not is_same(path, out / below):
             foreign.append(out / below)
     return foreign
@@ -210,6 +236,20 @@ def _has_same_entries(path: Path, other: Path) -> bool:
     with suppress(OSError, ValueError):
         first, second = (json.loads(file.read_bytes(), object_hook=_without_new_columns) for file in (path, other))
         return first == second
+    return False
+
+
+def _is_episode_table(below: Path) -> bool:
+    return below.is_relative_to(EPISODES) and below.suffix == ".parquet"
+
+
+def _has_same_episodes(path: Path, other: Path) -> bool:
+    """Return whether a file of `meta/episodes` equals another, apart from the columns that only the other has."""
+    from pyarrow import parquet
+
+    with suppress(OSError, ValueError, KeyError):
+        table = parquet.read_table(path.absolute())
+        return _is_copy(path, other) or table.equals(parquet.read_table(other.absolute()).select(table.column_names))
     return False
 
 
@@ -316,13 +356,20 @@ def _declared(written: bytes, added: Mapping[str, np.ndarray]) -> bytes:
 
 
 def _finish(episodes: Episodes, out: Path, made: list[Path], backup: Backup) -> None:
-    """Bring all else over, then say what the dataset holds: from then on it loads."""
+    """Copy all other files, then declare the new columns: from then on the dataset loads."""
+    from pyarrow import parquet
+
+    names = filter(_is_new_column, parquet.read_schema(made[0].absolute()).names)
+    by_episode = {name: episode_statistics(made, name) for name in names}
     own = {INFO, STATS, *(path.relative_to(out) for path in made)}
     for path in sorted(files_below(episodes.root)):
-        if (below := path.relative_to(episodes.root)) not in own:
-            _bring(path, out / below, backup, link=below.parts[0] == "videos")
-    columns = _measured(made)
-    (out / INFO).parent.mkdir(parents=True, exist_ok=True)
+        below = path.relative_to(episodes.root)
+        if _is_episode_table(below):
+            _write_episode_table(path, out / below, by_episode, backup)
+        elif below not in own:
+            _copy(path, out / below, backup)
+
+    columns = {name: aggregate([*statistics.values()]) for name, statistics in by_episode.items()}
     if (episodes.root / STATS).exists():
         known = read_json(episodes.root / STATS, REMEDY)
         backup.write_json(out / STATS, {**known, **columns})
@@ -332,36 +379,32 @@ def _finish(episodes: Episodes, out: Path, made: list[Path], backup: Backup) -> 
     backup.write_json(out / INFO, {**episodes.info, "features": {**episodes.info["features"], **declared}})
 
 
-def _measured(made: list[Path]) -> dict[str, dict[str, list[float]]]:
-    """Return least, largest, mean and standard deviation of the new columns, as `meta/stats.json` has them."""
+def _write_episode_table(
+    source: Path, target: Path, columns: Mapping[str, Mapping[int, Statistics]], backup: Backup
+) -> None:
+    """Copy a file of `meta/episodes`, with the statistics of the new columns."""
+    import pyarrow as pa
     from pyarrow import parquet
 
-    names = [name for name in parquet.read_schema(made[0]).names if _is_new_column(name)]
-    found = {}
-    for name in names:
-        count, total, squares, low, high = 0, 0.0, 0.0, np.inf, -np.inf
-        for path in made:
-            column = parquet.read_table(path, columns=[name])[name].combine_chunks()
-            rows = column.flatten().to_numpy().reshape(len(column), -1).astype(np.float64)
-            count, total, squares = count + len(rows), total + rows.sum(axis=0), squares + (rows**2).sum(axis=0)
-            low, high = np.minimum(low, rows.min(axis=0)), np.maximum(high, rows.max(axis=0))
-        mean = total / count
-        spread = np.sqrt(np.maximum(squares / count - mean**2, 0))
-        numbers = {"min": low, "max": high, "mean": mean, "std": spread, "count": np.array([count])}
-        found[name] = {what: np.asarray(values).tolist() for what, values in numbers.items()}
-    return found
-
-
-def _bring(path: Path, place: Path, backup: Backup, *, link: bool) -> None:
-    """Copy a file, or link to its content where the file system can; a copy that is there already stays."""
-    if _is_copy(path, place):
+    stream = pa.BufferOutputStream()
+    parquet.write_table(with_statistics(parquet.read_table(source.absolute()), columns), stream)
+    contents = stream.getvalue().to_pybytes()
+    if target.is_file() and target.read_bytes() == contents:
         return
-    place.parent.mkdir(parents=True, exist_ok=True)
-    backup.move(place)
-    with whole_file(place) as partial:
-        try:
-            if not link:
-                raise OSError("to be copied")
-            os.link(path, partial)
-        except OSError:
-            shutil.copyfile(path, partial)
+
+    target.parent.mkdir(parents=True, exist_ok=True)
+    if not _is_copy(source, target):
+        backup.move(target)
+    with whole_file(target) as partial:
+        partial.write_bytes(contents)
+
+
+def _copy(source: Path, target: Path, backup: Backup) -> None:
+    """Copy a file, unless there is a copy. A hard link is none, since editing it would change the original."""
+    if not _is_copy(source, target):
+        backup.move(target)
+    elif not source.samefile(target) or source.resolve() == target.resolve():  # or the user's own symbolic link
+        return
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with whole_file(target) as partial:
+        shutil.copyfile(source, partial)

@@ -1,6 +1,7 @@
 """Columns beside the episodes of a LeRobot data set that is made here, by its documentation, with real videos."""
 
 import json
+import os
 import shutil
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
 from midway_hub.inference import OutputExistsError, extract_lerobot
+from midway_hub.inference.features import feature_processor
 from midway_hub.media.video import open_video
 
 RATE, LENGTHS = 10, (5, 3)
@@ -97,7 +99,7 @@ def test_every_frame_has_the_latents_to_a_later_frame_of_its_own_episode(net, da
     found = columns(tmp_path / "out")
     with open_video(dataset / f"videos/{CAMERA}/chunk-000/file-000.mp4") as video:
         frames = torch.from_numpy(video.get_frames(range(8))).movedim(-1, 1)
-    pixels = net.image_processor(frames)["pixel_values"]
+    pixels = feature_processor(net, None)(frames)["pixel_values"]
     target = [min(row + gap, 4 if row < 5 else 7) for row in range(8)]
     with torch.no_grad():
         wanted = net.infer_motion(pixels, pixels[target]).latents[-1].flatten(1)
@@ -120,7 +122,7 @@ def test_the_new_data_set_declares_its_columns_and_holds_all_of_the_old_one(net,
     assert new == old
     assert stats["action"] == {"mean": [0.0, 0.0]}
     assert contents(out).keys() == contents(dataset).keys()
-    assert (out / f"videos/{CAMERA}/chunk-000/file-000.mp4").stat().st_nlink > 1
+    assert (out / f"videos/{CAMERA}/chunk-000/file-000.mp4").stat().st_nlink == 1
     held = parquet.ParquetFile(out / "data/chunk-000/file-000.parquet").metadata
     assert [held.row_group(group).num_rows for group in range(held.num_row_groups)] == [5, 3]
 
@@ -154,6 +156,59 @@ def test_several_cameras_have_columns_of_their_own_and_a_second_run_does_nothing
 
 
 ROWS = "data/chunk-000/file-000.parquet"
+VIDEO = f"videos/{CAMERA}/chunk-000/file-000.mp4"
+
+
+def test_rerun_replaces_hard_links(net, dataset, tmp_path):
+    extract_lerobot(net, dataset, tmp_path / "out", **SIZE)
+    video = tmp_path / "out" / VIDEO
+    video.unlink()
+    video.hardlink_to(dataset / VIDEO)
+    before = contents(tmp_path)
+    extract_lerobot(net, dataset, tmp_path / "out", **SIZE)
+    assert not video.samefile(dataset / VIDEO)
+    assert contents(tmp_path) == before
+
+
+def test_dataset_in_hub_cache(net, dataset, tmp_path):
+    snapshot = tmp_path / "snapshots/main"
+    (tmp_path / "blobs").mkdir()
+    for number, (name, content) in enumerate(contents(dataset).items()):
+        blob = tmp_path / "blobs" / str(number)
+        blob.write_bytes(content)
+        (snapshot / name).parent.mkdir(parents=True, exist_ok=True)
+        (snapshot / name).symlink_to(os.path.relpath(blob, (snapshot / name).parent))
+    extract_lerobot(net, snapshot, tmp_path / "out", **SIZE)
+    assert contents(tmp_path / "out").keys() == contents(dataset).keys()
+    assert not (tmp_path / "out" / VIDEO).is_symlink()
+    assert (tmp_path / "out" / VIDEO).read_bytes() == (dataset / VIDEO).read_bytes()
+
+
+def test_statistics_suit_lerobot(net, tmp_path):
+    root = make_dataset(tmp_path / "libero", ("observation.images.image", "observation.images.wrist_image"))
+    out = tmp_path / "out"
+    extract_lerobot(net, root, out, **SIZE)
+    stats = json.loads((out / "meta/stats.json").read_text())
+    episodes = parquet.read_table(out / "meta/episodes/chunk-000/file-000.parquet").to_pylist()
+    assert not any("image" in name for name in stats)
+    for name in ("features.camera", "latent_action.wrist_camera"):
+        parts = np.split(columns(out)[name], [LENGTHS[0]])
+        for episode, rows in zip(episodes, parts, strict=True):
+            assert episode[f"stats/{name}/count"] == [len(rows)]
+            np.testing.assert_allclose(episode[f"stats/{name}/std"], rows.std(axis=0), atol=1e-6)
+        for key, level in (("q01", 0.01), ("q99", 0.99)):
+            expected = np.average([np.quantile(rows, level, axis=0) for rows in parts], axis=0, weights=LENGTHS)
+            np.testing.assert_allclose(stats[name][key], expected, atol=1e-6)
+
+
+def test_existing_output_keeps_its_column_names(net, tmp_path, monkeypatch):
+    cameras = {".image": "observation.images.image", ".image2": "observation.images.image2"}
+    root = make_dataset(tmp_path / "libero", [*cameras.values()])
+    with monkeypatch.context() as patch:
+        patch.setattr("midway_hub.inference.jobs.lerobot._by_suffix", lambda keys: cameras)
+        extract_lerobot(net, root, tmp_path / "out", **SIZE)
+    assert extract_lerobot(net, root, tmp_path / "out", **SIZE).skipped
+    assert "features.image2" in columns(tmp_path / "out")
 
 
 @pytest.mark.parametrize("rows", ["readable", "a pointer of Git LFS", "under another name"])
