@@ -13,7 +13,6 @@ from typing import Any, Self
 import numpy as np
 
 from midway_hub._utils.telemetry import disable_telemetry
-from midway_hub._utils.warnings import warn_user
 from midway_hub.export.resizing import Size, resize, resize_labels
 
 KEY = "midway_hub"  # key of the record in a file's metadata
@@ -92,8 +91,6 @@ class ExportedPart:
     def __call__(self, *frames: np.ndarray, size: int | None = None) -> dict[str, np.ndarray]:
         """Compute the outputs of the network.
 
-        A file of a fixed size also takes smaller frames. It pads them, with a warning that this changes the result.
-
         Args:
             *frames: (H, W, 3) or batches (B, H, W, 3), uint8 RGB: one for `encoder` and `segmentation`, source and
                 target for `motion` and `flow`.
@@ -105,7 +102,8 @@ class ExportedPart:
             `logits` (B, K, h, w) cover exactly the frames, and `last` (B, D, h, w) has their patches.
 
         Raises:
-            ValueError: The frames have the wrong count, shape or dtype, or exceed a fixed size; or `size` is invalid.
+            ValueError: The frames have the wrong count, shape or dtype, or do not fit a fixed size; or `size` is
+                invalid.
         """
         batches = self._as_batches(frames)
         original = (batches[0].shape[1], batches[0].shape[2])
@@ -176,7 +174,7 @@ class ExportedPart:
         if height > fixed[0] or width > fixed[1]:
             raise ValueError(f"{mismatch}; downscale them, or {advice}")
         if self._patch_grid(size) != self._patch_grid(fixed):
-            warn_user(f"Padding changes the result: {mismatch}. For the result of the task, {advice}.")
+            raise ValueError(f"{mismatch}, and padding them would change the result; {advice}")
         return fixed
 
     def _prepare(self, batch: np.ndarray, resized: Size, padded: Size) -> np.ndarray:

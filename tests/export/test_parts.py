@@ -93,14 +93,17 @@ def test_size_resizes_as_the_tasks_do():
 
 def test_padding_is_cropped():
     net = network(DEFAULT_CHECKPOINT)
-    frame, _ = pair((63, 112))
+    frame, _ = pair((105, 112))
     segment = untraced(net, "segmentation", (112, 112))
-    with pytest.warns(UserWarning, match="63x112"):
-        outputs = segment(frame) | untraced(net, "encoder", (112, 112))(frame)
-    assert (outputs["logits"].shape, outputs["last"].shape) == ((1, 27, 63, 112), (1, 384, 5, 8))
-    padded = np.pad(frame, ((0, 49), (0, 0), (0, 0)), "edge")
+    outputs = segment(frame) | untraced(net, "encoder", (112, 112))(frame)
+    assert (outputs["logits"].shape, outputs["last"].shape) == ((1, 27, 105, 112), (1, 384, 8, 8))
+    padded = np.pad(frame, ((0, 7), (0, 0), (0, 0)), "edge")
     assert segment(padded)["logits"].shape == (1, 27, 32, 32)
-    np.testing.assert_array_equal(outputs["logits"].argmax(1), segment.labels(padded)[:, :63])
+    np.testing.assert_array_equal(outputs["logits"].argmax(1), segment.labels(padded)[:, :105])
+
+    # A further row of patches would change the result.
+    with pytest.raises(ValueError, match="63x112"):
+        segment(frame[:63])
 
 
 @pytest.mark.slow
