@@ -13,6 +13,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 from scipy.special import softmax
 
+from midway_hub._utils.shared_paths import with_relative_paths
+from midway_hub._utils.urls import redact_urls
 from midway_hub.actions.collection import read_collection
 from midway_hub.actions.copies import find_originals
 from midway_hub.actions.descriptor import DESCRIPTOR
@@ -23,7 +25,7 @@ from midway_hub.inference.collecting import total_memory
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.sizes import Size, short_side
-from midway_hub.inference.stored_models import name_to_store
+from midway_hub.inference.stored_models import located_model, name_to_store
 from midway_hub.media.clip import Reading
 from midway_hub.media.files import need_folder, whole_file
 from midway_hub.models.network import MidwayNetwork
@@ -92,18 +94,19 @@ class ClipClassifier:
         file = Path(path).expanduser()
         if not file.is_file():
             raise FileNotFoundError(
-                f"there is no classifier {file}; write one with --save-classifier (save_classifier=)"
+                f"there is no classifier {redact_urls(str(file))}; write one with --save-classifier (save_classifier=)"
             )
         try:
             fields = json.loads(read_metadata(file)[DESCRIPTOR])
+            fields["model"] = located_model(fields["model"], file.parent)
             return cls(fit=RidgeFit(**load(file.read_bytes())), **fields)
-        except (KeyError, TypeError, ValueError, SafetensorError) as error:
+        except (AttributeError, KeyError, TypeError, ValueError, SafetensorError) as error:
             raise ValueError(f"{file} is damaged or not a clip classifier; fit it again from its examples") from error
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write it as a .safetensors file, and return the path; the errors are those of `check_path`."""
         file = self.check_path(path)
-        fields = asdict(self)
+        fields = asdict(self) | {"model": with_relative_paths(self.model, file.parent)}
         arrays = {name: np.ascontiguousarray(array) for name, array in fields.pop("fit").items()}
         with whole_file(file) as partial:
             partial.write_bytes(save(arrays, {DESCRIPTOR: json.dumps(fields)}))

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.actions.classifier import ClipClassifier
 from midway_hub.media.clip import Clip, FrameOrigin
 from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, output_suffix, save_picture
@@ -98,7 +99,8 @@ class ClassificationResult:
         check_places({file for clip in self._windows for file in clip.files}, [out])
         if suffix == ".csv":
             columns = ("file", "start", "end", "label")
-            rows = ([*map(row.get, columns), *row["probabilities"].values()] for row in self.rows())
+            stored = (row | {"file": with_relative_paths(row["file"], out.parent)} for row in self.rows())
+            rows = ([*map(row.get, columns), *row["probabilities"].values()] for row in stored)
             write_csv(out, [*columns, *(f"p({name})" for name in self.classifier.names)], rows)
         elif suffix in PICTURE_SUFFIXES:
             save_picture(self.plot(), out)

@@ -16,6 +16,7 @@ from PIL import Image
 import midway_hub as mh
 from midway_hub._utils.parallel import submit_or_defer
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.app import figures, latents, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import Model
@@ -131,8 +132,9 @@ def _has_demo(out: Path) -> bool:
 
 
 def _setup(model: str, video: Path | None) -> str:
-    """Return the lines of Python that the examples start from."""
-    clip = "mh.sample_clip()" if video is None else repr(str(video))
+    """Return the lines of Python that the examples start from. Their paths are relative to the working directory."""
+    model = with_relative_paths(model, Path())
+    clip = "mh.sample_clip()" if video is None else repr(with_relative_paths(str(video), Path()))
     return f"import midway_hub as mh\nclip, net = {clip}, mh.MidwayNetwork.from_pretrained({str(model)!r})"
 
 

@@ -12,13 +12,24 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 from PIL import Image
 
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.media.picture_files import read_picture
 
 Picture = Image.Image | np.ndarray | Path | str
 MAX_WIDTH = 2000
 
+
+def _shown(value: Any) -> Any:
+    """Hide the folders of absolute paths in what a template inserts, because pages are passed on."""
+    return without_folders(str(value)) if isinstance(value, str | Path) and not isinstance(value, Markup) else value
+
+
 _JINJA = Environment(
-    loader=FileSystemLoader(Path(__file__).parent), autoescape=True, trim_blocks=True, undefined=StrictUndefined
+    loader=FileSystemLoader(Path(__file__).parent),
+    autoescape=True,
+    trim_blocks=True,
+    undefined=StrictUndefined,
+    finalize=_shown,
 )
 _TABLE = """
 <div class="wide"><table>
@@ -97,5 +108,5 @@ def _embedded(caption: str, picture: Picture) -> Markup:
         "<figure><figcaption>{{ caption }}</figcaption>"
         '<img src="data:image/jpeg;base64,{{ data }}" alt="{{ caption }}"></figure>',
         caption=caption,
-        data=base64.b64encode(file.getvalue()).decode(),
+        data=Markup(base64.b64encode(file.getvalue()).decode()),
     )

@@ -14,6 +14,7 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.media.clip import Reading, VideoClip, as_pixels
 from midway_hub.media.drawing import strip
 from midway_hub.media.files import need_empty, need_folder, write_json
@@ -127,7 +128,7 @@ def adapt_flow(
     report = net.load_report
     origin = {"from": report.source if report else "in memory", "sha256": dict(report.sha256) if report else {}}
     facts = {**asdict(found), "fell_by": round(found.fell_by, 4), "video": Path(video).name, **origin}
-    write_json(folder / RECORD, facts)
+    write_json(folder / RECORD, without_folders(facts))
     _draw(net, run.net, held[len(held) // 2]).save(folder / PICTURE)
     return found
 

@@ -12,6 +12,7 @@ import torch
 from torch.export import Dim, ExportedProgram
 
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub.export.parts import PartOfNetwork
 from midway_hub.export.runtime import KEY, About, format_of, load
@@ -109,7 +110,7 @@ def describe(module: PartOfNetwork, size: tuple[int, int] | None, source: str = 
     encoder = net.config.encoder["source"] if net.config.encoder else net.config.encoder_source
     return About(
         part=part,
-        source=source,
+        source=without_folders(source),
         frames=module.frames,
         outputs=module.names,
         multiple=1 if size is not None and (part == "flow" or any(side % patch for side in size)) else patch,

@@ -15,6 +15,7 @@ from typing import Any
 from huggingface_hub import metadata_load
 from yaml import YAMLError
 
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.hub.connection import WeightsError
 from midway_hub.hub.registered import Registered
 from midway_hub.hub.repository import Repository
@@ -55,7 +56,7 @@ ENCODER_ORIGINS = {
 
 def encoder_origin(source: str) -> Origin:
     """Return the origin of an external encoder such as `timm:NAME`; of most, only the name is known."""
-    return ENCODER_ORIGINS.get(ENCODERS.get(source, source), Origin(source))
+    return ENCODER_ORIGINS.get(ENCODERS.get(source, source), Origin(without_folders(source)))
 
 
 def origin_of(

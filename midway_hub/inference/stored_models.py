@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.reuse import IDENTITY
+from midway_hub._utils.shared_paths import located
 from midway_hub.media.files import read_json
 from midway_hub.models.auxiliary import release_of_config
 from midway_hub.models.load_report import split_source
@@ -49,15 +50,23 @@ def name_to_store(net: Any) -> str | None:
     return str(Path(report.name).resolve()) if report.is_local else report.name
 
 
+def located_model(name: str, folder: Path) -> str:
+    """Return what to load for a model's name or path, as a file in a folder has stored it."""
+    path = located(name, folder)
+    is_as_typed = not Path(path).exists() and Path(name).exists()  # relative to the working directory
+    return name if is_as_typed else path
+
+
 def model_of_record(file: Path, *, has_other_head: bool = False) -> StoredModel | None:
     """Read the record of an output folder. With `has_other_head`, no checkpoint has the recorded digest."""
     try:
         record = read_json(file)
     except DAMAGE:
         return None
+    name = located_model(text_at(record, MODEL), file.parent)
     if not has_other_head:
-        return _with_digest(record.get(MODEL), object_at(record, "request"))
-    if name := text_at(record, MODEL):
+        return _with_digest(name, object_at(record, "request"))
+    if name:
         return StoredModel(name)
 
     # Without a name, the configuration tells the defaults apart.
@@ -75,7 +84,8 @@ def model_of_files(files: Iterable[Path]) -> StoredModel | None:
             request = object_at(json.loads(text_at(metadata, "request")))
         except DAMAGE:
             continue
-        if stored := _with_digest(split_source(text_at(metadata, MODEL)).get("name"), request):
+        name = split_source(text_at(metadata, MODEL)).get("name", "")
+        if stored := _with_digest(located_model(name, file.parent), request):
             return stored
     return None
 
@@ -117,11 +127,11 @@ def _default_of(config: Mapping[str, Any]) -> str:
     return release_of_config(config if names_release else {}).full_model
 
 
-def _with_digest(name: object, request: Mapping[str, Any]) -> StoredModel | None:
+def _with_digest(name: str, request: Mapping[str, Any]) -> StoredModel | None:
     if "network_sha256" not in request:
         return None
     return StoredModel(
-        name=name if isinstance(name, str) else None,
+        name=name or None,
         matches=partial(_has_digest, request["network_sha256"]),
         processor=object_at(request, "processor") or None,
     )

@@ -22,6 +22,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.connection import CorruptWeightsError
@@ -169,7 +170,7 @@ def write_head(net: MidwayNetwork, task: str, directory: Path) -> None:
     config = {
         "model_type": HEAD_TYPE,
         # A head is shared, and a path would mean nothing on another machine.
-        "model": auxiliary_of(net).full_model if report is None or report.is_local else report.name,
+        "model": auxiliary_of(net).full_model if report is None or report.is_local else without_folders(report.name),
         f"{task}_head": head.config.to_dict(),
         "head_normalisation": {task: trunk.head_normalisation(task).to_dict()},
         "reads": trunk.hashes(task, head.config.requires),

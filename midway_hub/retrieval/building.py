@@ -13,8 +13,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from midway_hub._utils.shared_paths import located, stored_path, with_relative_paths
 from midway_hub.inference.jobs.arrays import ArrayJob, Settings
 from midway_hub.inference.jobs.merging import merge_outputs
+from midway_hub.inference.jobs.receipt_store import hashed_name
 from midway_hub.inference.jobs.records import claim_folder, read_record
 from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.inference.stored_models import name_to_store
@@ -60,7 +62,7 @@ def build_index(
 
     Args:
         inputs: Videos, multi-page TIFFs, folders of frames, and folders or `.txt` lists of them.
-        model: Name of the network, for searches to load it; default: the folder it was loaded from.
+        model: Name of the network, for searches to load it; default: what it was loaded from.
         processor: Makes model input; default: `index_processor`.
         stretch: As for `open_video`; searches then stretch their query too.
         overwrite: Replace an index that was made with other options, instead of an `OutputExistsError`.
@@ -73,9 +75,8 @@ def build_index(
     settings = Settings(net, Reading(reader=reader, stretch=stretch), batch, processor, "safetensors", windows.apart)
     recorded = {} if overwrite else read_record(folder, RECORD)  # an existing index keeps its descriptor
     job = WindowJob(settings, windows, uses_clip=net.config.dynamics and (not recorded or "descriptor" in recorded))
-    sources = _by_full_path(inputs)
+    sources, paths_by_name = _find_videos(inputs, folder, read_record(folder, RECORD, "sources"))
     with no_empty_folder(folder):
-        paths_by_name = {source.name: str(source.paths[0]) for source in sources.items}
         request = {**settings.request, **job.request}
         claim_folder(
             resumable_folder(folder),
@@ -90,17 +91,25 @@ def build_index(
 
     # The table also has the videos of earlier calls, if they still exist.
     record = read_json(folder / RECORD, REMEDY, keys=("request", "sources"))
-    videos = {name: path for name, path in record["sources"].items() if name in paths_by_name or Path(path).exists()}
+    paths = {name: Path(located(stored, folder)) for name, stored in record["sources"].items()}
+    videos = {name: path for name, path in paths.items() if name in paths_by_name or path.exists()}
     loaded = net.load_report
-    about = {"model": model or (str(loaded.directory) if loaded else ""), "request": record["request"]}
-    write = partial(_write_table, videos=videos, about=about)
-    indexed = [Source((Path(path),), name, "video") for name, path in videos.items()]
-    result.table = merge_outputs(folder / TABLE, parts, result, sources=indexed, write=write, label=about["model"])
+    label = model or (str(loaded.directory) if loaded else "")
+    about = {"model": with_relative_paths(model or name_to_store(net) or "", folder), "request": record["request"]}
+    write = partial(_write_table, videos=with_relative_paths(record["sources"], folder), about=about)
+    indexed = [Source((path,), name, "video") for name, path in videos.items()]
+    result.table = merge_outputs(folder / TABLE, parts, result, sources=indexed, write=write, label=label)
     return result
 
 
-def _by_full_path(inputs: StrPath | Sequence[StrPath]) -> Sources:
-    """Find videos and name them by their full path, since names can repeat in several folders."""
+def _find_videos(
+    inputs: StrPath | Sequence[StrPath], folder: Path, recorded: Mapping[str, str]
+) -> tuple[Sources, dict[str, str]]:
+    """Find the videos for the index in a folder, given the paths that it has recorded by name.
+
+    Returns:
+        The videos, and their paths by name as the record stores them.
+    """
     given = [inputs] if isinstance(inputs, str | os.PathLike) else [*inputs]
     listings = [find_motion_sources(each) for each in given] or [find_sources(given)]
     resolve_folder = cache(Path.resolve)
@@ -109,9 +118,20 @@ def _by_full_path(inputs: StrPath | Sequence[StrPath]) -> Sources:
         return path.resolve() if path.name == ".." or path.is_symlink() else resolve_folder(path.parent) / path.name
 
     full_paths = dict.fromkeys(resolve(source.paths[0]) for listing in listings for source in listing.items)
-    items = tuple(Source((full_path,), "/".join(full_path.parts[1:]), "video") for full_path in full_paths)
+
+    # A new video is named with a hash of its folder, since file names can repeat.
+    known = {Path(located(stored, folder)): name for name, stored in recorded.items()}
+    items = []
+    paths_by_name = {}
+    for path in full_paths:
+        stored = recorded[known[path]] if path in known else stored_path(path, folder)
+        name = known.get(path) or f"{hashed_name(stored.rpartition('/')[0] or stored)}/{path.name}"
+        items.append(Source((path,), name, "video"))
+        paths_by_name[name] = stored
+
     left_out = sum((Counter(listing.left_out.files) for listing in listings), Counter[str]())
-    return Sources(items, LeftOut(left_out, sum(listing.left_out.comments for listing in listings)))
+    comments = sum(listing.left_out.comments for listing in listings)
+    return Sources(tuple(items), LeftOut(left_out, comments)), paths_by_name
 
 
 def _write_table(

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.media.files import whole_file
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
@@ -116,13 +117,14 @@ def _frames_within(times: np.ndarray, start: float, end: float) -> tuple[int, np
 
 
 def write_list(videos: list[str], path: Path) -> None:
-    """Write a .txt list of videos, one path per line."""
+    """Write a .txt list of videos, one path per line, relative to the list."""
     if path.suffix.lower() != ".txt":
         raise ValueError(f"the video list must be a .txt file, got {path}")
     if broken := [video for video in videos if "\n" in video or "\r" in video]:
         raise ValueError(f"{broken[0]!r} has a line break in its name and cannot be written to a list; rename it")
+    lines = with_relative_paths(videos, path.parent)
     with whole_file(path) as partial:
-        partial.write_text("".join(f"{video}\n" for video in videos), encoding="utf-8")
+        partial.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
 
 
 def _videos(index: MomentIndex) -> tuple[Tensor, list[Judged]]:

@@ -11,7 +11,9 @@ from typing import Any, Literal, get_args
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._utils.shared_paths import located
 from midway_hub.inference.feature_files import read_metadata
+from midway_hub.inference.stored_models import located_model
 from midway_hub.media.files import IS_WINDOWS, damaged
 from midway_hub.media.sources import StrPath
 from midway_hub.retrieval.descriptors import Described
@@ -74,7 +76,8 @@ class MomentIndex:
             )
         try:
             about = {name: json.loads(text) for name, text in read_metadata(path).items()}
-            videos = tuple(about.pop("videos"))
+            videos = tuple(located(video, Path(folder)) for video in about.pop("videos"))
+            about["model"] = located_model(about["model"], Path(folder))
             with safe_open(path, framework="pt") as file:
                 tensors = {name: file.get_tensor(name) for name in COLUMNS}
             if IS_WINDOWS:  # a mapped table could not be extended

@@ -9,6 +9,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.files import refuse_irregular, shown, whole_file
 from midway_hub.media.tables import write_csv
@@ -93,7 +94,7 @@ class Tracks:
         if path.suffix.lower() == ".csv":
             write_csv(path, CSV_HEADER, self._rows())
             return
-        header: dict[str, Any] = {"format": FORMAT, "about": dict(self.about)}
+        header: dict[str, Any] = {"format": FORMAT, "about": without_folders(self.about)}
         with whole_file(path) as partial:
             if path.suffix.lower() == ".json":
                 points = [

@@ -325,7 +325,8 @@ def test_a_curated_list_has_neither_copies_nor_stills_and_is_what_training_reads
     assert why["still"] == "still"
     assert not {"copy", "roll clockwise-3"} <= {Path(video).stem for video in facts["kept"]}
     assert (tmp_path / "kept.png").stat().st_size > 10_000
-    assert [str(item.paths[0]) for item in find_sources(listing).items] == facts["kept"]
+    assert [str(item.paths[0].resolve()) for item in find_sources(listing).items] == facts["kept"]
+    assert not any(Path(line).is_absolute() for line in listing.read_text().splitlines())
     clips = VideoSource(listing, GapSettings(frames=(1, 2))).clips(0, 2, np.random.default_rng(0))
     assert clips[0].first.shape == (96, 96, 3)
     assert pack(listing, tmp_path / "pack", PackSettings(processes=1, run=2)).videos == 9

@@ -1,6 +1,8 @@
 """The self-contained HTML page of a comparison."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from statistics import fmean
 
@@ -85,6 +87,7 @@ def check_replaceable(path: Path) -> None:
 
 def write_page(comparison: Comparison, path: Path) -> None:
     """Write the table, charts of the scores, a few predictions and pairs, the runs' curves and their settings."""
+    comparison = _with_short_names(comparison)
     scores = (comparison.score, MATCHING, LATENTS, MASKS)
     charts = [_chart(comparison, key) for key in scores if key in comparison.columns]
     scatter = recognition_and_motion(comparison)
@@ -98,6 +101,24 @@ def write_page(comparison: Comparison, path: Path) -> None:
     header = html(_HEADER, table=table(*comparison.table()), notes=comparison.notes())
     path.parent.mkdir(parents=True, exist_ok=True)
     write_text(path, page("Comparison", header, sections, made=SIGNATURE))
+
+
+def _with_short_names(comparison: Comparison) -> Comparison:
+    """Cut absolute paths to the last parts that tell them apart. A page would show only the very last."""
+    names = {entry.name for row in comparison.rows for entry in row.entries}
+    paths = {name: Path(name).parts for name in names if Path(name).is_absolute()}
+    length = next(n for n in count(1) if len({parts[-n:] for parts in paths.values()}) == len({*paths.values()}))
+
+    def shorten(text: str) -> str:
+        for name in sorted(paths, key=len, reverse=True):
+            text = text.replace(name, "/".join(("PATH", *paths[name][1:][-length:])))
+        return text
+
+    rows = []
+    for row in comparison.rows:
+        entries = [replace(entry, name=shorten(entry.name)) for entry in row.entries]
+        rows.append(replace(row, name=shorten(row.name), entries=entries))
+    return replace(comparison, rows=rows)
 
 
 def _chart(comparison: Comparison, key: str) -> Markup:

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.reuse import HASH_DIGITS, IDENTITY, claim, files_identity, network_identity, settings_changes
+from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.backups import Backup
 from midway_hub.media.files import damaged, fitting, need_keys, read_json, write_json, write_text
@@ -158,7 +159,10 @@ def evaluate(
     shared = {"task": task, "version": layout.version, "dataset": dataset.name, "data": dataset.fingerprint()}
     files = {} if out is None else _item_identities(dataset, indices)
     protocol = {**shared, **(protocol or {})}
-    record = EvaluationRecord(out, layout.file, protocol=protocol, measured=methods, files=files, earlier=earlier)
+    names = {method: _stored_name(method, out) for method in methods}
+    measured = {names[method]: settings for method, settings in methods.items()}
+    earlier = {names.get(method, method): settings for method, settings in (earlier or {}).items()}
+    record = EvaluationRecord(out, layout.file, protocol=protocol, measured=measured, files=files, earlier=earlier)
     record.restart_superseded(indices)
     folder = out or Path()
     preview_indices: set[int] = set()
@@ -169,12 +173,12 @@ def evaluate(
     for done, index in enumerate(indices):
         progress(layout.items, done, len(indices))
         item = None
-        for method in methods:
-            is_recorded = (method, index) in record
+        for method, name in names.items():
+            is_recorded = (name, index) in record
             needs_redraw = (
                 layout.redrawn
                 and index in preview_indices
-                and not layout.preview_file(folder, index, method=method).is_file()
+                and not layout.preview_file(folder, index, method=name).is_file()
             )
             if is_recorded and not needs_redraw:
                 continue
@@ -182,15 +186,24 @@ def evaluate(
             item = dataset[index] if item is None else item
             metrics, preview = measure(method, item, index in preview_indices)
             if preview is not None:
-                preview.save(layout.preview_file(folder, index, method=method, item=item.name), compress_level=1)
+                preview.save(layout.preview_file(folder, index, method=name, item=item.name), compress_level=1)
             if not is_recorded:
-                record.add(method, index, name=item.name, **metrics)
+                record.add(name, index, name=item.name, **metrics)
     progress(layout.items, len(indices), len(indices))
 
     # Aggregate the stored and the new results.
-    result = gather({method: [record[method, index] for index in indices] for method in methods})
+    result = gather({method: [record[names[method], index] for index in indices] for method in methods})
     record.finish(plain(result))
     return result
+
+
+def _stored_name(method: str, folder: Path | None) -> str:
+    """Return a method's name in an output folder. A model's absolute path is made relative, unless it is recorded."""
+    if folder is None:
+        return method
+    file = folder / CONFIGURATION
+    recorded = read_json(file, _RESTART_ADVICE).get("measured") if file.is_file() else None
+    return method if isinstance(recorded, dict) and method in recorded else with_relative_paths(method, folder)
 
 
 def network_settings(network: MidwayNetwork) -> dict[str, Any]:
@@ -327,6 +340,9 @@ class EvaluationRecord:
         self.folder = folder
         self.protocol = plain(protocol)
         self.measured = plain(measured)
+        if folder is not None:
+            self.protocol = with_relative_paths(self.protocol, folder)
+            self.measured = {name: with_relative_paths(settings, folder) for name, settings in self.measured.items()}
         self._lines_file = None if folder is None else folder / items
         self._lines: dict[tuple[str, int], dict[str, Any]] = {}
         self._superseded: dict[str, dict[str, Any]] = {}  # the settings of methods that an earlier release stored
@@ -387,7 +403,7 @@ class EvaluationRecord:
         """Write results.json atomically, including the protocol and the package versions."""
         if self.folder is not None:
             document = {"protocol": self.protocol, "versions": versions(), **results}
-            write_json(self.folder / RESULTS, plain(document))
+            write_json(self.folder / RESULTS, with_relative_paths(plain(document), self.folder))
 
     def _claim(self, file: Path, files: Mapping[int, str]) -> None:
         evaluated = {index for _, index in self._lines}
@@ -427,7 +443,7 @@ def stored_protocol(folder: Path) -> dict[str, Any]:
 def write_results(folder: Path, results: Mapping[str, Any]) -> None:
     """Write results.json to a folder that has no record of its evaluation. Other results are moved aside."""
     with Backup(folder) as backup:
-        backup.write_json(folder / RESULTS, plain(results))
+        backup.write_json(folder / RESULTS, with_relative_paths(plain(results), folder))
 
 
 def _superseded_methods(file: Path, earlier: Mapping[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
@@ -447,6 +463,7 @@ def _configuration_changes(file: Path, stored: dict[str, Any], request: dict[str
     common = [name for name in request["measured"] if name in stored["measured"]]
     previous = {"protocol": stored["protocol"], **{name: stored["measured"][name] for name in common}}
     current = {"protocol": request["protocol"], **{name: request["measured"][name] for name in common}}
+    previous, current = with_relative_paths([previous, current], file.parent)
     return settings_changes(comparable(_fill_newer_keys(previous, current)), comparable(current))
 
 

@@ -15,7 +15,7 @@ from PIL import Image, ImageDraw
 
 from midway_hub import MidwayNetwork, propagate
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL
-from midway_hub.inference.stored_models import DAMAGE, StoredModel, object_at, text_at
+from midway_hub.inference.stored_models import DAMAGE, StoredModel, located_model, object_at, text_at
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.drawing import strip
@@ -108,7 +108,7 @@ def model_of_results(out: Path | None) -> StoredModel | None:
         with suppress(*DAMAGE):  # `evaluate` reports it
             for settings in object_at(read_json(out.expanduser() / CONFIGURATION), "measured").values():
                 if name := split_source(text_at(settings, "weights")).get("name"):
-                    return StoredModel(name)
+                    return StoredModel(located_model(name, out.expanduser()))
     return None
 
 

@@ -9,13 +9,14 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.hub.credits import read_credits
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.media.files import differences, flatten
 from midway_hub.models.storage.cards import CARD, card_header, encoder_note, made_from
 from midway_hub.training.recipes import command_of
 from midway_hub.training.recipes.configuration import Configuration
-from midway_hub.training.report.record import RunRecord, without_folder
+from midway_hub.training.report.record import RunRecord
 
 LoadRecipe = Callable[[str, Sequence[str]], Configuration]
 """Loads the configuration for one kind of run from a recipe name and dotted overrides."""
@@ -272,4 +273,4 @@ def _format_override(key: str, value: Any) -> str:
     if not isinstance(value, str):
         return json.dumps(value)
     is_path = key.endswith(("path", "images", "labels", "root")) or ".roots." in key
-    return "PATH" if is_path else without_folder(value)
+    return "PATH" if is_path else without_folders(value)

@@ -2,12 +2,12 @@
 
 import json
 import math
-import re
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.training.configuration.text import parse_yaml
 
 CONFIG = "config.yaml"
@@ -72,7 +72,7 @@ class RunRecord:
 
     @property
     def recipe(self) -> str:
-        return without_folder(self.config.get("recipe") or "config.yaml")
+        return without_folders(self.config.get("recipe") or "config.yaml")
 
     @property
     def versions(self) -> dict[str, str | None]:
@@ -108,7 +108,7 @@ class RunRecord:
             rows["dynamics"] = self.setting("start", "dynamics")
             rows["encoder for both frames"] = self.setting("start", "encoder")
         elif start := run.get("start"):
-            rows["starts from"] = f"{without_folder(str(start.get('weights')))}, sha256 {start.get('sha256')}"
+            rows["starts from"] = f"{without_folders(str(start.get('weights')))}, sha256 {start.get('sha256')}"
             derived = {quantity["name"]: quantity["value"] for quantity in self.derived}
             rows |= {name: value for name, value in derived.items() if name.startswith(("weights of", "left out"))}
 
@@ -133,14 +133,6 @@ class RunRecord:
                 total_seconds = total_seconds + (logged_step - previous_step) * seconds
                 previous_step = logged_step
         return total_seconds / 3600
-
-
-def without_folder(argument: str) -> str:
-    """Hide where a file is on this machine: an absolute path, alone or after `KEY=`, becomes `PATH/NAME`."""
-    value = re.sub(r"^[\w.]+=", "", argument)
-    if not (Path(value).is_absolute() or value.startswith(("~/", "~\\"))):
-        return argument
-    return f"{argument.removesuffix(value)}PATH/{Path(value).name}"
 
 
 def read_run(run_dir: str | Path) -> RunRecord:

@@ -16,6 +16,7 @@ import torch
 from pydantic import Field, field_validator, model_validator
 
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.checkpoints.verify import save_golden
 from midway_hub.config import MidwayConfig
 from midway_hub.media.files import need_empty, write_json
@@ -32,7 +33,7 @@ from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.card import ChainFacts, StageFacts
 from midway_hub.training.report.export import join_heads
-from midway_hub.training.report.record import read_run, without_folder
+from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.run import KINDS, kind
 from midway_hub.training.runs.stages import ClipsStage, StageFolder, TrainingStage
@@ -409,7 +410,7 @@ def reproduce(
         dtype=chain.dtype,
         licence=chain.license,
         name=name or Path(chain.recipe).stem,
-        command=command or command_line(without_folder(chain.recipe), scale, [*map(without_folder, overrides)]),
+        command=command or command_line(without_folders(chain.recipe), scale, [*map(without_folders, overrides)]),
         finish=with_joined_heads,
         chain=_card_facts(chain, folders, paths),
     )
@@ -543,7 +544,7 @@ def _card_facts(chain: Chain, folders: Mapping[str, StageFolder], paths: Mapping
             stages.append(StageFacts(stage.name, stage.recipe, folder.config.description, "", None))
         elif isinstance(folder, TrainingStage):
             config = folder.training.config
-            start = f"stage {stage.start}" if stage.start else without_folder(config.start.weights or "random weights")
+            start = f"stage {stage.start}" if stage.start else without_folders(config.start.weights or "random weights")
             stages.append(StageFacts(stage.name, stage.recipe, config.description, start, read_run(folder.folder)))
-    inputs = [(name, without_folder(str(path)), chain.inputs[name].description) for name, path in paths.items()]
-    return ChainFacts(without_folder(chain.recipe), chain.description, stages, inputs, chain.notes)
+    inputs = [(name, without_folders(str(path)), chain.inputs[name].description) for name, path in paths.items()]
+    return ChainFacts(without_folders(chain.recipe), chain.description, stages, inputs, chain.notes)

@@ -9,6 +9,7 @@ from typing import Any
 
 from midway_hub import MidwayConfig, hub
 from midway_hub._utils.reuse import IDENTITY, claim, config_identity
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.hub.completed import TRIAL
 from midway_hub.hub.weight_files import CONVERSION, hash_file, is_pickle, read_note
 from midway_hub.media.files import write_json
@@ -16,7 +17,6 @@ from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
 from midway_hub.training.engine.settings import ConfigurationChangedError
-from midway_hub.training.report.record import without_folder
 from midway_hub.training.runs.chain import Stage, chain_for, read_chain, reproduce
 
 CONVERTED = "converted"  # subfolder for the conversion of a .pth file
@@ -91,7 +91,7 @@ class Completion:
     def run(self, data: Path, progress: Callable[[Stage, str], None]) -> Path | None:
         """Train and export, or resume; `data` is the output of `prepare-data`. See `reproduce` for the rest."""
         inputs = [f"{key}={data / str(entry.prepared)}" for key, entry in self.chain.inputs.items()]
-        arguments = map(without_folder, [self._checkpoint, *self._overrides])
+        arguments = map(without_folders, [self._checkpoint, *self._overrides])
         export = reproduce(
             self.chain,
             self._out,
@@ -101,7 +101,7 @@ class Completion:
             command=shlex.join(["python", "-m", "midway_hub.training", "complete", *arguments]),
         )
 
-        changes = [without_folder(override) for override in self._overrides if not override.startswith(NEUTRAL_KEYS)]
+        changes = [without_folders(override) for override in self._overrides if not override.startswith(NEUTRAL_KEYS)]
         if export is not None and self.name is not None:
             if changes:
                 write_json(export / TRIAL, {"overrides": changes})

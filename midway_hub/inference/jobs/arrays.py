@@ -15,6 +15,7 @@ import torch
 
 from midway_hub._utils.batching import CONSECUTIVE, Batcher, Pairing, check_batch
 from midway_hub._utils.reuse import IDENTITY, describe_mismatch, files_identity, is_sample_proof, network_identity
+from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub._utils.version import __version__
 from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
 from midway_hub.inference.features import Rows
@@ -38,7 +39,7 @@ from midway_hub.inference.jobs.runner import (
 from midway_hub.inference.jobs.sharing import may_be_alone
 from midway_hub.inference.jobs.truncation import inspect_arrays
 from midway_hub.inference.sizes import of_one_clip
-from midway_hub.inference.stored_models import StoredModel, model_of_files
+from midway_hub.inference.stored_models import StoredModel, model_of_files, name_to_store
 from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
@@ -366,9 +367,12 @@ class ArrayJob:
 
     def _metadata(self, task: ArrayTask, frames: Frames) -> dict[str, str]:
         loaded = self._settings.net.load_report
+        source = "built in memory" if loaded is None else loaded.source
+        if loaded is not None and loaded.is_local:
+            source = f"{loaded.kind} {name_to_store(self._settings.net)}"
         size = frames.frame_size
         return task.metadata(
-            model="built in memory" if loaded is None else loaded.source,
+            model=with_relative_paths(source, task.output.parent),
             weights_sha256={} if loaded is None else dict(loaded.sha256),
             source_name=[path.resolve().name if path.is_dir() else path.name for path in task.source.paths],
             reader=frames.clip.reader,

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.inference.jobs.arrays import ArrayJob
 from midway_hub.inference.jobs.receipts import Receipt, describe_edits
 from midway_hub.inference.jobs.records import OutputExistsError
@@ -124,7 +125,8 @@ def _mark_failures(job: ArrayJob, result: Extraction) -> None:
 
     for failure in result.failed:
         (folder / FAILED).mkdir(exist_ok=True)
-        write_text(folder / FAILED / _marker(failure.source.name), f"{failure.source}: {failure.reason}\n")
+        reason = without_folders(f"{failure.source}: {failure.reason}")
+        write_text(folder / FAILED / _marker(failure.source.name), f"{reason}\n")
         if job.overwrite:
             job.output_of(failure.source).unlink(missing_ok=True)  # one that was to be replaced
 

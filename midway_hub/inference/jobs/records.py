@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, without_identity
+from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.inference.stored_models import MODEL
 from midway_hub.media.files import changes, differences, need_keys, read_json, some_of, write_json
 
@@ -46,7 +47,7 @@ def claim_folder(
     Args:
         made_of: A fingerprint of each input, by name. A later run may add inputs.
         request: What the files depend on besides these, as plain data.
-        model: The name that a later run loads if it is given none. It is not compared.
+        model: The name or absolute path that a later run loads if it is given none. It is not compared.
         identity: As `midway_hub._utils.reuse` describes it.
         others: Names of the inputs that other processes record, perhaps at this moment. `overwrite` keeps them.
         copies: Names of the inputs that are the recorded ones if their `identity` is, whatever their fingerprint.
@@ -58,7 +59,7 @@ def claim_folder(
     file = folder / record
     contents: dict[str, Any] = {"request": dict(request), "sources": dict(made_of), IDENTITY: dict(identity or {})}
     if model is not None:
-        contents[MODEL] = model
+        contents[MODEL] = with_relative_paths(model, folder)
     with record_lock(file if others else None):
         if overwrite:
             write_json(file, _with_others(contents, file, others) | {OVERWRITTEN: True})

@@ -316,8 +316,9 @@ def test_command_on_synthetic_scenes(checkpoint, tmp_path):
     assert code == 0, err
     assert "world, 2 pairs" in out
     written = stored(tmp_path)["estimators"]
-    assert list(written) == [str(checkpoint), "zero", "matching"]
-    assert written[str(checkpoint)]["settings"]["tile"] == [32, 32]
+    name = f"../{checkpoint.relative_to(tmp_path.parent).as_posix()}"
+    assert list(written) == [name, "zero", "matching"]
+    assert written[name]["settings"]["tile"] == [32, 32]
     with Image.open(tmp_path / "pictures" / "000000_zero.png") as picture:
         assert picture.width == 5 * 400 + 4 * 8
 

@@ -15,6 +15,7 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.shared_paths import without_folders
 from midway_hub.app.pages import embed, facts, folded, html, page, table
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.files import need_empty, no_empty_folder, write_json, write_text
@@ -363,7 +364,7 @@ def write_audit(
         progress("drawing", len(verdicts), len(verdicts))
 
         # Write both files.
-        write_json(out / RESULTS, plain(results(audit, verdicts, points=True)))
+        write_json(out / RESULTS, without_folders(plain(results(audit, verdicts, points=True))))
         metadata = {
             "weights": audit.network["weights"],
             "sha256": audit.network["sha256"][:12],
