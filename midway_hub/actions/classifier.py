@@ -13,6 +13,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 from scipy.special import softmax
 
+from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub._utils.urls import redact_urls
 from midway_hub.actions.collection import read_collection
@@ -27,7 +28,7 @@ from midway_hub.inference.loading import model_name
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.inference.stored_models import located_model, name_to_store
 from midway_hub.media.clip import Reading
-from midway_hub.media.files import need_folder, whole_file
+from midway_hub.media.files import load_json, need_folder, whole_file
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.parts import Trunk, mismatches
 
@@ -97,7 +98,7 @@ class ClipClassifier:
                 f"there is no classifier {redact_urls(str(file))}; write one with --save-classifier (save_classifier=)"
             )
         try:
-            fields = json.loads(read_metadata(file)[DESCRIPTOR])
+            fields = load_json(read_metadata(file)[DESCRIPTOR])
             fields["model"] = located_model(fields["model"], file.parent)
             return cls(fit=RidgeFit(**load(file.read_bytes())), **fields)
         except (AttributeError, KeyError, TypeError, ValueError, SafetensorError) as error:
@@ -214,7 +215,7 @@ def _accuracy(confusion: np.ndarray, classes: np.ndarray) -> float | None:
 def _check_memory(count: int) -> None:
     """Refuse more examples than can be fitted, before hours are spent on encoding them."""
     if (needed := BYTES_PER_PAIR * count**2) > total_memory():
-        raise MemoryError(
+        raise TooLargeError(
             f"fitting {count} examples needs {needed / 1e9:.3g} GB, more than the {total_memory() / 1e9:.3g} GB of "
             "memory here; pass fewer per class, or fit a classifier of your own to the results of embed_clip"
         )

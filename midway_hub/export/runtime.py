@@ -57,7 +57,7 @@ class About:
             values: dict[str, Any] = json.loads(text or "")
             values = {name: tuple(value) if isinstance(value, list) else value for name, value in values.items()}
             return cls(**values)
-        except (TypeError, ValueError) as error:
+        except (TypeError, ValueError, RecursionError) as error:
             raise ValueError(f"{path} has no midway_hub metadata; create the file with `midway-hub export`") from error
 
 

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from midway_hub._utils.batching import CONSECUTIVE, Pairing
 from midway_hub._utils.urls import is_url, without_secrets
+from midway_hub.media.alpha import is_alpha
 from midway_hub.media.clip import (
     ALL_FRAMES,
     DECODED_TOGETHER,
@@ -36,7 +37,6 @@ from midway_hub.media.clip import (
 from midway_hub.media.files import some_of
 from midway_hub.media.finding import files_in, is_hidden, kind_of
 from midway_hub.media.natural_order import natural_path_key
-from midway_hub.media.picture_files import is_alpha
 from midway_hub.media.series import select_frames
 from midway_hub.media.sources import Source, find_sources, missing_file
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video

@@ -5,7 +5,6 @@ A damaged file counts as one that records nothing. The code that goes on to use 
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -15,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub._utils.shared_paths import located
-from midway_hub.media.files import read_json
+from midway_hub.media.files import load_json, read_json
 from midway_hub.models.auxiliary import release_of_config
 from midway_hub.models.load_report import split_source
 from midway_hub.registry import RELEASES, TOY_MODEL
@@ -81,7 +80,7 @@ def model_of_files(files: Iterable[Path]) -> StoredModel | None:
     for file in filter(Path.is_file, files):
         try:
             metadata = object_at(read_metadata(file))
-            request = object_at(json.loads(text_at(metadata, "request")))
+            request = object_at(load_json(text_at(metadata, "request")))
         except DAMAGE:
             continue
         name = split_source(text_at(metadata, MODEL)).get("name", "")

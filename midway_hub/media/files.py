@@ -31,7 +31,7 @@ def load_json(text: str | bytes) -> Any:
     """Parse any JSON value; a ValueError refuses what is malformed, or nested deeper than `MAX_NESTING`."""
     with suppress(RecursionError):
         value = json.loads(text)
-        level = [[value]]
+        level: list[Any] = [[value]]
         for _ in range(MAX_NESTING + 1):
             children = (node.values() if isinstance(node, dict) else node for node in level)
             level = [child for each in children for child in each if isinstance(child, (dict, list))]

@@ -13,6 +13,7 @@ import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
 from midway_hub._utils.urls import is_url, redact_urls, without_secrets
+from midway_hub.media.alpha import is_alpha
 from midway_hub.media.drawing import BACKGROUND
 from midway_hub.media.files import refuse_irregular
 from midway_hub.media.finding import kind_of
@@ -25,7 +26,6 @@ with suppress(ImportError):  # what iPhones photograph in
 _ORIENTATION, _TURNED = 0x0112, (5, 6, 7, 8)  # EXIF, 4.6.5: those whose width is the height of what is stored
 _BITS, _PHOTOMETRIC, _WHITE_IS_ZERO = 258, 262, 0  # TIFF 6.0, section 8
 _DEEP_COLOUR = re.compile(r"(RGB[AX]?;16)([BLN])")  # Pillow's raw modes of 16-bit colour, and their byte order
-_SMOOTH = 1.5 / 255  # mean second difference that rounding gives a smooth fade
 _DEEP, _FULL = ("PNG", "PPM"), 65535
 
 
@@ -113,20 +113,6 @@ def upright_pixels(image: Image.Image, name: str, *, background: int = BACKGROUN
         return np.array(decoded.convert("RGB"))
     except ValueError as error:
         raise ValueError(f"{name} has the unsupported colour mode {image.mode} ({error}); save it as RGB") from error
-
-
-def is_alpha(band: np.ndarray) -> bool:
-    """Return whether the fourth band (H, W) of an image, in [0, 1], is its opacity.
-
-    Opacity is mostly 0 or 1, or fades smoothly from one to the other. A measurement such as near infrared has texture,
-    and mostly lies in between.
-    """
-    low = band.min()
-    high = band.max()
-    if 2 * np.count_nonzero((band == 0) | (band == 1)) >= band.size:
-        return bool(low != high)
-    curvature = sum(np.abs(np.diff(band, 2, axis)).sum() for axis in (-2, -1)) / band.size
-    return bool(low == 0 and high == 1 and curvature < _SMOOTH)
 
 
 def _deep_colours(image: Image.Image, name: str) -> np.ndarray | None:

@@ -6,8 +6,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub.media.alpha import is_alpha
 from midway_hub.media.drawing import BACKGROUND
-from midway_hub.media.picture_files import is_alpha
 from midway_hub.media.video.depth import Range, default_range
 from midway_hub.processing.validation import FLOATS, bounds
 

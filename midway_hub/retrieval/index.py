@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +13,7 @@ from torch import Tensor
 from midway_hub._utils.shared_paths import located
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.stored_models import located_model
-from midway_hub.media.files import IS_WINDOWS, damaged
+from midway_hub.media.files import IS_WINDOWS, damaged, load_json
 from midway_hub.media.sources import StrPath
 from midway_hub.retrieval.descriptors import Described
 
@@ -75,7 +74,7 @@ class MomentIndex:
                 f"there is {begun} in {folder}; build it with `midway-hub index VIDEOS -o {folder}`"
             )
         try:
-            about = {name: json.loads(text) for name, text in read_metadata(path).items()}
+            about = {name: load_json(text) for name, text in read_metadata(path).items()}
             videos = tuple(located(video, Path(folder)) for video in about.pop("videos"))
             about["model"] = located_model(about["model"], Path(folder))
             with safe_open(path, framework="pt") as file:

@@ -11,7 +11,7 @@ import numpy as np
 
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.media.csv_numbers import read_table
-from midway_hub.media.files import refuse_irregular, shown, whole_file
+from midway_hub.media.files import load_json, refuse_irregular, shown, whole_file
 from midway_hub.media.tables import write_csv
 from midway_hub.processing.validation import need_finite
 
@@ -138,7 +138,7 @@ class Tracks:
             return cls._of_csv(path)
         try:
             if path.suffix.lower() == ".json":
-                header = json.loads(path.read_text(encoding="utf-8"))
+                header = load_json(path.read_text(encoding="utf-8"))
                 _check_format(header)
                 points = header["points"]
                 columns: dict[str, Any] = {
@@ -147,7 +147,7 @@ class Tracks:
                 }
                 return cls(**columns, frames=np.array(header["frames"], np.int64), about=header["about"])
             with np.load(path, allow_pickle=False) as stored:
-                header = json.loads(str(stored["header"]))
+                header = load_json(str(stored["header"]))
                 _check_format(header)
                 return cls(**{name: stored[name] for name in (*COLUMNS, "frames")}, about=header["about"])
         except OSError:

@@ -7,6 +7,7 @@ from PIL import Image
 from midway_hub.media.files import MAX_NESTING, load_json, read_json
 from midway_hub.segmentation.labels import open_label_folder
 from midway_hub.segmentation.labels.prompts import read_objects
+from midway_hub.tracking.tracks import Tracks
 
 
 def nested(depth):
@@ -20,7 +21,7 @@ def test_the_limit():
 
 
 @pytest.mark.parametrize("depth", [500, 200_000])
-@pytest.mark.parametrize("read", [read_json, read_objects, lambda path: open_label_folder(path.parent)])
+@pytest.mark.parametrize("read", [read_json, read_objects, Tracks.load, lambda path: open_label_folder(path.parent)])
 def test_readers_name_the_file(tmp_path, read, depth):
     Image.fromarray(np.zeros((8, 8), np.uint8)).save(tmp_path / "deep.png")
     (tmp_path / "deep.json").write_text(nested(depth))

@@ -12,7 +12,7 @@ from typing import Any
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.hub.credits import read_credits
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
-from midway_hub.media.files import differences, flatten
+from midway_hub.media.files import differences, flatten, load_json
 from midway_hub.models.storage.cards import CARD, card_header, encoder_note, made_from
 from midway_hub.training.recipes import command_of
 from midway_hub.training.recipes.configuration import Configuration
@@ -108,7 +108,7 @@ def write_card(
     Returns:
         The path of the card.
     """
-    config = json.loads((folder / "config.json").read_text(encoding="utf-8"))
+    config = load_json((folder / "config.json").read_text(encoding="utf-8"))
 
     # Credit the weights from which the run, or any stage of the chain, started
     records = [record] if chain is None else [stage.record for stage in chain.stages if stage.record]

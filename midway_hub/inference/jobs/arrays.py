@@ -1,6 +1,5 @@
 """The job that writes one file of arrays per source, as for features and motion latents."""
 
-import json
 import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -43,7 +42,7 @@ from midway_hub.inference.stored_models import StoredModel, model_of_files, name
 from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
-from midway_hub.media.files import as_json, changes, fitting
+from midway_hub.media.files import as_json, changes, fitting, load_json
 from midway_hub.media.finding import files_in, is_hidden
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import READERS
@@ -433,7 +432,7 @@ def _describe_files(source: Source) -> list[dict[str, int | str]]:
 def stored_request(metadata: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the request in the metadata of a file; None if another program wrote it, or if it is damaged."""
     try:
-        stored = json.loads(metadata["request"])
+        stored = load_json(metadata["request"])
     except (KeyError, ValueError, TypeError):
         return None
     return stored if isinstance(stored, dict) else None

@@ -1,6 +1,5 @@
 """The embeddings of many images and videos, as one Parquet table."""
 
-import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -23,7 +22,7 @@ from midway_hub.inference.sizes import Size
 from midway_hub.inference.stored_models import StoredModel, model_of_files
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM
 from midway_hub.media.clip import ALL_FRAMES, Reading
-from midway_hub.media.files import need_folder, some_of
+from midway_hub.media.files import load_json, need_folder, some_of
 from midway_hub.media.sources import Source, Sources, StrPath, find_table_sources
 from midway_hub.media.video.images import numbered_pictures
 from midway_hub.media.video.timing import IMAGE_TIMING
@@ -173,7 +172,7 @@ def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
         metadata = read_metadata(table)
         if STATE not in metadata:
             return "another program has written or edited it"
-        request = json.loads(metadata["request"])
+        request = load_json(metadata["request"])
         with table.open("rb") as file:
             stored = parquet.ParquetFile(file)
             columns = stored.schema_arrow.names

@@ -233,7 +233,7 @@ def _foreign_files(episodes: Episodes, out: Path) -> list[Path]:
 
 def _has_same_entries(path: Path, other: Path) -> bool:
     """Return whether two JSON files are equal apart from the new columns."""
-    with suppress(OSError, ValueError):
+    with suppress(OSError, ValueError, RecursionError):
         first, second = (json.loads(file.read_bytes(), object_hook=_without_new_columns) for file in (path, other))
         return first == second
     return False
