@@ -21,7 +21,7 @@ from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video.writer import write_video
 from midway_hub.retrieval.building import build_index
-from midway_hub.retrieval.descriptors import WindowSettings, describe_moment, usual_processor
+from midway_hub.retrieval.descriptors import WindowSettings, describe_moment, index_processor
 from midway_hub.retrieval.index import WAYS, MomentIndex
 
 FPS = 24
@@ -53,7 +53,7 @@ def measure(model: str, names: list[str], folder: Path) -> dict[str, np.ndarray]
     counts = {by: np.zeros(3, int) for by in WAYS}
     for name in names:
         clip = folder / f"queries/{name}.mp4"
-        query, _, _ = describe_moment(net, clip, windows=WindowSettings(), processor=usual_processor(net))
+        query, _, _ = describe_moment(net, clip, windows=WindowSettings(), processor=index_processor(net))
         for by in WAYS:
             ranking = [Path(moment.video).stem for moment in index.nearest(query, by=by, count=len(index))]
             backward = f"{name} backward"

@@ -332,7 +332,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "media.splits": "SPLITS find_splits split_folder warn_of_splits",
     },
     "retrieval.search": {
-        "retrieval.descriptors": "CAMERA_EMPHASIS TOO_SHORT Described WindowJob describe_frames pooled usual_processor",
+        "retrieval.descriptors": "CAMERA_EMPHASIS TOO_SHORT Described WindowJob describe_frames pooled",
         "retrieval.index": "STILL WAYS RECORD TABLE PARTS COLUMNS REMEDY unit",
         "retrieval.building": "MOTION_AXES LOOKS_AXES WHITENING CLIP_WHITENING build_index",
         "retrieval.sheets": "FRAMES WIDTH HEIGHT BLANK PER_ROW MOST Span moment_rows curated_sheet moment_name",

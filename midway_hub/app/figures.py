@@ -266,7 +266,7 @@ class Pair:
 
     def __init__(self, net: MidwayNetwork, frames: Sequence[Image.Image], draws: int = DRAWS) -> None:
         self.net, self.frames, self.draws = net, list(frames), draws
-        self._processor = net.image_processor.with_short_side(INPUT_SIDE, multiple=net.config.patch_size)
+        self._processor = net.image_processor.with_short_side(INPUT_SIDE, multiple=net.config.patch_size, pad=True)
         inputs = self._processor(self.frames)
         self._pixels, self._geometry = inputs["pixel_values"], inputs.geometry[:1]
         self.patches = PatchPlaces.of(inputs.geometry, net.config.patch_size)

@@ -10,7 +10,7 @@ from midway_hub.inference.labels import SegmentOptions, segmentation_sizes, slid
 from midway_hub.media.clip import size_of
 from midway_hub.models.flow_inference import FlowEstimator
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.windows import Size, pad_to, round_up
+from midway_hub.models.windows import Size, round_up
 from midway_hub.processing.geometry import place, to_model
 
 PARTS = ("encoder", "motion", "flow", "segmentation")
@@ -62,7 +62,8 @@ class PartOfNetwork(nn.Module):
                 return (self._flow(*frames),)
             if self.part == "segmentation":
                 return (self._logits(*frames),)
-            return self._run_once(*(pad_to(each, round_up(size_of(each), self.net.patch_size)) for each in frames))
+            whole_patches = round_up(size_of(frames[0]), self.net.patch_size)
+            return self._run_once(*(self._resize(each, whole_patches) for each in frames))
 
     def example(self, size: Size, batch: int = 2) -> tuple[Tensor, ...]:
         """Return fixed inputs with smooth moving blobs; on white noise, flow is too unstable to compare."""

@@ -109,8 +109,8 @@ class ExportedPart:
         original = (batches[0].shape[1], batches[0].shape[2])
         resized = _with_short_side(original, size)
         padded = self._input_size(resized)
-        if self.about.part in ("encoder", "motion"):  # whole patches, as in the tasks
-            resized = self._whole_patches(resized)
+        if self.about.part in ("encoder", "motion"):  # their tasks resize to whole patches
+            resized = padded
         inputs = [self._prepare(batch, resized, padded) for batch in batches]
 
         if self.about.size is None:
@@ -159,10 +159,6 @@ class ExportedPart:
         patch = self.about.patch_size or self.about.multiple
         return math.ceil(size[0] / patch), math.ceil(size[1] / patch)
 
-    def _whole_patches(self, size: Size) -> Size:
-        patch = self.about.patch_size or self.about.multiple
-        return size[0] + -size[0] % patch, size[1] + -size[1] % patch
-
     def _input_size(self, size: Size) -> Size:
         """Return the size that frames are padded to."""
         height, width = size
@@ -196,9 +192,6 @@ class ExportedPart:
         if "flow" in outputs:
             scale = np.array([original[1] / width, original[0] / height], np.float32)[:, None, None]
             return {"flow": scale * resize(outputs["flow"][..., :height, :width], original)}
-        if "last" in outputs:
-            rows, columns = self._patch_grid(resized)
-            return {"last": outputs["last"][..., :rows, :columns]}
         if "logits" in outputs and resized != padded:
             return {"logits": resize(outputs["logits"], padded)[..., :height, :width]}
         return {}

@@ -89,7 +89,7 @@ def query_points(
     """
     if len(frames) != 2:
         raise ValueError(f"a query needs two frames, got {len(frames)}")
-    processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size)
+    processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size, pad=True)
     inputs = processor(list(frames))
     places = PatchPlaces.of(inputs.geometry, net.config.patch_size)
     tokens = places.tokens(places.of_points(checked_points(points))).tolist()

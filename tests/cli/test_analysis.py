@@ -305,7 +305,7 @@ def test_colours_are_those_of_the_layer_at_the_frames_size(images):
     net = make_deep_net(**NARROW)
     look = FeatureLook(net, layer=2)
     found = look.read(Image.open(images[0]))
-    pixels = MidwayImageProcessor()([Image.open(images[0])])["pixel_values"]
+    pixels = MidwayImageProcessor(fit="resize", size=(48, 64))([Image.open(images[0])])["pixel_values"]
     torch.testing.assert_close(found.grid, net.encode(pixels, layers=[2]).layers[0][0])
     assert found.attention is None
 
@@ -357,7 +357,7 @@ def test_trajectories_are_those_of_the_videos_latents(tmp_path, model, clip):
     assert facts["moments"][1]["seconds"] == pytest.approx([2 / 12, 4 / 12], abs=1e-3)
     with open_video(clip) as video:
         frames = [video.get_frames([number])[0] for number in range(0, 9, 2)]
-    pixels = MidwayImageProcessor(fit="shortest", size=32)(frames)["pixel_values"]
+    pixels = MidwayImageProcessor(fit="patches", size=32)(frames)["pixel_values"]
     latents = net.infer_motion(pixels[:-1], pixels[1:]).latents
     assert [level["level"] for level in facts["levels"]] == [8, 5, 2]
     for level, expected in zip(facts["levels"], map(motion_path, latents), strict=True):

@@ -132,8 +132,8 @@ def test_features_of_an_image_and_a_video(tmp_path, picture):
     assert ran.returncode == 0, ran.stderr
     assert [item["frames"] for item in json.loads(ran.stdout)["done"]] == [1, 2]
     video = load_file(out / "bikes.mp4.safetensors")
-    assert video["last"].shape == (2, 64, 8, 19)
-    assert video["layer_2"].shape == (2, 64, 8, 19)
+    assert video["last"].shape == (2, 384, 5, 11)
+    assert video["layer_2"].shape == (2, 384, 5, 11)
     assert video["frame_indices"].tolist() == [0, 125]
     assert video["timestamps"].tolist() == pytest.approx([0.0, 5.0])
     again = json.loads(
@@ -173,7 +173,7 @@ def test_untrained_weights_are_noted(tmp_path, picture):
     [
         (["--dtype", "int4"], "--dtype.*float32.*'int4'"),
         (["--layers", "two"], "--layers.*2,5,8.*-1.*'two'"),
-        (["--layers", "99"], r"layers \[99\].*0 to 2"),
+        (["--layers", "99"], r"layers \[99\].*0 to 11"),
         (["--device", "tpu9"], "unknown device 'tpu9'"),
         (["--model", "./nowhere"], "nowhere"),
     ],

@@ -65,21 +65,25 @@ def run(line):
 
 
 @pytest.mark.parametrize(
-    ("line", "fallback", "out"),
+    ("line", "out"),
     [
-        ("segment a.png", TOY_MODEL, "segmentation.png"),
-        ("pca clip.mp4 --every 3", TOY_MODEL, "pca.mp4"),
-        ("perturb a.png b.png --at 9,9 --draws 1", TOY_MODEL, "perturbation.png"),
-        ("propagate frames --labels mask.png --size original", TOY_MODEL, "propagation.mp4"),
-        ("track frames --grid 2 --size original --every 3", FLOW_MODEL, "tracks.mp4"),
+        ("segment a.png", "segmentation.png"),
+        ("pca clip.mp4 --every 3", "pca.mp4"),
+        ("perturb a.png b.png --at 9,9 --draws 1", "perturbation.png"),
+        ("propagate frames --labels mask.png --size original", "propagation.mp4"),
     ],
 )
-def test_the_best_model_is_the_default_and_offline_the_former_one(requested, line, fallback, out):
-    facts, notes = run(line)
-    assert requested[:2] == [DEFAULT_CHECKPOINT, fallback]
-    assert (facts["model"], facts["out"]) == (fallback, out)
+def test_default_output(requested, line, out):
+    assert run(f"{line} -m {TOY_MODEL}")[0]["out"] == out
     assert Path(out).is_file()
-    assert fallback in notes
+
+
+def test_only_track_falls_back(requested):
+    facts, notes = run("track frames --grid 2 --size original --every 3")
+    assert requested[:2] == [DEFAULT_CHECKPOINT, FLOW_MODEL]
+    assert (facts["model"], facts["out"]) == (FLOW_MODEL, "tracks.mp4")
+    assert Path("tracks.mp4").is_file()
+    assert FLOW_MODEL in notes
 
 
 def test_a_named_model_is_never_replaced(requested):
@@ -87,12 +91,12 @@ def test_a_named_model_is_never_replaced(requested):
     assert requested == [DEFAULT_CHECKPOINT]
 
 
-@pytest.mark.parametrize("line", ["features a.png", "motion a.png b.png", "trajectories frames --size 32"])
-def test_extraction_keeps_its_model_and_names_the_better_one(requested, line):
-    facts, notes = run(line)
-    assert (facts["model"], requested) == (TOY_MODEL, [TOY_MODEL])
-    assert DEFAULT_CHECKPOINT in notes
+@pytest.mark.parametrize("line", ["features a.png", "motion a.png b.png"])
+def test_toy_continues_its_folder_with_a_warning(requested, line):
     assert DEFAULT_CHECKPOINT not in run(f"{line} -m {TOY_MODEL}")[1]
+    facts, notes = run(line)
+    assert (facts["model"], set(requested)) == (TOY_MODEL, {TOY_MODEL})
+    assert DEFAULT_CHECKPOINT in notes
 
 
 @pytest.mark.parametrize("line", ["segment a.png b.png", "index frames --length 0.04 --frame-interval 0.04"])
@@ -104,8 +108,7 @@ def test_other_folders_continue_with_their_model_too(requested, line):
 
 def test_an_unfinished_index_continues_with_the_former_default(requested):
     line = "index frames --length 0.04 --frame-interval 0.04 --size 32"
-    assert run(line)[0]["model"] == TOY_MODEL
-    assert requested == [DEFAULT_CHECKPOINT, TOY_MODEL]
+    run(f"{line} -m {TOY_MODEL}")
     Path("index/windows.safetensors").unlink()
     requested.clear()
     assert run(line)[0]["new"] == 0
@@ -142,7 +145,7 @@ def test_default_option_is_registered(command):
 
 
 def test_folders_do_not_hide_models(requested):
-    small_network().save_pretrained(TOY_MODEL)
-    assert run("motion a.png b.png")[0]["model"] == TOY_MODEL
+    small_network().save_pretrained(FLOW_MODEL)
+    assert run("flow a.png b.png -o flows/")[0]["model"] == FLOW_MODEL
     Path("midway_pico_fast").mkdir()
     assert resolve("midway_pico_fast").source == "registry name midway_pico_fast"

@@ -54,7 +54,7 @@ def test_frames_of_any_size_give_the_features_of_the_network(one_block, encoders
     for size in ((80, 97), (131, 208)):
         found = part(frame(*size))
         with torch.no_grad():
-            wanted = one_block.encode(one_block.image_processor(frame(*size))["pixel_values"])
+            wanted = one_block.encode(one_block.image_processor.with_short_side(None)(frame(*size))["pixel_values"])
         torch.testing.assert_close(torch.from_numpy(found["last"]), wanted.last, rtol=1e-3, atol=1e-3)
         torch.testing.assert_close(torch.from_numpy(found["cls"]), wanted.cls, rtol=1e-3, atol=1e-3)
     assert part(np.stack([frame(80, 96)] * 3))["last"].shape == (3, 48, 5, 6)

@@ -96,9 +96,9 @@ def test_embeddings_and_motion_are_those_of_the_commands(net, files, tmp_path):
     clip = files / "clip.mp4"
     extract_features(net, clip, tmp_path / "features.safetensors")
     extract_motion(net, clip, tmp_path / "motion.npy")
-    embeddings = mh.embed(clip, model=net, size="original")
+    embeddings = mh.embed(clip, model=net)
     np.testing.assert_allclose(embeddings, load_file(tmp_path / "features.safetensors")["cls"], atol=1e-5)
-    np.testing.assert_allclose(mh.motion(clip, model=net, size="original"), np.load(tmp_path / "motion.npy"), atol=1e-5)
+    np.testing.assert_allclose(mh.motion(clip, model=net), np.load(tmp_path / "motion.npy"), atol=1e-5)
     assert mh.motion(FRAMES[0], FRAMES[1], model=net, size=32).shape == (10, 24)
 
 

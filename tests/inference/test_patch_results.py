@@ -37,7 +37,8 @@ def test_features_are_drawn_on_their_patches(shifted, tmp_path):
     assert result.model == "midway_dinov2_v3"
     image = np.asarray(result.plot(1))
     assert image.shape == shifted[1].shape
-    assert np.flatnonzero(np.diff(image, axis=1).any((0, 2))).tolist() == [*range(13, 161, 14)]
+    edges = np.flatnonzero(np.diff(image, axis=1).any((0, 2))) + 1
+    np.testing.assert_allclose(edges, np.arange(1, 12) * 162 / 12, atol=0.5)
     with mh.open_video(result.save(tmp_path / "a.mp4", side_by_side=True)) as video:
         assert (len(video), video.width) == (2, 324)
     np.testing.assert_array_equal(np.load(result.save(tmp_path / "a.npz"))["features"], result.features)

@@ -24,7 +24,7 @@ def test_a_stream_tells_what_the_whole_clip_tells(target_network):
     stream = MotionStream(net)
     seen = [stream.push(frame) for frame in clip]
     with torch.no_grad():
-        together = net(MidwayImageProcessor()(clips=clip)["pixel_values"])
+        together = net(MidwayImageProcessor(fit="resize", size=(48, 64))(clips=clip)["pixel_values"])
     assert [each.number for each in seen] == [0, 1, 2, 3]
     assert seen[0].motion is None
     for number, each in enumerate(seen):

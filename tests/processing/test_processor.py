@@ -755,7 +755,7 @@ def test_a_postscript_drawing_is_not_run(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "error", "message"),
     [
-        ({"fit": "stretch"}, ValueError, r"fit.*pad, resize, shortest, contain, crop.*got 'stretch'"),
+        ({"fit": "stretch"}, ValueError, r"fit.*pad, patches, resize, shortest, contain, crop.*got 'stretch'"),
         ({"fit": "resize"}, ValueError, r"fit='resize' needs size, \(height, width\) in pixels"),
         ({"fit": "shortest"}, ValueError, r"fit='shortest'.*size"),
         ({"fit": "shortest", "size": (3, 4)}, ValueError, r"size.*number.*got \(3, 4\)"),

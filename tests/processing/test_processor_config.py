@@ -324,7 +324,7 @@ def test_features_are_those_of_the_checkpoints_own_processor(net, folder, tmp_pa
     extract_features(net, [tmp_path / "noise.png"], tmp_path / "out", format="npz")
     found = np.load(next((tmp_path / "out").glob("*.npz")))["last"][0]
     with torch.no_grad():
-        inputs = MidwayImageProcessor.from_pretrained(folder)(picture)
+        inputs = MidwayImageProcessor.from_pretrained(folder).with_short_side(224)(picture)
         expected = net.encode(inputs["pixel_values"]).last[0].numpy()
     np.testing.assert_allclose(found, expected, atol=1e-4)
 
@@ -442,8 +442,9 @@ def test_a_command_says_so_in_a_sentence(tiny_folder, tmp_path):
 def test_a_processor_for_another_size_normalises_alike():
     at = own(resample="bilinear", multiple=8, fit="crop", size=32).with_short_side(24)
     assert (at.image_mean, at.image_std, at.resample, at.multiple) == (MEAN, STD, "bilinear", 8)
-    assert (at.fit, at.size) == ("shortest", 24)
-    native = at.with_short_side(None, multiple=1)
+    assert (at.fit, at.size) == ("patches", 24)
+    assert at.with_short_side(24, pad=True).fit == "shortest"
+    native = at.with_short_side(None, multiple=1, pad=True)
     assert (native.fit, native.size, native.multiple) == ("pad", None, 1)
     with pytest.raises(ValueError, match=r"short side.*got 0"):
         at.with_short_side(0)

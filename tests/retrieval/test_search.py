@@ -28,8 +28,8 @@ from midway_hub.retrieval.descriptors import (
     WindowSettings,
     describe_frames,
     describe_moment,
+    index_processor,
     pooled,
-    usual_processor,
 )
 from midway_hub.retrieval.index import STILL, TABLE, MomentIndex, unit
 from midway_hub.retrieval.search import clip_and_time, search
@@ -187,14 +187,14 @@ def test_a_moment_that_is_looked_for_is_told_as_in_the_index(tmp_path):
     found = search(index, lambda name: {"tiny": net}[name], clip, at=3.0, by="looks", count=50)
     assert (found.like.start, found.like.end) == (2.0, 4.0)
     assert [(moment.start, moment.end) for moment in found.moments if moment.end > 2 and moment.start < 4] == []
-    settings = {"windows": WindowSettings(), "processor": usual_processor(net)}
+    settings = {"windows": WindowSettings(), "processor": index_processor(net)}
     scores = index.scores(describe_moment(net, clip, 3.0, **settings)[0], "both")
     assert index.seconds[scores.argmax()].tolist() == [2.0, 4.0]
     assert scores.max() == pytest.approx(1, abs=1e-3)
 
 
 def described(net, frames: np.ndarray) -> Described:
-    pixels = usual_processor(net)(torch.from_numpy(np.ascontiguousarray(frames)).movedim(-1, 1))["pixel_values"]
+    pixels = index_processor(net)(torch.from_numpy(np.ascontiguousarray(frames)).movedim(-1, 1))["pixel_values"]
     return pooled(*next(describe_frames(net, [pixels])))
 
 
@@ -404,5 +404,5 @@ def test_earlier_index_keeps_its_descriptor(net, tmp_path):
     build_index(net, clips, folder)
     index = MomentIndex.open(folder)
     assert len(index.motion_axes) == net.config.num_motion_tokens * net.config.motion_dim
-    query, _, _ = describe_moment(net, clips[1], windows=WindowSettings(), processor=usual_processor(net))
+    query, _, _ = describe_moment(net, clips[1], windows=WindowSettings(), processor=index_processor(net))
     assert index.scores(query, "both")[1] == pytest.approx(1, abs=1e-3)

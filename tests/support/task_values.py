@@ -127,14 +127,21 @@ def segment_motion(folder):
     }
 
 
+def padding(name, size):
+    """The options for the vectors of releases that padded frames, as the changelog gives them."""
+    net = mh.MidwayNetwork.from_pretrained(name)
+    net.image_processor = net.image_processor.with_short_side(size, pad=True)
+    return {"model": net, "progress": False}
+
+
 def embed(folder):
-    return {"cls": mh.embed(walking()[:2], size=56, **full_model(folder))}
+    return {"cls": mh.embed(walking()[:2], **padding(full_model(folder)["model"], 56))}
 
 
 def motion(folder):
     return {
-        "warping": mh.motion(*walking()[::3], size=84, **full_model(folder)),
-        "attention": mh.motion(*walking()[::3], size=64, model="midway_dino_s16", progress=False),
+        "warping": mh.motion(*walking()[::3], **padding(full_model(folder)["model"], 84)),
+        "attention": mh.motion(*walking()[::3], **padding("midway_dino_s16", 64)),
     }
 
 
@@ -160,7 +167,7 @@ def index(folder):
     net = mh.MidwayNetwork.from_pretrained(full_model(folder)["model"])
     with frame_folder(walking()) as clip:
         query, _, _ = describe_moment(
-            net, clip, None, windows=WINDOWS, processor=net.image_processor.with_short_side(56)
+            net, clip, None, windows=WINDOWS, processor=net.image_processor.with_short_side(56, pad=True)
         )
         values = {"query_motion": query.indexed_motion(True), "query_looks": query.looks}
         for by in ("motion", "looks"):

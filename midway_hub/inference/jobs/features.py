@@ -233,7 +233,7 @@ class _Motion(Extractor):
         pairs = len(self.pairing.sources(frames.clip).numbers)
         if not pairs:
             raise ValueError(
-                f"motion needs at least two frames, {self.gap} apart, got {len(frames)} (every={self.reading.every})"
+                f"motion needs two frames that are {self.gap} apart; use a longer clip, or a smaller --every or --gap"
             )
         return pairs if self.features is None else len(range(0, len(frames), self.pairing.stride))
 

@@ -32,7 +32,7 @@ def clip(tmp_path) -> Path:
 
 
 def test_features_of_a_video_are_those_of_its_frames_encoded_at_once(deep_net, clip, tmp_path):
-    found = extract(deep_net, clip, tmp_path / "out", layers=[2, -4], batch=3)
+    found = extract(deep_net, clip, tmp_path / "out", layers=[2, -4], batch=3, **SMALL)
     with torch.inference_mode():
         features = deep_net.encode(MidwayImageProcessor()(decode(clip))["pixel_values"], layers=[2, 8])
     assert found["last"].shape == (7, 48, 4, 6)
@@ -78,8 +78,8 @@ def test_every_kth_frame_is_kept_with_its_own_time(tiny_net, clip, tmp_path):
 
 
 def test_tokens_are_the_class_token_and_the_grid(tiny_net, clip, tmp_path):
-    grid = extract(tiny_net, clip, tmp_path / "grid", layers=[2])
-    tokens = extract(tiny_net, clip, tmp_path / "tokens", layers=[2], output_format="tokens")
+    grid = extract(tiny_net, clip, tmp_path / "grid", layers=[2], **SMALL)
+    tokens = extract(tiny_net, clip, tmp_path / "tokens", layers=[2], output_format="tokens", **SMALL)
     assert tokens["layer_2"].shape == (7, 1 + 24, 48)
     np.testing.assert_allclose(tokens["last"][:, 0], tokens["cls"], rtol=1e-6)
     patches = tokens["last"][:, 1:].transpose(0, 2, 1).reshape(grid["last"].shape)
@@ -93,8 +93,8 @@ def test_only_what_is_asked_for_is_stored(deep_net, clip, tmp_path):
 
 
 def test_student_and_teacher_give_their_own_features(tiny_net, clip, tmp_path):
-    teacher = extract(tiny_net, clip, tmp_path / "teacher")
-    student = extract(tiny_net, clip, tmp_path / "student", network="student")
+    teacher = extract(tiny_net, clip, tmp_path / "teacher", **SMALL)
+    student = extract(tiny_net, clip, tmp_path / "student", network="student", **SMALL)
     with torch.inference_mode():
         frames = MidwayImageProcessor()(decode(clip))["pixel_values"]
         wanted = tiny_net.encode(frames, network="student").cls.numpy()
@@ -116,7 +116,7 @@ def test_an_image_is_one_frame_at_time_zero(tiny_net, tmp_path):
     Image.fromarray(pixels).save(tmp_path / "photo.png")
     found = extract(tiny_net, tmp_path / "photo.png", tmp_path / "out")
     with torch.inference_mode():
-        features = tiny_net.encode(MidwayImageProcessor()(pixels)["pixel_values"])
+        features = tiny_net.encode(MidwayImageProcessor(fit="resize", size=(224, 320))(pixels)["pixel_values"])
     assert_same(
         found,
         {

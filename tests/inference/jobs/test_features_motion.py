@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 import torch
-from extraction import assert_same, decode, make_video
+from extraction import SMALL, assert_same, decode, make_video
 from PIL import Image
 from safetensors.numpy import load_file
 from tiny_networks import make_deep_net, make_tiny_net
@@ -16,7 +16,7 @@ from midway_hub.inference import extract_motion, read_metadata
 
 def pairwise(net, frames: np.ndarray) -> dict[str, np.ndarray]:
     """Infer the motion of neighbouring frames, one pair at a time."""
-    pixels = MidwayImageProcessor()(frames)["pixel_values"]
+    pixels = SMALL["processor"](frames)["pixel_values"]
     with torch.inference_mode():
         found = [net.infer_motion(pixels[i : i + 1], pixels[i + 1 : i + 2]) for i in range(len(pixels) - 1)]
     return {
@@ -35,7 +35,7 @@ def clip(tmp_path):
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
 def test_motion_of_a_video_is_that_of_its_pairs_one_by_one(clip, tmp_path, batch, target_network):
     net = make_deep_net(target_network=target_network)
-    (written,) = extract_motion(net, clip, tmp_path / "out", every=2, batch=batch).done
+    (written,) = extract_motion(net, clip, tmp_path / "out", every=2, batch=batch, **SMALL).done
     wanted = {
         **pairwise(net, decode(clip)[::2]),
         "pairs": np.array([[0, 2], [2, 4], [4, 6]]),
@@ -57,14 +57,14 @@ def test_two_images_are_a_pair_from_the_first_to_the_second(tiny_net, tmp_path):
     frames = np.random.default_rng(0).integers(0, 256, (2, 50, 70, 3), dtype=np.uint8)
     for name, pixels in zip(("a.png", "b.png"), frames, strict=True):
         Image.fromarray(pixels).save(tmp_path / name)
-    (written,) = extract_motion(tiny_net, [tmp_path / "a.png", tmp_path / "b.png"], tmp_path / "out").done
+    (written,) = extract_motion(tiny_net, [tmp_path / "a.png", tmp_path / "b.png"], tmp_path / "out", **SMALL).done
     assert written.output.name == "a.png--b.png.safetensors"
     wanted = {**pairwise(tiny_net, frames), "pairs": np.array([[0, 1]]), "timestamps": np.zeros((1, 2))}
     assert_same(load_file(written.output), wanted)
     held = read_metadata(written.output)
     assert json.loads(held["source_name"]) == ["a.png", "b.png"]
     assert json.loads(held["frame_size"]) == [50, 70]
-    assert json.loads(held["input_size"]) == [64, 80]
+    assert json.loads(held["input_size"]) == [64, 96]
 
 
 def test_images_of_unequal_size_fail_with_both_sizes(tiny_net, tmp_path):
@@ -79,7 +79,7 @@ def test_images_of_unequal_size_fail_with_both_sizes(tiny_net, tmp_path):
 
 def test_a_video_of_which_one_frame_is_kept_has_no_motion(tiny_net, clip, tmp_path):
     (failure,) = extract_motion(tiny_net, clip, tmp_path / "out", every=8).failed
-    assert failure.reason == "motion needs at least two frames, got 1 (every=8)"
+    assert "8 apart" in failure.reason
 
 
 def test_an_encoder_alone_has_no_motion(clip, tmp_path):

@@ -356,7 +356,8 @@ def test_motion_files_are_read_as_one_table(tiny_net, videos, tmp_path, format):
     assert table.pairs.tolist() == [[0, 1], [1, 2]] * 3
 
     with open_video(videos / "c.mp4") as video, torch.no_grad():
-        motion = tiny_net.infer_motion(*tiny_net.image_processor(video.get_frames([1, 2]))["pixel_values"].split(1))
+        pixels = tiny_net.image_processor.with_short_side(224)(video.get_frames([1, 2]))["pixel_values"]
+        motion = tiny_net.infer_motion(*pixels.split(1))
     assert tuple(table.latents) == tuple(motion.levels)
     for latents, wanted in zip(table.latents.values(), motion.latents, strict=True):
         np.testing.assert_allclose(latents[-1], wanted[0], atol=1e-4)
