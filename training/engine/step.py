@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from midway_hub.models.layers.products import fast_products
 from midway_hub.training.engine.gradients import check_gradients
 from midway_hub.training.engine.protocol import Batch, Batches, Run, StepOutput
 from midway_hub.training.engine.settings import EngineSettings
@@ -262,7 +263,8 @@ class _Forward(nn.Module):
         self.network = network
 
     def forward(self, batch: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        output: StepOutput = self.network(batch)
+        with fast_products(next(self.network.parameters())):
+            output: StepOutput = self.network(batch)
         if _RESERVED_NAMES & output.losses.keys() or not output.losses:
             raise ValueError(
                 f"the network must return named losses, with names other than {sorted(_RESERVED_NAMES)}; got "

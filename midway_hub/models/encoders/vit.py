@@ -17,6 +17,7 @@ from torch.utils.checkpoint import checkpoint
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.int8 import Int8Blocks
 from midway_hub.models.encoders.published import PublishedMixin
+from midway_hub.models.layers.blocks import FusedMlp
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import RopeBlock, grid_places, rotation
@@ -63,6 +64,7 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
             init_values=config.layer_scale,
             pos_embed="none" if config.positions == "rope" else "learn",
             block_fn=RopeBlock if config.positions == "rope" else Block,
+            mlp_layer=FusedMlp,
             # Without memory, as a network is built to be loaded, there is nothing to draw; timm takes its time over it.
             weight_init="skip" if torch.get_default_device().type == "meta" else "",
         )

@@ -1,4 +1,4 @@
-"""Transformer blocks of the dynamics (paper section 3): pre-norm, no qkv bias, LayerNorm eps 1e-5."""
+"""The encoder's MLP, and the blocks of the dynamics (paper section 3): pre-norm, no qkv bias, LayerNorm eps 1e-5."""
 
 from functools import partial
 
@@ -9,7 +9,17 @@ from timm.layers.mlp import Mlp
 from timm.models.vision_transformer import Block
 from torch import Tensor, nn
 
+from midway_hub.models.layers.products import linear_gelu
+
 DynamicsNorm = partial(nn.LayerNorm, eps=1e-5)
+
+
+class FusedMlp(Mlp):
+    """timm's MLP, whose first layer and activation share a kernel where `linear_gelu` has one."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        hidden = self.drop1(linear_gelu(x, self.fc1, self.act))
+        return self.drop2(self.fc2(self.norm(hidden)))
 
 
 class SelfAttentionBlock(Block):

@@ -9,7 +9,7 @@ import platform
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
-from typing import Any
+from typing import Any, TypeGuard, TypeVar
 
 import torch
 import torch.nn.functional as F
@@ -23,9 +23,12 @@ MIN_WEIGHTS = 2**13  # of a linear layer; with fewer, oneDNN's overhead per call
 MIN_SCORES = 2**16  # of an attention head, per thread; likewise
 
 # oneDNN keeps 0.6 MB of generated code for each of the last 1,024 shapes, so the number of shapes has to stay small.
-MAX_EXACT_SHAPES = 48  # the rows of further shapes are split into blocks and padded, which changes no value
+MAX_EXACT_SHAPES = 64  # the rows of further shapes are split into blocks and padded, which changes no value
 BLOCK_ROWS = 512
 ROW_MULTIPLE = 128
+MIN_ROWS = 16  # fewer are padded too, because their kernels round differently
+
+Module = TypeVar("Module", bound=nn.Module)
 
 _exact_shapes: set[tuple[object, ...]] = set()
 
@@ -33,6 +36,15 @@ _exact_shapes: set[tuple[object, ...]] = set()
 def fast_products(inputs: Tensor) -> AbstractContextManager[object]:
     """Run the calling thread's linear layers and attention in oneDNN, if that suits the processor and `inputs`."""
     return _OneDnnMode() if _is_plain(inputs) else nullcontext()
+
+
+def linear_gelu(x: Tensor, linear: nn.Module, gelu: nn.Module) -> Tensor:
+    """Return `gelu(linear(x))`; from one kernel, if no gradient, hook or adapter needs the values in between."""
+    if _is_plain(x) and _is_stock(linear, nn.Linear) and _is_stock(gelu, nn.GELU) and gelu.approximate == "none":
+        parameters = linear.weight, linear.bias
+        if _suits_linear(x, *parameters) and not _needs_gradients(x, *parameters):
+            return _product(x.reshape(-1, x.shape[-1]), *parameters, "gelu").view(*x.shape[:-1], -1)
+    return gelu(linear(x))
 
 
 def has_onednn() -> bool:
@@ -83,6 +95,13 @@ def _has_saved_tensor_hooks() -> bool:
         return True
 
 
+def _is_stock(module: nn.Module, expected: type[Module]) -> TypeGuard[Module]:
+    """Return whether calling a module runs the `forward` of the expected class, and nothing else."""
+    has_global_hooks = nn.modules.module._global_forward_hooks or nn.modules.module._global_forward_pre_hooks
+    has_hooks = has_global_hooks or module._forward_hooks or module._forward_pre_hooks
+    return type(module) is expected and "forward" not in vars(module) and not has_hooks
+
+
 class _OneDnnMode(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
@@ -96,18 +115,20 @@ class _OneDnnMode(TorchFunctionMode):
 
 def _linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     """Do what `F.linear` does."""
-    tensors = (x, weight) if bias is None else (x, weight, bias)
-    if not _is_plain(*tensors) or weight.ndim != 2 or weight.numel() < MIN_WEIGHTS:
+    if not _suits_linear(x, weight, bias):
         return F.linear(x, weight, bias)
-    if x.shape[-1:] != weight.shape[1:] or (bias is not None and bias.shape != weight.shape[:1]):
-        return F.linear(x, weight, bias)
-
-    product = _Product.apply if _needs_gradients(*tensors) else _product
+    product = _Product.apply if _needs_gradients(x, weight, bias) else _product
     return product(x.reshape(-1, x.shape[-1]), weight, bias).view(*x.shape[:-1], -1)
 
 
-def _needs_gradients(*tensors: Tensor) -> bool:
-    return torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors)
+def _suits_linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> bool:
+    if not _is_plain(x, weight) or weight.ndim != 2 or weight.numel() < MIN_WEIGHTS or x.shape[-1:] != weight.shape[1:]:
+        return False
+    return bias is None or (_is_plain_tensor(bias) and bias.shape == weight.shape[:1])
+
+
+def _needs_gradients(*tensors: Tensor | None) -> bool:
+    return torch.is_grad_enabled() and any(tensor is not None and tensor.requires_grad for tensor in tensors)
 
 
 class _Product(torch.autograd.Function):
@@ -130,26 +151,35 @@ class _Product(torch.autograd.Function):
         )
 
 
-def _product(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+def _product(x: Tensor, weight: Tensor, bias: Tensor | None, activation: str = "none") -> Tensor:
     """Map rows (M, K) to (M, N) with a weight (N, K), in a bounded number of shapes."""
-    shape = (len(x), weight.shape, weight.stride(), bias is None)
-    if len(_exact_shapes) < MAX_EXACT_SHAPES:
-        _exact_shapes.add(shape)
-    if shape in _exact_shapes or len(x) == 1:  # a single row has a kernel of its own, which rounds differently
-        return _onednn(x, weight, bias)
+    is_short = len(x) < MIN_ROWS
+    shape = (len(x), weight.shape, weight.stride(), bias is None, activation)
+    if len(x) % ROW_MULTIPLE == 0 or (not is_short and _admit(shape)):
+        return _onednn(x, weight, bias, activation)
 
     outputs = []
     for block in x.split(BLOCK_ROWS):
-        padding = -len(block) % ROW_MULTIPLE
-        outputs.append(_onednn(F.pad(block, (0, 0, 0, padding)) if padding else block, weight, bias)[: len(block)])
+        padding = -len(block) % (MIN_ROWS if is_short else ROW_MULTIPLE)
+        padded = F.pad(block, (0, 0, 0, padding)) if padding else block
+        outputs.append(_onednn(padded, weight, bias, activation)[: len(block)])
     return torch.cat(outputs)
 
 
-def _onednn(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
+def _admit(shape: tuple[object, ...]) -> bool:
+    """Return whether a shape is among the first `MAX_EXACT_SHAPES` of this process."""
+    if len(_exact_shapes) < MAX_EXACT_SHAPES:
+        _exact_shapes.add(shape)
+    return shape in _exact_shapes
+
+
+def _onednn(x: Tensor, weight: Tensor, bias: Tensor | None = None, activation: str = "none") -> Tensor:
     # With gaps between a weight's rows, oneDNN falls back to a kernel that is a thousand times slower.
     weight = weight if weight.T.is_contiguous() else weight.contiguous()
     bias = None if bias is None else bias.contiguous()
-    return torch.ops.mkldnn._linear_pointwise.default(x, weight, bias, "none", [], "")
+    return torch.ops.mkldnn._linear_pointwise.default(
+        x, weight, bias, activation, [], "none"
+    )  # GELU is not approximated
 
 
 def _attention(
@@ -162,26 +192,28 @@ def _attention(
 
     batch, heads, length, width = query.shape
     scale = width**-0.5 if scale is None else scale
-    mask = query.new_zeros(_padded_length(key.shape[2]))
-    mask[key.shape[2] :] = -torch.inf
+    padded_length = _padded_length(length)
     blocks = 2 ** max(0, length.bit_length() - 10)  # of at most 1,024 queries, whose scores fit into the cache
-    rows = _padded_length(length) // blocks
+    mask = query.new_zeros(padded_length)
+    mask[length:] = -torch.inf
 
-    output = query.new_empty(batch, length, heads, value.shape[3])  # in the layout of torch's kernel
+    padded = query.new_zeros(3, heads, padded_length, width)
+    output = query.new_empty(batch, padded_length, heads, width)  # in the layout of torch's kernel
     for index in range(batch):
-        inputs = _padded(query[index]).mul_(scale), _padded(key[index]), _padded(value[index]).mT
-        for queries, keys, values, result in zip(*inputs, output[index].unbind(1), strict=True):
-            for start in range(0, length, rows):
-                scores = _onednn(queries[start : start + rows], keys, mask)
-                attended = _onednn(torch.softmax(scores, 1, out=scores), values)
-                result[start : start + rows] = attended[: length - start]
-    return output.transpose(1, 2)
+        torch.mul(query[index], scale, out=padded[0, :, :length])
+        padded[1, :, :length] = key[index]
+        padded[2, :, :length] = value[index]
+        for queries, keys, values, results in zip(*padded, output[index].unbind(1), strict=True):
+            for block, result in zip(queries.chunk(blocks), results.chunk(blocks), strict=True):
+                scores = _onednn(block, keys, mask)
+                result.copy_(_onednn(torch.softmax(scores, 1, out=scores), values.T))
+    return output[:, :length].transpose(1, 2)
 
 
 def _suits_attention(query: Tensor, key: Tensor, value: Tensor) -> bool:
-    if query.ndim != 4 or key.shape != value.shape or _needs_gradients(query, key, value):
+    if query.ndim != 4 or not query.shape == key.shape == value.shape or _needs_gradients(query, key, value):
         return False
-    return query.shape == key.shape and query.shape[2] ** 2 >= MIN_SCORES * torch.get_num_threads()
+    return query.shape[2] ** 2 >= MIN_SCORES * torch.get_num_threads()
 
 
 def _padded_length(length: int) -> int:
@@ -190,5 +222,5 @@ def _padded_length(length: int) -> int:
 
 
 def _padded(rows: Tensor) -> Tensor:
-    """Return a copy of (..., L, D), with rows of zeros up to `_padded_length`."""
-    return F.pad(rows, (0, 0, 0, _padded_length(rows.shape[-2]) - rows.shape[-2]))
+    """Append rows of zeros to (M, D), up to `_padded_length`."""
+    return F.pad(rows, (0, 0, 0, _padded_length(len(rows)) - len(rows)))

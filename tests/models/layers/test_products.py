@@ -14,7 +14,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
 from midway_hub.models.layers import products
-from midway_hub.models.layers.products import fast_products
+from midway_hub.models.layers.products import fast_products, linear_gelu
 
 pytestmark = pytest.mark.skipif(not products.has_onednn(), reason="this build of torch has no oneDNN")
 prefers_onednn = products.prefers_onednn.__wrapped__
@@ -26,9 +26,9 @@ def calls(monkeypatch):
     shapes = []
     onednn = products._onednn
 
-    def recorded(x, weight, bias=None):
+    def recorded(x, weight, *options):
         shapes.append((*x.shape, len(weight)))
-        return onednn(x, weight, bias)
+        return onednn(x, weight, *options)
 
     monkeypatch.setattr(products, "prefers_onednn", lambda: True)
     monkeypatch.setattr(products, "_onednn", recorded)
@@ -63,6 +63,14 @@ def test_linear_and_gradients(calls, monkeypatch, shape, max_shapes):
     assert len(calls) > 6
 
 
+@pytest.mark.parametrize("activation", [nn.GELU(), nn.GELU("tanh"), nn.ReLU()])
+@torch.no_grad()
+def test_linear_gelu(calls, activation):
+    layer, x = nn.Linear(48, 40), 5 * torch.randn(2, 37, 48)
+    torch.testing.assert_close(fast(linear_gelu, x, layer, activation), activation(layer(x)), rtol=1e-5, atol=1e-5)
+    assert calls
+
+
 def test_strided_arguments(calls):
     x, weight, bias = torch.randn(64, 9).T, torch.randn(20, 128)[:, :64], torch.randn(40)[::2]
     assert_close(fast(F.linear, x, weight, bias), F.linear(x, weight, bias))
@@ -79,9 +87,9 @@ def test_many_sizes_share_few_shapes(calls, monkeypatch):
     layer, x = nn.Linear(384, 96), torch.randn(1100, 384)
     exact = fast(layer, x)
     monkeypatch.setattr(products, "MAX_EXACT_SHAPES", 4)
-    for rows in range(2, 1100, 37):
+    for rows in [*range(1, 20), *range(20, 1100, 37)]:
         assert torch.equal(fast(layer, x[:rows]), exact[:rows])
-    assert len(set(calls)) <= 8
+    assert len(set(calls)) <= 9
 
 
 @pytest.mark.parametrize("shape", [(2, 3, 37, 16), (1, 2, 64, 8), (1, 1, 1100, 8)])
@@ -225,7 +233,7 @@ def test_lora(calls):
     peft = pytest.importorskip("peft")
     net = make_minimal_net()
     frames = make_frames(net)
-    adapted = peft.get_peft_model(net, peft.LoraConfig(r=2, target_modules=["qkv"], init_lora_weights=False))
+    adapted = peft.get_peft_model(net, peft.LoraConfig(r=2, target_modules=["qkv", "fc1"], init_lora_weights=False))
     expected = plain(adapted.encode, frames).last
     assert_close(adapted.encode(frames).last, expected)
     assert_close(adapted.merge_and_unload().encode(frames).last, expected)
