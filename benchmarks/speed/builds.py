@@ -2,10 +2,12 @@
 
     python benchmarks/speed/builds.py --against 07b7551             # a commit, tag or branch of this repository
     python benchmarks/speed/builds.py --against v0.1.0 --cases encode track --rounds 5
+    python benchmarks/speed/builds.py --against v0.4.0 --cases default --video VIDEO --threads 1 2
 
 Both run in this environment; the earlier build's files are extracted from the repository into a temporary folder.
 Weights are random, except where a case names a checkpoint. What a build cannot do is left
-out. Figures are medians.
+out. Figures are medians. The cases `default` are the tasks of the default model, on the first frames of a video, and a
+step of `continue_small` on that video.
 """
 
 from __future__ import annotations
@@ -15,13 +17,17 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import count
 from pathlib import Path
 
+import psutil
 import torch
 from encode import medians, network
+from everything import processor
 from moving_blocks import moving_blocks
 from other_process import OtherProcess, serve
 from rich.console import Console
@@ -37,6 +43,8 @@ TASKS = {
     "motion": ("midway_dinov2", "motion"),
 }
 """A checkpoint that earlier builds have too, and the output of the command."""
+DEFAULT_MODEL = "midway_dinov2_v3"
+DEFAULT_FRAMES = {"motion": 16, "segment": 6, "segment_motion": 16, "propagate": 16}  # that each task reads
 
 
 def _images(*shape: int) -> torch.Tensor:
@@ -85,11 +93,42 @@ def segment() -> Callable[[], object]:
 
 
 def features() -> Callable[[], object]:
-    from midway_hub.extraction import extract_features  # the name that all builds know
+    import midway_hub
 
-    net, out = network(), tempfile.TemporaryDirectory()
-    small = net.image_processor.with_short_side(224)
-    return lambda: extract_features(net, os.environ[VIDEO], tempfile.mkdtemp(dir=out.name), every=60, processor=small)
+    return partial(midway_hub.features, os.environ[VIDEO], model=network(), size=224, every=60, progress=False)
+
+
+def default_task(task: str) -> Callable[[], object]:
+    import midway_hub
+
+    inputs: list[object] = [os.environ[VIDEO]]
+    if task == "propagate":
+        with midway_hub.open_video(os.environ[VIDEO]) as reader:
+            height, width, _ = reader.get_frames([0])[0].shape
+        mask = torch.zeros(height, width, dtype=torch.uint8)
+        mask[height // 3 : 2 * height // 3, width // 3 : 2 * width // 3] = 1
+        inputs.append(mask.numpy())
+    return partial(getattr(midway_hub, task), *inputs, model=DEFAULT_MODEL, end=DEFAULT_FRAMES[task], progress=False)
+
+
+def continue_small(precision: str) -> Callable[[], object]:
+    from midway_hub.training.engine.processes import make_fabric
+    from midway_hub.training.engine.step import Feed, OptimizerStep
+    from midway_hub.training.runs.pretraining import Pretraining
+
+    torch.set_grad_enabled(True)
+    folder = tempfile.TemporaryDirectory()
+    overrides = [f"data.path={os.environ[VIDEO]}", "validation.held_out=0", "start.head_warmup_steps=0"]
+    run = Pretraining(
+        Pretraining.load("continue_small", [*overrides, f"engine.precision={precision}"]), Path(folder.name)
+    )
+    run.fabric = make_fabric(run.engine)
+    run.open()
+    stepper = OptimizerStep(run)
+    stepper.wrap(compile=False)
+    feed = Feed(run.batches, 0, run.plan.run_length.steps)
+    steps = count()
+    return lambda: (folder, stepper.take(next(steps), feed, stop=False, save=False, read=True))
 
 
 def function(task: str, model: str) -> Callable[[], object]:
@@ -134,6 +173,13 @@ CASES = {
 for _task, (_model, _out) in TASKS.items():
     CASES[f"mh.{_task}"] = (f"mh.{_task}, {_model}", partial(function, _task, _model))
     CASES[f"cli.{_task}"] = (f"midway-hub {_task}, {_model}", partial(command, _task, _model, _out))
+DEFAULT_CASES = {
+    f"default.{task}": (f"mh.{task}, {frames} frames", partial(default_task, task))
+    for task, frames in DEFAULT_FRAMES.items()
+}
+DEFAULT_CASES["continue_small"] = ("a step of continue_small", partial(continue_small, "auto"))
+DEFAULT_CASES["continue_small.fp32"] = ("a step of continue_small in float32", partial(continue_small, "fp32"))
+CASES |= DEFAULT_CASES
 
 
 def build(name: str) -> Callable[[], object]:
@@ -142,22 +188,30 @@ def build(name: str) -> Callable[[], object]:
     return CASES[name][1]()
 
 
-def compare(earlier: Path, names: Sequence[str], rounds: int) -> Iterator[tuple[str, ...]]:
+def compare(
+    earlier: Path, names: Sequence[str], threads: int, options: argparse.Namespace
+) -> Iterator[tuple[str, ...]]:
     """Yield a row of the table per case: median seconds of this build and the earlier one, and their ratio."""
-    from midway_hub.samples import sample_clip  # the path that earlier builds have too
+    from midway_hub import sample_clip
 
     serving = [sys.executable, __file__, "--serve"]
+    environment = {VIDEO: str(options.video or sample_clip()), "OMP_NUM_THREADS": str(threads)}
     builds = {
-        when: OtherProcess(serving, PYTHONPATH=str(folder), **{VIDEO: str(sample_clip())})
+        when: OtherProcess(serving, PYTHONPATH=str(folder), **environment)
         for when, folder in (("now", ROOT), ("before", earlier))
     }
+
+    def cpu_time() -> float:
+        return sum(sum(psutil.Process(build.pid).cpu_times()[:2]) for build in builds.values())
+
+    clock = cpu_time if options.cpu_time else time.perf_counter
     try:
         for name in names:
             title = CASES[name][0]
             if failed := [when for when, process in builds.items() if not process.prepare(name)]:
                 yield title, "", "", f"failed {' and '.join(failed)}"
                 continue
-            taken = medians(dict(builds), rounds, torch.device("cpu"), warm_up=False)
+            taken = medians(dict(builds), options.rounds, torch.device("cpu"), clock, warm_up=False)
             yield title, f"{taken['now']:.3f}", f"{taken['before']:.3f}", f"{taken['before'] / taken['now']:.2f}×"
     finally:
         for process in builds.values():
@@ -168,7 +222,10 @@ def main() -> None:
     """Take the earlier build out, run both in turn, print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", metavar="REV", help="commit, tag or branch of the earlier build")
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--cases", nargs="+", choices=[*CASES, "default"], default=list(CASES))
+    parser.add_argument("--video", type=Path, help="the input of the tasks; default: the sample clip")
+    parser.add_argument("--threads", type=int, nargs="+", default=[torch.get_num_threads()])
+    parser.add_argument("--cpu-time", action="store_true", help="measure CPU time, as on a busy machine")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
     wanted = parser.parse_args()
@@ -177,12 +234,15 @@ def main() -> None:
         return serve({name: partial(build, name) for name in CASES})
     if wanted.against is None:
         parser.error("--against names the earlier build")
-    table = Table("what", "seconds now", "before", "speed-up", title=f"this build against {wanted.against}")
+    names = [name for case in wanted.cases for name in (DEFAULT_CASES if case == "default" else [case])]
+    title = f"this build against {wanted.against}, {processor()}"
+    table = Table("threads", "what", "seconds now", "before", "speed-up", title=title)
     with tempfile.TemporaryDirectory() as folder:
         packed = subprocess.run(["git", "archive", wanted.against], cwd=ROOT, stdout=subprocess.PIPE, check=True)
         subprocess.run(["tar", "-x", "-C", folder], input=packed.stdout, check=True)
-        for row in compare(Path(folder), wanted.cases, wanted.rounds):
-            table.add_row(*row)
+        for threads in wanted.threads:
+            for row in compare(Path(folder), names, threads, wanted):
+                table.add_row(str(threads), *row)
     Console(width=110).print(table)
     return None
 

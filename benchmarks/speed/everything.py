@@ -27,6 +27,7 @@ from midway_hub._utils.installation import versions_of
 HERE = Path(__file__).resolve().parent
 COMMANDS = {
     "encode": ["encode.py", "--rounds", "5"],
+    "transformers": ["against_transformers.py"],
     "scaling": ["scaling.py", "--rounds", "2"],
     "exported": ["exported.py", "--rounds", "5"],
     "flow": ["flow.py", "--sizes", "256x384", "--rounds", "3"],
@@ -41,12 +42,13 @@ PACKAGES = ("torch", "timm", "transformers", "torchvision", "onnxruntime", "open
 
 
 def processor() -> str:
-    """Name the CPU as the system does."""
+    """Name the CPU as the system does, with the vector instructions that torch uses."""
     try:
         found = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(encoding="utf-8"), re.MULTILINE)
     except OSError:
         found = None
-    return found.group(1).strip() if found else platform.processor() or platform.machine()
+    name = found.group(1).strip() if found else platform.processor() or platform.machine()
+    return f"{name} ({torch.backends.cpu.get_cpu_capability()})"
 
 
 def heading(against: str | None) -> str:

@@ -111,20 +111,22 @@ def compare_precisions(video: Path, end: int) -> None:
     console.table(f"{video.name}, relative to float32", ["task", "variant", "speed", "peak memory"], rows)
 
 
-def time_command(task: str, video: Path, end: int) -> float:
+def run_command(task: str, video: Path, frames: int) -> None:
     from midway_hub.cli import main
 
-    def run(frames: int) -> None:
-        mask = ["--mask", str(Path("mask.png").absolute())] if task == "propagate" else []
-        sys.argv = ["midway-hub", task.replace("_", "-"), str(video), "--end", str(frames), *mask]
-        output = io.StringIO()
-        with tempfile.TemporaryDirectory() as folder, chdir(folder), redirect_stdout(output), redirect_stderr(output):
-            try:
-                main()
-            except SystemExit as error:
-                if error.code:
-                    raise RuntimeError(output.getvalue()) from error
+    mask = ["--mask", str(Path("mask.png").absolute())] if task == "propagate" else []
+    sys.argv = ["midway-hub", task.replace("_", "-"), str(video), "--end", str(frames), *mask]
+    output = io.StringIO()
+    with tempfile.TemporaryDirectory() as folder, chdir(folder), redirect_stdout(output), redirect_stderr(output):
+        try:
+            main()
+        except SystemExit as error:
+            if error.code:
+                raise RuntimeError(output.getvalue()) from error
 
+
+def time_command(task: str, video: Path, end: int) -> float:
+    run = partial(run_command, task, video)
     run(WARM_UP_FRAMES)
     return seconds(partial(run, end))
 
