@@ -18,7 +18,7 @@ from transformers import (
     pipeline,
 )
 
-from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, MidwayNetwork
+from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, MidwayNetwork, embed
 
 SMALL_DYNAMICS = {"levels": (8,), "predictor_depth": 1}
 
@@ -80,10 +80,19 @@ def test_the_feature_extraction_pipeline_runs(saved, batch_size):
     extract = pipeline("image-feature-extraction", model=str(folder), device="cpu")
     images = [Image.fromarray(each) for each in pixels]
     found = torch.cat(extract(images, batch_size=batch_size, return_tensors=True))
+    pixel_values = MidwayImageProcessor().with_short_side(224)(images)["pixel_values"]
     with torch.no_grad():
-        wanted = net.encode(MidwayImageProcessor()(images)["pixel_values"], output_format="tokens").last
+        wanted = net.encode(pixel_values, output_format="tokens").last
     torch.testing.assert_close(found, wanted, rtol=1e-4, atol=1e-5)
-    assert len(extract(images[0], pool=True)[0]) == 48
+    embedding = embed(images[0], model=net)
+    np.testing.assert_allclose(extract(images[0], pool=True)[0], np.ravel(embedding), atol=1e-4)
+
+
+def test_feature_pipeline_keeps_a_given_size(saved):
+    net, folder = saved
+    processor = net.image_processor.with_short_side(None)
+    extract = pipeline("image-feature-extraction", model=str(folder), image_processor=processor, device="cpu")
+    assert extract(Image.new("RGB", (48, 32)), return_tensors=True).shape == (1, 1 + 2 * 3, 48)
 
 
 def test_the_backbone_of_a_shared_network_is_its_one_encoder(tmp_path):
