@@ -431,8 +431,9 @@ def test_command_on_synthetic_scenes(checkpoint, tmp_path):
     assert "world, 2 pairs" in out
     assert "level 2 peak, gates off" in out
     stored = json.loads((tmp_path / "results.json").read_text())
+    name = f"../{checkpoint.relative_to(tmp_path.parent).as_posix()}"
     assert list(stored["readers"]) == [
-        *(f"{checkpoint}: {what}" for what in ("gates on", "gates off", "matching")),
+        *(f"{name}: {what}" for what in ("gates on", "gates off", "matching")),
         "zero",
     ]
     assert stored["occlusions"]
