@@ -15,7 +15,7 @@ import torch
 
 from midway_hub._utils.batching import Batcher, mark_first
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.experimental.motion_masks import SHORT_SIDE, STEPS
+from midway_hub.experimental.motion_masks import SHORT_SIDE
 from midway_hub.experimental.motion_segmenter import MotionSegmenter
 from midway_hub.inference import flow, masks, moving, tracking, writers
 from midway_hub.inference.comparison import Comparison, supported_options
@@ -365,17 +365,14 @@ def write_moving(
     out: StrPath,
     *,
     estimator: Estimator,
-    steps: int = STEPS,
-    lr: float = 1e-4,
     short_side: int = SHORT_SIDE,
     every: int = 1,
     reader: str = "auto",
     stretch: bool = False,
-    seed: int = 0,
     progress: Progress = no_progress,
 ) -> Facts:
     """Write the moving objects of a video to a folder; see `midway_hub.segment_motion`."""
-    options = moving.MovingOptions(steps, lr, seed, short_side)
+    options = moving.MovingOptions(short_side)
     with VideoClip.open(video, Reading(every, reader=reader, stretch=stretch)) as clip:
         return moving.write_moving_objects(net, estimator, clip, out, options, progress)
 

@@ -47,8 +47,7 @@ MAX_COLUMNS = 100_000
 # Panels that the help of a command shows last
 PAPER_PANEL = "The paper's tracker (--method dynamics)"
 PROTOCOL_PANEL = "Published protocols"
-SEGMENTER_PANEL = "Adapting a segmenter (experimental)"
-ADVANCED_PANELS = (PAPER_PANEL, PROTOCOL_PANEL, SEGMENTER_PANEL)
+ADVANCED_PANELS = (PAPER_PANEL, PROTOCOL_PANEL)
 
 OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or fewer points"
 

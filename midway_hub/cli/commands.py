@@ -16,11 +16,11 @@ from midway_hub._utils import console
 from midway_hub._utils.version import __version__
 from midway_hub.cli import (
     actions,
-    adaptation,
     analysis,
     checkpoints,
     doctor,
     features,
+    fitting,
     flow,
     live,
     retrieval,
@@ -55,7 +55,7 @@ GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
         doctor.doctor,
     ),
     TRAINING_GROUP: (training.train, training.evaluate, training.pack),
-    "Experimental": (adaptation.adapt_flow, adaptation.fit_video),
+    "Experimental": (fitting.fit_video,),
 }
 EVERYDAY = {
     "Tasks": ("demo", "app", "flow", "segment", "track", "propagate", "segment-motion", "classify", "embed", "motion"),

@@ -8,13 +8,12 @@ from typing import Annotated, Any
 from typer import Option
 
 from midway_hub._utils import console
-from midway_hub._utils.console import PROTOCOL_PANEL, SEGMENTER_PANEL
+from midway_hub._utils.console import PROTOCOL_PANEL
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
 from midway_hub.registry import (
     DEFAULT_CHECKPOINT,
     FLOW_MODEL,
-    MOTION_SEGMENTER,
     RegisteredName,
 )
 
@@ -307,8 +306,7 @@ def segment_motion(
     model: Annotated[
         str | None,
         opt.model_option(
-            f"Experimental: a motion segmenter, which is adapted to the video: the toy {MOTION_SEGMENTER}, or one from "
-            "`midway-hub train segment_motion`.",
+            "Experimental: the folder of a motion segmenter.",
             default=DEFAULT_CHECKPOINT,
         ),
     ] = None,
@@ -323,25 +321,6 @@ def segment_motion(
             show_default="about 4",
         ),
     ] = None,
-    steps: Annotated[
-        int | None,
-        Option(
-            max=opt.MAX_COUNT,
-            help=f"Steps of a segmenter's adaptation. It makes {MOTION_SEGMENTER} the default model, and any other "
-            "checkpoint a segmenter that is trained on this video.",
-            show_default="100",
-            rich_help_panel=SEGMENTER_PANEL,
-        ),
-    ] = None,
-    lr: Annotated[
-        float | None,
-        Option(
-            help="Its learning rate, with the same effect; use 1e-4 for large encoders.",
-            show_default="0.002",
-            rich_help_panel=SEGMENTER_PANEL,
-        ),
-    ] = None,
-    seed: Annotated[int, Option(help="Its random seed.", rich_help_panel=SEGMENTER_PANEL)] = 0,
     size: Annotated[str | None, opt.size_option("238; 128 for a segmenter")] = None,
     method: Annotated[
         str | None, Option(help="background (subtraction, for a fixed camera) or features.", show_default="automatic")
@@ -366,7 +345,7 @@ def segment_motion(
     from midway_hub.models.auxiliary import auxiliary_of
     from midway_hub.models.default_heads import name_with_default_heads
 
-    options = MovingOptions(steps, lr, seed, opt.size_value(size), keyframes, method, batch=batch)
+    options = MovingOptions(opt.size_value(size), keyframes, method, batch=batch)
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
         with console.download_lines():
             net, name = get_motion_model(model, options, **vars(runtime), warn=console.warning)

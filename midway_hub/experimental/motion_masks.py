@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import product
@@ -16,17 +14,15 @@ from torch import Tensor
 
 from midway_hub._utils.moved import moved_names
 from midway_hub.experimental.motion_segmenter import MotionSegmenter, masks_of
-from midway_hub.hub.local_files import is_segmenter, segmenter_folder
+from midway_hub.hub.local_files import segmenter_folder
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import lengths
-from midway_hub.registry import MOTION_SEGMENTER
-from midway_hub.tracking.explained_flow import FlowBetween, left_of_flow, shares_explained_by, unexplained
+from midway_hub.tracking.explained_flow import FlowBetween, shares_explained_by, unexplained
 from midway_hub.tracking.moving_section import NothingMovesError, check_length
 
-logger = logging.getLogger("midway_hub")
 __getattr__ = moved_names(__name__)
 
 
@@ -87,21 +83,12 @@ def sides_by_motion(flow: Tensor, masks: Tensor) -> Sides:
 
 
 # -- the segmenter -----------------------------------------------------------------------------------------------------
-BUNDLED = MOTION_SEGMENTER
 SHORT_SIDE = 128  # default short side in pixels of its input, as in the paper
 
 
-def load_segmenter(name: str | Path = BUNDLED) -> MotionSegmenter:
-    """Load a motion segmenter, in eval mode, on the CPU.
-
-    It is a folder exported by a run of kind `segment_motion`, or the small bundled one. An encoder (registry name, Hub
-    repo, folder, `timm:NAME`) gets an untrained decoder, to be trained on the video at hand.
-    """
-    folder = segmenter_folder(name)
-    if is_segmenter(folder):
-        return MotionSegmenter.from_pretrained(folder)
-    logger.warning("%s has no mask decoder; a new one will be trained on this video only", name)
-    return MotionSegmenter.standing_on(str(name))
+def load_segmenter(name: str | Path) -> MotionSegmenter:
+    """Load a motion segmenter from a folder, or the bundled one by its name, in eval mode, on the CPU."""
+    return MotionSegmenter.from_pretrained(segmenter_folder(name))
 
 
 @dataclass(frozen=True)
@@ -156,10 +143,9 @@ def moving_sides(marked: Sequence[Marked], by_motion: Sides | None = None) -> Te
     return side if (borders * side).sum() * 2 < borders.sum() else ~side
 
 
-# -- test-time adaptation ----------------------------------------------------------------------------------------------
-STEPS = 100  # as in the paper
+# -- the flow of a video -----------------------------------------------------------------------------------------------
 GAPS = (1, 2, -1, -2)
-BATCH, MAX_FRAMES = 8, 24
+MAX_FRAMES = 24
 STILL = 0.05  # displacement in input pixels up to which a video counts as still
 
 
@@ -224,45 +210,6 @@ def sides_of(net: MotionSegmenter, moves: Moves) -> Sides:
 def chosen_frames(count: int) -> list[int]:
     """Return at most 24 evenly spaced frame numbers."""
     return evenly_spaced(count, MAX_FRAMES)
-
-
-def adapted(
-    net: MotionSegmenter,
-    moves: Moves,
-    *,
-    steps: int = STEPS,
-    lr: float = 1e-4,
-    decoder_lr: float | None = None,
-    seed: int = 0,
-    progress: Callable[[int, int], None] = lambda done, total: None,
-) -> MotionSegmenter:
-    """Return a copy of a segmenter that was trained on a video's own frames (test-time adaptation).
-
-    `lr` is the encoder's learning rate, and the decoder's unless `decoder_lr` is given. With 0 steps, returns `net`.
-    """
-    if steps < 0:
-        raise ValueError(f"steps must be at least 0, got {steps}")
-    if not steps:
-        return net
-    trained = copy.deepcopy(net).requires_grad_(True)
-    groups = [
-        {"params": [*trained.student.parameters()], "rate": lr},
-        {"params": [*trained.decoder.parameters()], "rate": decoder_lr or lr},
-    ]
-    optimizer, draw = torch.optim.AdamW(groups, lr=lr, weight_decay=0.01), np.random.default_rng(seed)
-    for step in range(steps):
-        for group in optimizer.param_groups:
-            group["lr"] = group["rate"] * min(1.0, 10 * (step + 1) / steps, 2 * (1 - step / steps))
-        rows = torch.from_numpy(draw.choice(len(moves.flow), min(BATCH, len(moves.flow)), replace=False))
-        images, places = moves.frames[rows].unique(return_inverse=True)
-        masks = trained.masks(moves.images[images])
-        left, whole = left_of_flow(moves.flow[rows], masks[places])
-        optimizer.zero_grad()
-        (left / whole).mean().backward()
-        torch.nn.utils.clip_grad_norm_(trained.parameters(), 1.0)
-        optimizer.step()
-        progress(step + 1, steps)
-    return trained.requires_grad_(False).eval()
 
 
 @torch.no_grad()

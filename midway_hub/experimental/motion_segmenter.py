@@ -14,8 +14,6 @@ from transformers import PreTrainedConfig, PreTrainedModel
 from midway_hub._utils.moved import moved_names
 from midway_hub.config import MidwayConfig, normalise_layers
 from midway_hub.hub.weight_files import replacing_checkpoint
-from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.global_state import quiet_loading, without_bars
@@ -23,18 +21,13 @@ from midway_hub.models.layers.recording import make_recordable, recorded
 from midway_hub.models.storage.alignment import align
 from midway_hub.models.weight_checks import check_keys
 from midway_hub.outputs import Features
-from midway_hub.processing import MidwayImageProcessor, Normalisation
+from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import check_values
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 __getattr__ = moved_names(__name__)
 
 TIMM = "timm"
-ENCODER = (
-    *("image_size", "patch_size", "num_channels", "embed_dim", "depth", "num_heads", "positions", "num_registers"),
-    *("layer_scale", "mlp_ratio", "position_resizing", "encoder_image_size", "encoder_mlp_ratio", "encoder_source"),
-)
-"""Numbers of a `MidwayConfig` that its encoder is made of."""
 
 
 class MotionSegmenterConfig(PreTrainedConfig):
@@ -103,7 +96,7 @@ class MotionSegmenter(PreTrainedModel):
     """Marks what moves as one, seeing a single frame (after Guess What Moves, with a lighter decoder).
 
     Examples:
-        >>> net = MotionSegmenter.standing_on("midway_pico")
+        >>> net = MotionSegmenter.from_pretrained("segmenter")
         >>> net.masks(torch.randn(1, 3, 96, 128)).shape
         torch.Size([1, 4, 96, 128])
     """
@@ -122,21 +115,6 @@ class MotionSegmenter(PreTrainedModel):
         make_recordable(self._read_modules().values())
         self.decoder = MaskDecoder(self.student.embed_dim * len(self.layers), config)
         self.all_tied_weights_keys: dict[str, str] = {}
-
-    @classmethod
-    def standing_on(cls, source: str, *, revision: str | None = None, **decoder: Any) -> MotionSegmenter:
-        """Put an untrained decoder on the trained encoder of a network of the hub, or of timm.
-
-        Args:
-            source: Registry name, Hub repo, folder or file of a network of the hub; or `timm:NAME`, with its weights
-                (`timm:NAME@untrained`: without, for tests and trials).
-            revision: Branch, tag or commit of a Hub repo.
-            **decoder: Keywords of `MotionSegmenterConfig`, but for `vit` and what frames are normalised by.
-        """
-        vit, encoder, frames = _trained_encoder(source, revision)
-        made = cls(MotionSegmenterConfig(vit=encoder, image_mean=frames.mean, image_std=frames.std, **decoder))
-        made.student.load_state_dict(vit.state_dict())
-        return made.eval()
 
     @classmethod
     def from_pretrained(cls, folder: str | Path, **kwargs: Any) -> MotionSegmenter:  # type: ignore[override]
@@ -275,20 +253,3 @@ def _make_encoder(encoder: Mapping[str, Any]) -> Any:
     if not hasattr(vit, "blocks") or not hasattr(vit, "patch_embed"):
         raise ValueError(f"timm's {encoder[TIMM]} is not a vision transformer; use a ViT such as vit_small_patch16_224")
     return vit
-
-
-def _trained_encoder(source: str, revision: str | None) -> tuple[nn.Module, dict[str, Any], Normalisation]:
-    """Return an encoder, what it is made of, and what its frames are normalised by."""
-    if source.startswith(f"{TIMM}:"):
-        named = FrozenEncoderConfig.of(source)
-        vit: Any = load_timm(named.name, pretrained=named.trained)
-        said = vit.pretrained_cfg
-        return vit, {TIMM: named.name}, Normalisation(tuple(said["mean"]), tuple(said["std"]))
-    from midway_hub.models.network import MidwayNetwork  # which takes its time to import
-
-    net = MidwayNetwork.from_pretrained(source, revision=revision)
-    config = with_builtin_encoder(net.config) if is_importable(net.config) else net.config
-    if config.encoder is not None:
-        raise ValueError(f"{source} uses the external encoder {net.student.config}; pass that encoder instead")
-    keywords = {name: getattr(config, name) for name in ENCODER}
-    return net.encoder("teacher"), keywords, net.image_processor.normalisation

@@ -509,9 +509,6 @@ def segment_motion(
     keyframes: int | None = None,
     method: str | None = None,
     flow: Model | FlowPeer = None,
-    steps: int | None = None,
-    lr: float | None = None,
-    seed: int = 0,
     batch: int | None = None,
     device: Device = None,
     dtype: Dtype = None,
@@ -534,18 +531,14 @@ def segment_motion(
 
     Args:
         source: A clip; a segmenter reads an iterator to its end.
-        model: A checkpoint, an encoder or a loaded `MidwayNetwork`; default: as for `segment`. Or a motion segmenter,
-            such as `"motion_segmenter_pico"`, which is adapted to the video as in Guess What Moves.
+        model: A checkpoint, an encoder or a loaded `MidwayNetwork`; default: as for `segment`. Or the folder of a
+            motion segmenter, which is experimental.
         size: Short side of the network's input in pixels, or `"original"`; default: 238, and 128 for a segmenter.
         keyframes: With a moving camera, run the encoder on at least every N-th frame, and carry the masks to the others
             by optical flow; 1 runs it on every frame. Refined masks are always averaged over nearby keyframes.
             Default: about every fourth frame of the video.
         method: `"background"` subtraction for a fixed camera, or `"features"`; default: chosen for every section.
         flow: The flow estimator, as `model` of `flow`; default: the fast flow head that goes with `model`.
-        steps: Steps of a segmenter's adaptation; default: 100. With `steps` or `lr`, the default model is the bundled
-            segmenter, and any other checkpoint becomes a segmenter that is trained on this video alone.
-        lr: Its learning rate; default: 2e-3. Use 1e-4 for large encoders.
-        seed: Its random seed.
 
     Returns:
         A result whose `labels` (T, H, W) are 1 for the class `moving`, and 0 for the background.
@@ -559,9 +552,9 @@ def segment_motion(
     """
     from midway_hub.inference import moving
 
-    options = moving.MovingOptions(steps, lr, seed, size, keyframes, method, batch)
+    options = moving.MovingOptions(size, keyframes, method, batch)
     reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
-    clip = open_clip(source, reading, stream=stream and not moving.uses_segmenter(model, options))
+    clip = open_clip(source, reading, stream=stream and not moving.uses_segmenter(model))
     net, name = moving.get_motion_model(model, options, device, dtype=dtype, offline=offline)
     estimator, _ = get_estimator(flow, device, offline=offline, default=auxiliary_of(net).flow_model)
     with reporter(progress) as report:

@@ -108,6 +108,3 @@ class SegmentMotion(Network, total=False):
     method: str | None
     flow: Model | FlowPeer
     keyframes: int | None
-    steps: int | None
-    lr: float | None
-    seed: int

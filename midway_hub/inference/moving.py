@@ -49,7 +49,6 @@ from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.cache import warn_caller
 from midway_hub.models.devices import choose_device
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import MOTION_SEGMENTER
 from midway_hub.tracking.explained_flow import shares_explained_by
 from midway_hub.tracking.mask_refiner import can_refine, refine_moving
 from midway_hub.tracking.moving_section import (
@@ -82,9 +81,6 @@ EXPLAINED_PLOT = "explained.png"
 class MovingOptions:
     """How moving objects are segmented; `midway_hub.segment_motion` describes the fields."""
 
-    steps: int | None = None
-    lr: float | None = None
-    seed: int = 0
     size: Size = None
     keyframes: int | None = None
     method: str | None = None
@@ -96,10 +92,8 @@ class MovingOptions:
             raise ValueError(f"method must be background or features, got {self.method!r}")
 
 
-def uses_segmenter(model: Model, options: MovingOptions) -> bool:
-    """Return whether `model` is a motion segmenter, or the options ask to train one."""
-    if options.steps is not None or options.lr is not None:
-        return True
+def uses_segmenter(model: Model) -> bool:
+    """Return whether `model` names a motion segmenter."""
     return isinstance(model, str | os.PathLike) and is_segmenter(segmenter_folder(os.fspath(model)))
 
 
@@ -112,22 +106,18 @@ def get_motion_model(
     offline: bool = False,
     warn: Callable[[str], None] = warn_caller,
 ) -> tuple[MidwayNetwork | MotionSegmenter, str]:
-    """Do as `get_model`, but return a segmenter if `model` is one, or if the options ask for training.
+    """Do as `get_model`, but return a segmenter if `model` names one.
 
     Raises:
-        ValueError: They ask to train a loaded network.
+        ValueError: The options or the dtype do not apply to a segmenter.
     """
-    if not uses_segmenter(model, options):
+    if not uses_segmenter(model):
         return model_for(model, device=device, dtype=dtype, offline=offline, warn=warn)
     if options.method is not None:
         raise ValueError(f"method={options.method!r} does not apply to a segmenter; leave it out")
     if dtype not in (None, "float32", torch.float32):
-        raise ValueError(f"a segmenter is trained in float32, got dtype={dtype!r}; leave it out")
-    if isinstance(model, MidwayNetwork):
-        raise ValueError("steps and lr train a segmenter on a checkpoint; pass its name or path, not a loaded network")
-    if model is None:
-        warn(f"{MOTION_SEGMENTER} is a toy trained on synthetic scenes; --model (model=) names another segmenter")
-    name = os.fspath(model or MOTION_SEGMENTER)
+        raise ValueError(f"a segmenter runs in float32, got dtype={dtype!r}; leave it out")
+    name = str(model)
     segmenter = import_module("midway_hub.experimental.motion_masks").load_segmenter(name)
     return segmenter.to(choose_device(device)), name
 
@@ -163,8 +153,8 @@ def fit_segmentation(
         net: A network or a segmenter, which is not changed.
         estimator: Estimates the flow.
         clip: The frames; for a segmenter, not an iterator.
-        options: The input size, and how a segmenter is adapted.
-        progress: Called for the steps `flow` and `learning`; with a segmenter also for `masks`.
+        options: The input size, the keyframes and the method.
+        progress: Called for the steps `flow` and `learning`; with a segmenter, `flow` and `masks`.
 
     Raises:
         NothingMovesError: The clip has one frame, or is short and all its frames are the same.
@@ -173,8 +163,8 @@ def fit_segmentation(
         return SectionSegmentation(net, estimator, without_bars(clip), options, progress)
     if options.keyframes not in (None, 1):
         raise ValueError(f"keyframes={options.keyframes} does not apply to a segmenter, which sees every frame")
-    adapted = import_module("midway_hub.experimental.adapted_segmentation")
-    return adapted.AdaptedSegmentation(net, estimator, clip, options, progress)
+    segmenter_clips = import_module("midway_hub.experimental.segmenter_clips")
+    return segmenter_clips.SegmenterClip(net, estimator, clip, options, progress)
 
 
 class _ReadSection(NamedTuple):

@@ -91,7 +91,6 @@ def test_a_clip_is_indexed_and_searched(clip, tmp_path):
         "live frames --size 100000",
         "fit-video frames -o fit --size 100000",
         "segment-motion frames --size 100000",
-        "adapt-flow frames -o out --size 100000",
     ],
 )
 def test_an_absurd_number_is_refused_by_name(line):

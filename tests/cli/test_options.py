@@ -30,7 +30,6 @@ def parsed(line):
         ("track a.mp4 {} 2", "--top", "--top-k"),
         ("index a.mp4 {} 1", "--apart", "--frame-interval"),
         ("audit net {} 9", "--worlds", "--scenes"),
-        ("adapt-flow a.mp4 {} 9", "--smooth", "--smoothness"),
     ],
 )
 def test_an_earlier_spelling_works_and_is_hidden(line, old, new):

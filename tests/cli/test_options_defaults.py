@@ -131,7 +131,7 @@ def test_a_fit_continues_with_the_former_default(requested, former):
     assert run_cli(*line.split(), "--flow", FLOW_MODEL).exit_code == 1
 
 
-@pytest.mark.parametrize("command", ["export", "live", "adapt-flow", "segment-motion"])
+@pytest.mark.parametrize("command", ["export", "live", "segment-motion"])
 def test_default_option_is_registered(command):
     parser = typer.main.get_command(app).commands[command]
 

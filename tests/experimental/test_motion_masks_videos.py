@@ -10,8 +10,6 @@ from PIL import Image
 
 from midway_hub.experimental.motion_masks import (
     Moves,
-    adapted,
-    explained_shares,
     load_segmenter,
     sides_by_motion,
     two_sides,
@@ -40,19 +38,6 @@ def frames_and_masks(count=6, step=STEP):
         frames.append(frame)
         masks.append(mask)
     return frames, masks
-
-
-@pytest.mark.whole
-def test_a_segmenter_learns_from_a_video_what_moves_in_it():
-    frames, masks = frames_and_masks()
-    net = tiny_segmenter(queries=2)
-    moves = Moves.gathered(net, frames, lambda i, j: np.stack([STEP * (j - i) * masks[i], 0.0 * masks[i]]), SIZE)
-    learned = adapted(net, moves, steps=60, lr=1e-2)
-    before, after = (explained_shares(each, moves)["masks"].mean() for each in (net, learned))
-    assert after > 0.9 > before
-    found = learned.masks(moves.images)[:, :, :, :].argmax(dim=1).numpy() == 1
-    agreement = (found == np.stack(masks)).mean()
-    assert max(agreement, 1 - agreement) > 0.97
 
 
 @pytest.mark.parametrize(
@@ -87,7 +72,7 @@ def test_masks_are_merged_by_the_motion_that_they_share():
 
 
 def test_the_packages_own_segmenter_marks_frames_of_any_encoder_size():
-    net = load_segmenter()
+    net = load_segmenter("motion_segmenter_pico")
     masks = net.masks(torch.zeros(1, 3, 64, 96))
     torch.testing.assert_close(masks.sum(dim=1), torch.ones(1, 64, 96))
     assert net.dtype == torch.float32
@@ -108,7 +93,7 @@ def test_the_command_writes_overlay_masks_and_plot(tmp_path):
     for number, frame in enumerate(frames):
         Image.fromarray(frame).save(tmp_path / "video" / f"{number:05}.png")
     tiny_segmenter().save_pretrained(tmp_path / "net")
-    options = ("-m", tmp_path / "net", "--flow", "dis", "--steps", 2, "--size", 48, "--device", "cpu", "--json")
+    options = ("-m", tmp_path / "net", "--flow", "dis", "--size", 48, "--device", "cpu", "--json")
     ran = command("segment-motion", tmp_path / "video", "-o", tmp_path / "out", *options)
     assert ran.exit_code == 0, ran.stderr
     facts = json.loads(ran.stdout)

@@ -118,23 +118,10 @@ def test_clip_without_motion_is_refused(count, step):
         mh.segment_motion(moving_square(count, step), model=make_minimal_net(), progress=False)
 
 
-@pytest.mark.parametrize(
-    ("model", "options", "is_segmenter"),
-    [
-        ("midway_pico_untrained", {}, False),
-        ("midway_pico_untrained", {"lr": 1e-4}, True),
-        ("motion_segmenter_pico", {}, True),
-        (None, {"steps": 0}, True),
-    ],
-)
-def test_training_options_select_a_segmenter(model, options, is_segmenter):
-    net, name = get_motion_model(model, MovingOptions(**options))
-    assert (isinstance(net, MotionSegmenter), name) == (is_segmenter, model or "motion_segmenter_pico")
-
-
-def test_loaded_network_is_not_trained():
-    with pytest.raises(ValueError, match="steps"):
-        get_motion_model(make_minimal_net(), MovingOptions(steps=5))
+@pytest.mark.parametrize(("model", "is_segmenter"), [("midway_pico_untrained", False), ("motion_segmenter_pico", True)])
+def test_only_its_name_selects_a_segmenter(model, is_segmenter):
+    net, name = get_motion_model(model, MovingOptions())
+    assert (isinstance(net, MotionSegmenter), name) == (is_segmenter, model)
 
 
 @pytest.mark.whole

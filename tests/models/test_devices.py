@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
-from midway_hub.experimental.motion_segmenter import MotionSegmenter
+from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.models.flow_peers import DIS, DIS_PRESETS, RAFT
 from midway_hub.models.layers.correlation import global_matching, unit
 from midway_hub.models.layers.flow import clamp_grid
@@ -75,7 +75,7 @@ def test_threads_get_their_own_features_from_an_external_encoder(external):
 
 @pytest.mark.parametrize("reads", ["tokens", "keys"])
 def test_threads_get_their_own_features_from_a_motion_segmenter(reads):
-    net = MotionSegmenter.standing_on("timm:test_vit@untrained", layers=(0, -1), reads=reads)
+    net = MotionSegmenter(MotionSegmenterConfig(vit={"timm": "test_vit"}, layers=(0, -1), reads=reads)).eval()
     images = torch.randn(2, 1, 3, 32, 48)
     together = interleaved(net.maps, images, net.student.blocks[-1])
     torch.testing.assert_close(together, [net.maps(image) for image in images])

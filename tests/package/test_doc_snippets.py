@@ -33,7 +33,6 @@ ONNX_SNIPPET = blocks_of(DOCS / "deployment.md")[1]  # tests/export/test_parts.p
 
 TWO_STEPS = ["steps=2", "data.workers=0"]
 SHORTENED = {
-    "midway-hub adapt-flow": ["--steps", "8", "--size", "64"],  # in fewer steps the error does not fall
     "midway-hub fit-video": ["--frames", "3", "--size", "48", "--steps", "4"],
     "midway-hub segment-motion": ["--size", "56"],
     "midway-hub propagate": ["--size", "112"],

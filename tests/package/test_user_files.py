@@ -45,7 +45,6 @@ EVALUATION = "--dataset world --scenes 1 --scene-size 32x32 -s textures.tiles=2 
 ANOTHER_SCENE = "--scene-size 48x48"
 
 WRITERS = {
-    "adapt-flow": ("clip.mp4 --steps 8 --size 64 -o OUT", "--seed 1"),
     "audit": ("./tiny --quick --scenes 40 --size 48 -o OUT", "--size 64"),
     "convert": ("authors.pth OUT", "--keep-heads --overwrite", "--overwrite"),
     "curate": ("index --keep 1 --cut OUT -o kept.txt", "--keep 2"),
@@ -89,7 +88,11 @@ WRITERS = {
     "train reproduce-refiner": ("--data things -o OUT", "--data things --data things"),
     "train reproduce-tracker": ("--photographs photographs --things things -o OUT", "--photographs things/images"),
     "train resume": ("OUT steps=3", "steps=4"),
-    "train segment-motion": (f"small/segment_motion data.size=[32,32] evaluation.limit=1 {SCENES} -o OUT", "seed=1"),
+    "train segment-motion": (
+        "guess_what_moves start.weights=midway_pico data.path=videos data.size=[64,96] data.max_frames=10 steps=2 "
+        "engine.checkpoint_every_steps=1 engine.keep_last=1 -o OUT",
+        "seed=1",
+    ),
     "train segmentation": (f"segmentation_synthetic_small {FINETUNING}", "seed=1"),
 }
 """The arguments of each command that writes a folder, and the further options of its reruns."""
@@ -100,7 +103,7 @@ WITHOUT_FOLDER = {
     *("train compare", "train recipes", "train report", "train trace", "train walking-tours", "train write-tapvid"),
     *("app", "download", "publish", "verify"),  # they write only to the cache and to temporary folders
 }
-LAUNCHERS = {"evaluate", "pack", "train", "train segment_motion", "train evaluate segment_motion", "train submit"}
+LAUNCHERS = {"evaluate", "pack", "train", "train submit"}
 """These start one of the other commands."""
 
 USUAL_FOLDERS = ("frames", "features", "flow", "labels", "masks", "videos", "data", "cache", "tmp")

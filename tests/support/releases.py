@@ -1,4 +1,4 @@
-"""Records of what a release offers to programs: its names, arguments and options, and the form of its results.
+"""Records of the form of a release's results.
 
 To record the checked-out release in tests/data/releases/COMMIT:
 
@@ -6,7 +6,6 @@ To record the checked-out release in tests/data/releases/COMMIT:
 """
 
 import gzip
-import inspect
 import json
 import pickle
 import re
@@ -16,7 +15,6 @@ from importlib import import_module
 from pathlib import Path
 
 import numpy as np
-import typer
 from locations import ROOT, TESTS
 from PIL import Image
 
@@ -24,40 +22,11 @@ import midway_hub as mh
 
 RELEASES = TESTS / "data" / "releases"
 ARRAYS = ("flow", "reliable", "labels", "tracks", "visible", "confidence")
-CATCH_ALL = {"kwargs", "options", "overrides"}  # names of `**` parameters
-
-
-# Names and options
 
 
 def look_up(name):
     module, _, attribute = name.rpartition(".")
     return getattr(import_module(module), attribute)
-
-
-def arguments_of(function):
-    """Return whether each argument is required, by name; None if there is no signature."""
-    try:
-        parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):
-        return None
-    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    return {each.name: each.default is each.empty and each.kind not in variadic for each in parameters}
-
-
-def describe_name(name):
-    value = look_up(name)
-    if not callable(value):
-        return {"kind": "value"}
-    if not inspect.isclass(value):
-        return {"kind": "function", "arguments": arguments_of(value)}
-
-    methods = {}
-    for base in reversed(value.__mro__):
-        if base.__module__.startswith("midway_hub"):
-            public = {key: member for key, member in vars(base).items() if callable(member) and key[0] != "_"}
-            methods |= {key: arguments_of(member) for key, member in public.items()}
-    return {"kind": "class", "arguments": arguments_of(value), "methods": methods}
 
 
 def public_names():
@@ -74,31 +43,6 @@ def public_names():
         for module, imported in re.findall(r"from (midway_hub[\w.]*) import ([\w, ]+)", page.read_text("utf-8")):
             names |= {f"{module}.{name.split()[0]}" for name in imported.split(",") if name.strip()}
     return sorted(names)
-
-
-def describe_commands():
-    """Return the spellings of every parameter, by command."""
-    from midway_hub import cli
-    from midway_hub.training import __main__ as training
-
-    def walk(command, line):
-        yield line, {each.name: sorted([*each.opts, *each.secondary_opts]) for each in command.params}
-        for name, subcommand in getattr(command, "commands", {}).items():
-            yield from walk(subcommand, f"{line} {name}")
-
-    programs = {"midway-hub": cli.app, "python -m midway_hub.training": training.app}
-    return dict(entry for line, app in programs.items() for entry in walk(typer.main.get_command(app), line))
-
-
-def broken_arguments(old, new):
-    """Return the arguments that are no longer accepted, or newly required."""
-    if old is None or new is None:
-        return []
-    removed = [] if CATCH_ALL & new.keys() else sorted(old.keys() - new.keys() - {"args", "kwargs"})
-    return [*removed, *(name for name, is_required in new.items() if is_required and name not in old)]
-
-
-# Results
 
 
 def make_results(folder):
@@ -140,9 +84,6 @@ def describe_result(name, result, folder):
 
 def record_release(folder):
     folder.mkdir()
-    api = {"names": {name: describe_name(name) for name in public_names()}, "commands": describe_commands()}
-    (folder / "api.json.gz").write_bytes(gzip.compress(json.dumps(api, sort_keys=True).encode(), mtime=0))
-
     with tempfile.TemporaryDirectory() as temporary:
         results = make_results(Path(temporary))
         records = {name: describe_result(name, result, Path(temporary)) for name, result in results.items()}

@@ -96,11 +96,7 @@ def recipes(
     console.say("`recipes --show NAME` explains every key of a recipe.")
 
 
-def _command_name(kind: str) -> str:
-    return kind.replace("_", "-")
-
-
-def _trains(kind: str, text: str) -> None:
+def _trains(name: str, kind: str, text: str) -> None:
     """Add the command that starts runs of a kind, or resumes them."""
 
     @exit_on_signal()
@@ -118,27 +114,23 @@ def _trains(kind: str, text: str) -> None:
         ] = False,
         as_json: Json = False,
     ) -> None:
-        from midway_hub.training.recipes import command_of, kind_of
         from midway_hub.training.runs import run as runs
 
-        # A command may run several kinds. For a recipe of another command, `load` names that one.
-        recipe_kind = kind_of(recipe)
-        run_class = runs.kind(recipe_kind if command_of(recipe_kind) == command_of(kind) else kind)
+        run_class = runs.kind(kind)
         config = run_class.load(recipe, overrides or ())
         if dry_run:
             _show_plan(run_class.forecast(config), as_json=as_json)
             return
         run = run_class(config, run_dir or Path("runs") / recipe.replace("/", "-").removesuffix(".yaml"))
-        with suggesting_a_command(run, _command_name(kind), recipe, overrides or ()):
+        with suggesting_a_command(run, name, recipe, overrides or ()):
             _run_and_report(run)
 
     start.__doc__ = text
-    registered = command(app, panel="Train", name=_command_name(kind))(start)
-    if _command_name(kind) != kind:
-        app.command(kind, hidden=True)(registered)
+    command(app, panel="Train", name=name)(start)
 
 
 _trains(
+    "pretrain",
     "pretrain",
     """Pretrain a network on videos or synthetic scenes, without labels.
 
@@ -154,6 +146,7 @@ _trains(
 )
 _trains(
     "flow",
+    "flow",
     """Finetune a network for optical flow.
 
     start.weights is the checkpoint to start from: a name, a Hub repo, or the export of a pretraining run.
@@ -167,6 +160,7 @@ _trains(
 )
 _trains(
     "segmentation",
+    "segmentation",
     """Train a segmentation head on frozen features, or finetune the whole network.
 
     Examples: segmentation segmentation_synthetic_small start.weights=runs/synthetic_small/export
@@ -175,18 +169,16 @@ _trains(
     """,
 )
 _trains(
-    "segment_motion",
+    "segment-motion",
+    "moving_objects",
     """Learn from videos, without labels, to find moving things in single images.
 
     The masks are trained to explain the optical flow. The recipe guess_what_moves trains a head on a frozen encoder, in
-    minutes on a CPU; use its export with `midway-hub segment IMAGE --model`. The other recipes train an experimental
-    segmenter for `midway-hub segment-motion --model`.
+    minutes on a CPU; use its export with `midway-hub segment IMAGE --model`.
 
     Examples: segment-motion guess_what_moves data.path=VIDEOS
 
     segment-motion guess_what_moves data.source=frames data.path=FOLDERS_OF_IMAGES --dry-run
-
-    segment-motion small/segment_motion
     """,
 )
 
@@ -465,11 +457,11 @@ def export(
     ] = False,
 ) -> None:
     """Export a run's weights and a model card for MidwayNetwork.from_pretrained."""
-    from midway_hub.training.runs.run import kind, kind_of_run
+    from midway_hub.training.runs.run import exporter
 
-    run = kind(kind_of_run(run_dir))
+    export_weights = exporter(run_dir)
     out = out or folder or Path(f"{run_dir.resolve().name}-export")
-    written = run.export(run_dir, out, step=step, dtype=dtype, licence=licence, name=name, best=best)
+    written = export_weights(run_dir, out, step=step, dtype=dtype, licence=licence, name=name, best=best)
     console.say(f"{written}: load it with MidwayNetwork.from_pretrained({str(written)!r})")
 
 

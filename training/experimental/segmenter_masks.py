@@ -21,8 +21,6 @@ class SegmenterMasks:
         short_side: Short side of the segmenter's input in pixels.
         merge: How its masks are merged into two segments: by the video's `motion`, or by their appearance (`looks`).
             The paper merges by appearance, which needs no flow.
-        steps: Training steps on each video before it is segmented (test-time adaptation).
-        lr: Learning rate of those steps.
     """
 
     def __init__(
@@ -32,8 +30,6 @@ class SegmenterMasks:
         name: str = "masks",
         short_side: int = motion_masks.SHORT_SIDE,
         merge: Literal["motion", "looks"] = "motion",
-        steps: int = 0,
-        lr: float = 1e-4,
     ) -> None:
         if merge not in ("motion", "looks"):
             raise ValueError(f"merge must be 'motion' or 'looks' (--merge appearance), got {merge!r}")
@@ -41,15 +37,13 @@ class SegmenterMasks:
         self.name = name
         self._short_side = short_side
         self._merge = merge
-        self._steps = steps
-        self._lr = lr
         self.settings = {
             "kind": "motion segmenter",
             "sha256": weights_digest(net),
             IDENTITY: {"network": network_identity(net)},
             "short_side": short_side,
             "merge": merge,
-            "adaptation": {"steps": steps, "lr": lr} if steps else None,
+            "adaptation": None,  # stored evaluations have this key
         }
 
     def __call__(self, video: MovingVideo, flow: FlowBetween) -> Iterator[tuple[int, np.ndarray]]:
@@ -58,15 +52,14 @@ class SegmenterMasks:
         frame_size = (first.shape[0], first.shape[1])
         input_size = patch_aligned_size(frame_size, self._short_side, self.net.patch_size)
 
-        # Test-time adaptation and merging by motion both need the flow of the video.
+        # Merging by motion needs the flow of the video.
         net = self.net
         segments = None
         frames = None
-        if self._merge == "motion" or self._steps:
+        if self._merge == "motion":
             frames = [video.frame(index) for index in range(len(video))]
             frames_and_flow = motion_masks.Moves.gathered(net, frames, flow, input_size)
-            net = motion_masks.adapted(net, frames_and_flow, steps=self._steps, lr=self._lr)
-            segments = motion_masks.sides_of(net, frames_and_flow) if self._merge == "motion" else None
+            segments = motion_masks.sides_of(net, frames_and_flow)
 
         # Predict the masks of the annotated frames, and take the union of those in the moving segment.
         predictions = [

@@ -21,7 +21,6 @@ _FOLDER = Path(__file__).parent
 _COMMANDS = {
     "chain": "reproduce",
     "clips": "reproduce",
-    "segment_motion": "segment-motion",
     "moving_objects": "segment-motion",
 }
 
@@ -68,6 +67,8 @@ def read_recipe(recipe: str | Path, *, kind: str = "pretrain") -> dict[str, Any]
     """
     values = _read(recipe)
     actual_kind = values.pop("kind", "pretrain")
+    if actual_kind == "segment_motion":
+        raise ValueError(f"{recipe} is of kind {actual_kind!r}, which was withdrawn; use the recipe guess_what_moves")
     if actual_kind != kind:
         command = command_of(actual_kind)
         raise ValueError(

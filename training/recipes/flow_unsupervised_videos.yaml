@@ -1,6 +1,5 @@
 # Trains on any folder of videos: data.path=FOLDER.
 # To start from a trained flow head, add start.weights=midway_pico_flow_v3.
-# For a single video, `midway-hub adapt-flow` does the same in minutes.
 kind: flow
 base: flow_correlation_pico
 description: unsupervised flow on your videos, for one GPU; needs data.path

@@ -253,8 +253,7 @@ def reproduction_command(record: RunRecord, load: LoadRecipe | None = None) -> s
     Data paths are replaced by the placeholder `PATH`. Without `load`, or if the recipe can no longer be loaded, the
     command refers to the run's `config.yaml` instead.
     """
-    name = record.kind if record.kind == "segment_motion" else command_of(record.kind)  # as its cards always had
-    command = ["python", "-m", "midway_hub.training", name]
+    command = ["python", "-m", "midway_hub.training", command_of(record.kind)]
     try:
         recipe_config = load(record.config.get("recipe") or record.recipe, ()).to_dict() if load else None
     except (ValueError, OSError):

@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 import logging
 from abc import abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
@@ -43,10 +43,11 @@ KINDS = {
     "pretrain": "runs.pretraining.Pretraining",
     "flow": "runs.finetuning.FlowFinetuning",
     "segmentation": "runs.finetuning.SegmentationFinetuning",
-    "segment_motion": "experimental.segmenting_motion.SegmentingMotion",
     "moving_objects": "experimental.guess_what_moves.run.MovingObjectsRun",
 }
 """The class of each kind of run, as `module.Class` below `midway_hub.training`; it is imported on first use."""
+
+SEGMENTER_KIND = "segment_motion"  # of stored runs that can only be exported
 
 # The settings classes of the recipes that are not training runs
 _OTHER_RECIPE_KINDS = {
@@ -354,6 +355,11 @@ def kind(name: str) -> type[TrainingRun[Any]]:
     Raises:
         ValueError: `name` is not in `KINDS`.
     """
+    if name == SEGMENTER_KIND:
+        raise ValueError(
+            f"runs of kind {name!r} can no longer be trained; `export` still writes their weights. To learn moving "
+            "objects from videos, use the recipe guess_what_moves"
+        )
     if name not in KINDS:
         raise ValueError(f"unknown kind of run {name!r}; choose from: {', '.join(KINDS)}")
     return _import_class(KINDS[name])
@@ -371,6 +377,14 @@ def kind_of_run(run_dir: str | Path) -> str:
         raise FileNotFoundError(
             f"{run_dir} is not a run directory: it has no config.yaml; start one with `pretrain`"
         ) from None
+
+
+def exporter(run_dir: Path) -> Callable[..., Path]:
+    """Return the function that exports the run in a directory; see `TrainingRun.export`."""
+    name = kind_of_run(run_dir)
+    if name == SEGMENTER_KIND:
+        return import_module("midway_hub.training.experimental.segmenter_runs").export_segmenter
+    return kind(name).export
 
 
 def settings_of(recipe_kind: str) -> type[Settings]:

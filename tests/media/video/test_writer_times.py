@@ -63,7 +63,7 @@ def objects(clip, out, **options):
 
 def moving(clip, out, **options):
     net = load_segmenter("motion_segmenter_pico")
-    write_moving(net, clip, out.with_suffix(""), estimator=make_peer("dis"), steps=0, short_side=64, **options)
+    write_moving(net, clip, out.with_suffix(""), estimator=make_peer("dis"), short_side=64, **options)
     (out.with_suffix("") / "overlay.mp4").rename(out)
 
 

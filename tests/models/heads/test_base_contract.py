@@ -193,11 +193,10 @@ def test_the_flow_command_writes_the_networks_flow(kind, saved, clip, tmp_path):
 @pytest.mark.parametrize(
     ("line", "refusal"),
     [
-        ("adapt-flow {clip} -o {out} --steps 1 --model {net}", "did not improve|uses pixels"),
         ("fit-video {clip} -o {out} --steps 1 --frames 3 --size 32 --flow {net}", "reliable|consistent"),
-        ("segment-motion {clip} -o {out} --steps 0 --size 32 --flow {net}", "moves"),
+        ("segment-motion {clip} -o {out} -m motion_segmenter_pico --size 32 --flow {net}", "moves"),
     ],
-    ids=["adapt-flow", "fit-video", "segment-motion"],
+    ids=["fit-video", "segment-motion"],
 )
 @pytest.mark.parametrize("kind", [kind for task, kind in HEADS if task == "flow"])
 @pytest.mark.matrix(keep=3)

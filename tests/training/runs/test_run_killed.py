@@ -15,9 +15,6 @@ EACH = (f"steps={STEPS}", "engine.log_every=1", "engine.checkpoint_every_steps=3
 SMALL = ("data.world.size=[32,48]", "data.world.textures.tiles=4", "engine.accelerator=cpu", "start.weights=WEIGHTS")
 FLOW = ("flow", "flow_synthetic_small", *SMALL, "data.batch_size=4", "evaluation.limit=2",
         "task.head={layer_dims: [8, 8, 8, 8], feature_dim: 8, last_dim: 8}")  # fmt: skip
-MOTION = ("segment_motion", "small/segment_motion", *SMALL, "data.size=[32,48]", "data.pairs_per_visit=1",
-          "data.visits_per_step=2", "task.decoder={layers: [-1], dim: 16, heads: 2, blocks: 1}",
-          "evaluation.every_steps=0")  # fmt: skip
 
 
 @pytest.mark.slow
@@ -26,7 +23,6 @@ MOTION = ("segment_motion", "small/segment_motion", *SMALL, "data.size=[32,48]",
     [
         *((("pretrain", "smoke"), workers, processes) for workers in (0, 2) for processes in (1, 2)),
         *((FLOW, workers, processes) for workers, processes in ((0, 1), (2, 1), (0, 2))),
-        (MOTION, 0, 1),
         (("flow", "flow_pyramid", *SMALL, "data.epoch_examples=16", "evaluation.every_steps=0"), 0, 1),
     ],
 )

@@ -10,10 +10,10 @@ from tiny_networks import make_tiny_net
 from training_runs import SMALL, command
 
 from midway_hub.app.demo import sample_clip
-from midway_hub.experimental.adaptation import photometric
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.layers.flow_losses import (
     cut_border,
+    photometric,
     photometric_at_scales,
     range_map,
     self_supervision,

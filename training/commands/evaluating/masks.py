@@ -159,7 +159,6 @@ def objects(
     results.show(result, [objects_table(result)])
 
 
-@app.command("segment_motion", hidden=True)
 @command(app)
 def segment_motion(
     dataset: Annotated[
@@ -170,19 +169,16 @@ def segment_motion(
         typer.Option(
             "--model",
             "-m",
-            help="A motion segmenter; or a checkpoint, which runs as in `midway-hub segment-motion`, with its flow. "
-            "Repeat to compare several. Default: the bundled segmenter.",
+            help="A checkpoint, which runs as in `midway-hub segment-motion`, with its flow; or a motion segmenter. "
+            "Repeat to compare several. Default: that of `midway-hub segment-motion`.",
         ),
     ] = None,
     merge: Annotated[
         str,
         typer.Option(
-            help="How to merge masks into object and background: motion, or appearance (as in the paper; needs no "
-            "flow)."
+            help="How to merge a segmenter's masks into object and background: motion, or appearance (needs no flow)."
         ),
     ] = "motion",
-    steps: Annotated[int, typer.Option(help="Test-time adaptation steps per video (paper: 100).")] = 0,
-    lr: Annotated[float, typer.Option(help="Learning rate of the adaptation; 1e-4 for large encoders.")] = 2e-3,
     flow: Annotated[
         str,
         typer.Option(
@@ -202,17 +198,15 @@ def segment_motion(
 
     Uses the better assignment of the two masks to object and background. The first frame of each video is ignored.
 
-    Examples: evaluate segment-motion --dataset world:small/segment_motion -m runs/small-segment_motion/export
-
-    evaluate segment-motion --dataset davis2016/val --root /data/DAVIS -m runs/davis/export --steps 100 --flow
-    raft_large
+    Examples: evaluate segment-motion --dataset davis2016/val --root /data/DAVIS --flow dis
     """
-    from midway_hub.experimental.motion_masks import BUNDLED, SHORT_SIDE
+    from midway_hub.experimental.motion_masks import SHORT_SIDE
     from midway_hub.experimental.motion_segmenter import MotionSegmenter
     from midway_hub.inference.loading import get_model
     from midway_hub.inference.moving import MovingOptions, get_motion_model
     from midway_hub.models.auxiliary import auxiliary_of
     from midway_hub.models.devices import choose_device
+    from midway_hub.registry import DEFAULT_CHECKPOINT
     from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
     from midway_hub.training.evaluation import motion
     from midway_hub.training.experimental.segmenter_masks import SegmenterMasks
@@ -224,10 +218,10 @@ def segment_motion(
         videos = motion.WorldVideos(*data.scenes(dataset))
     else:
         videos = motion.open_moving_videos(dataset, data.needed_root(dataset, takes_options=False))
-    how: Any = {"merge": "looks" if merge == "appearance" else merge, "steps": steps, "lr": lr}
+    how: Any = {"merge": "looks" if merge == "appearance" else merge}
     makers: list[motion.MaskMaker] = []
-    for name in model or [BUNDLED]:
-        net, _ = get_motion_model(name, MovingOptions(steps=steps or None), place)
+    for name in model or [DEFAULT_CHECKPOINT]:
+        net, _ = get_motion_model(name, MovingOptions(), place)
         if isinstance(net, MotionSegmenter):
             makers.append(SegmenterMasks(net, name=name, short_side=size or SHORT_SIDE, **how))
         else:

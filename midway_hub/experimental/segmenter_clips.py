@@ -1,4 +1,4 @@
-"""Masks of the moving objects in a clip, from a motion segmenter that is adapted to it."""
+"""Masks of the moving objects in a clip, from a motion segmenter."""
 
 from collections.abc import Iterator
 from functools import partial
@@ -18,30 +18,21 @@ from midway_hub.tracking.moving_section import patch_aligned_size
 
 SEGMENTER_FLOW_SIDE = 160  # short side in pixels at which the flow for a segmenter is estimated
 
-ADAPTATION_LR = 2e-3  # suits the bundled motion segmenter
 
-
-class AdaptedSegmentation(MotionSegmentation):
-    """A segmenter that is adapted to a clip. Which masks move is decided over all frames, so it reads them all."""
+class SegmenterClip(MotionSegmentation):
+    """A segmenter's masks of a clip. Which masks move is decided over all frames, so it reads them all."""
 
     def __init__(
         self, net: MotionSegmenter, estimator: Estimator, clip: Clip, options: MovingOptions, progress: Progress
     ) -> None:
+        self._net = net
         self._clip = clip
         side = short_side(options.size, default=motion_masks.SHORT_SIDE) or min(clip.size)
         size = patch_aligned_size(clip.size, side, net.patch_size)
 
-        # Adapt the segmenter to the flow of a few frames
+        # Estimate the flow of a few frames
         flow = _SampledFlow(estimator, clip, size)
         self._moves = motion_masks.Moves.gathered(net, flow.frames, flow, size, progress=partial(progress, "flow"))
-        self._net = motion_masks.adapted(
-            net,
-            self._moves,
-            steps=motion_masks.STEPS if options.steps is None else options.steps,
-            lr=ADAPTATION_LR if options.lr is None else options.lr,
-            seed=options.seed,
-            progress=partial(progress, "learning"),
-        )
 
         # Segment all frames, and merge their masks into what moves and what does not
         self._masks: list[motion_masks.Marked] = []
