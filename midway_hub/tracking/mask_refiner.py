@@ -19,6 +19,7 @@ from midway_hub._utils.transfer import to_device
 from midway_hub.models.encoders.importing import known_source, published_weights
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import ENCODERS
+from midway_hub.tracking.moving_objects import MotionCues
 from midway_hub.tracking.object_appearance import CELLS, View, encode_images
 from midway_hub.tracking.refiner_network import FEATURE_DIM, RefinerNetwork
 from midway_hub.tracking.regions import Region, Window, box_centre, box_extent, box_of
@@ -31,6 +32,9 @@ MAX_PROMPT_CHANGE = 0.3  # of its area after these
 
 # Windows around what moves
 CORE = 0.5  # of the way from one half to a region's peak; the refiner starts from what is above that
+MIN_SPEED = 0.7  # of a part that clearly moves, relative to the median speed of that core
+MIN_THICKNESS = 0.12  # of such a part if it is a thing of its own, relative to the root of the rough mask's area
+PART_GROWTH = 1.5  # times that thickness, since flow is not confirmed up to the part's outline
 MAX_GAP = 0.04  # between the regions of one window, relative to the frame's short side
 MARGIN = 0.25  # around them, relative to their scale
 FRAME_MARGIN = 0.03  # added to that, relative to the frame's short side
@@ -92,14 +96,21 @@ class _Crop:
     window: Window
     grid: tuple[int, int]  # rows and columns of patches
     rough: Tensor  # (1, 1, H, W) over the frame, from 0 to 1: the soft mask of what moves in the window
+    moving: Tensor  # (1, 1, H, W) bool, the parts of that which clearly move
 
 
 def refine_moving(
-    net: MidwayNetwork, batcher: Batcher, frames: Sequence[Tensor], masks: Sequence[Tensor]
+    net: MidwayNetwork,
+    batcher: Batcher,
+    frames: Sequence[Tensor],
+    masks: Sequence[Tensor],
+    cues: Sequence[MotionCues] | None = None,
 ) -> list[Tensor]:
     """Complete the objects in the soft masks (1, 1, h, w) of what moves in some frames (3, H, W).
 
     The largest objects of each frame get a window of their own, which is encoded. Smaller ones stay as they are.
+    The refiner knows only appearance. With the frames' `cues`, it starts from all that clearly moves, and what it cuts
+    off from that stays, such as a ball in a hand.
 
     Returns:
         A soft mask (1, 1, H, W) for every frame.
@@ -115,7 +126,10 @@ def refine_moving(
         for region in objects:
             rough = soft * torch.from_numpy(region)
             window = _window_around(rough[0, 0].numpy() > 0.5)
-            crops.append(_Crop(position, window, _grid(window, WINDOW_PATCHES[len(objects) - 1]), rough))
+            moving = (
+                torch.zeros_like(rough, dtype=torch.bool) if cues is None else _clearly_moving(rough, cues[position])
+            )
+            crops.append(_Crop(position, window, _grid(window, WINDOW_PATCHES[len(objects) - 1]), rough, moving))
 
     def input_size(crop: _Crop) -> tuple[int, int]:
         return crop.grid[0] * net.config.patch_size, crop.grid[1] * net.config.patch_size
@@ -124,7 +138,7 @@ def refine_moving(
     def refine(batch: list[_Crop]) -> Sequence[Tensor]:
         cells = (batch[0].grid[0] * CELLS, batch[0].grid[1] * CELLS)
         images = torch.cat([crop.window.crop(frames[crop.frame], input_size(crop)) for crop in batch])
-        cores = torch.cat([crop.window.crop(_core(crop.rough)[0].float(), cells) for crop in batch])
+        cores = torch.cat([crop.window.crop((_core(crop.rough) | crop.moving)[0].float(), cells) for crop in batch])
         pixels = F.interpolate(images, cells, mode="bilinear", antialias=True)
         with interruptible():
             return _refine(encode_images(net, images), pixels, cores, is_tracked=False).split(1)
@@ -134,7 +148,7 @@ def refine_moving(
         completed = Region(crop.window, mask).resampled(whole, size)
         if (completed > 0.5).sum() < MIN_KEPT * (crop.rough > 0.5).sum():
             completed = completed.maximum(crop.rough)
-        refined[crop.frame] = refined[crop.frame].maximum(completed)
+        refined[crop.frame] = refined[crop.frame].maximum(completed).maximum(_dropped_parts(crop, completed))
     return refined
 
 
@@ -159,6 +173,20 @@ def _split(soft: np.ndarray) -> tuple[list[np.ndarray], np.ndarray]:
 def _core(soft: Tensor) -> Tensor:
     """Return the most certain part of an object's soft mask. Look-alikes that touch the object seldom reach that."""
     return soft >= 0.5 + CORE * (soft.max() - 0.5)
+
+
+def _clearly_moving(rough: Tensor, cues: MotionCues) -> Tensor:
+    """Return where an object's soft mask keeps up with its core, by flow that the pixels confirm."""
+    is_certain = cues.confirmed & (cues.saliency >= 1)
+    speed, certainty = F.interpolate(torch.stack([cues.speed, is_certain.float()])[None], rough.shape[2:]).split(1, 1)
+    return (rough > 0.5) & (certainty > 0) & (speed >= MIN_SPEED * speed[_core(rough)].median())
+
+
+def _dropped_parts(crop: _Crop, completed: Tensor) -> Tensor:
+    """Return the rough mask of what clearly moves and was not completed. Thin parts are only flow that spills over."""
+    thickness = max(1, round(MIN_THICKNESS * math.sqrt((crop.rough > 0.5).sum())))
+    centres = ndimage.minimum_filter((crop.moving & (completed <= 0.5))[0, 0].numpy(), thickness)
+    return crop.rough * torch.from_numpy(ndimage.maximum_filter(centres, round(PART_GROWTH * thickness)))
 
 
 def _window_around(mask: np.ndarray) -> Window:

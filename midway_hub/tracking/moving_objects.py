@@ -47,6 +47,7 @@ class MotionCues:
     confirmed: Tensor  # (h, w) bool, where the flow explains the pixels much better than the camera's motion does
     saliency: Tensor  # (h, w) from 0 to 1, how clearly a cell moves against its surroundings
     errors: Tensor  # (P, h, w), photometric, along the flows
+    speed: Tensor  # (h, w) in pixels, against its surroundings
 
     @classmethod
     def of(cls, frame: Tensor, neighbours: Tensor, flows: Tensor) -> Self:
@@ -66,6 +67,7 @@ class MotionCues:
             confirmed=confirmed,
             saliency=confirmed_saliency(distance / noise, confirmed),
             errors=errors,
+            speed=distance,
         )
 
 

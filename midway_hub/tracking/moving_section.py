@@ -43,7 +43,7 @@ Span = tuple[Sequence[Tensor], Tensor, Tensor]
 class Refinement(NamedTuple):
     """The steps from the rough masks of keyframes to whole objects in every frame."""
 
-    complete: Callable[[Sequence[Tensor], Sequence[Tensor]], list[Tensor]]  # as `refine_moving`
+    complete: Callable[..., list[Tensor]]  # as `refine_moving`
     smooth: Callable[  # as `smooth_along_flow`
         [Sequence[Tensor], Iterable[int], Callable[[Sequence[int]], Sequence[Tensor]]], list[Tensor]
     ]
@@ -188,11 +188,12 @@ class MovingSection:
         def masks_at(indices: Iterable[int]) -> list[Tensor]:
             chosen = [positions[index] for index in indices]
             masks = [*parallel_map(rough_mask, chosen)]
-            completed = refinement.complete([self._frames[each] for each in chosen], masks)
+            frames = [self._frames[each] for each in chosen]
             if not fit.camera_travels:
-                return completed
+                return refinement.complete(frames, masks, [*self._cues_of(chosen, len(chosen)).values()])
 
             # A travelling camera finds only small pieces of what moves, so none of them is given up
+            completed = refinement.complete(frames, masks)
             size = completed[0].shape[2:]
             pairs = zip(completed, masks, strict=True)
             return [mask.maximum(F.interpolate(rough, size, mode="bilinear")) for mask, rough in pairs]

@@ -113,6 +113,15 @@ def test_moving_dancer_does_not_spread_to_the_crowd(net):
 
 @needs_data
 @pytest.mark.whole
+def test_swung_ball_stays(net):
+    frames = read_video("clips/ball_dance.mp4", range(45, 69))
+    red, green, blue = frames.astype(int).transpose(3, 0, 1, 2)
+    ball = (red > 120) & (red > 1.7 * green) & (red > 2.2 * blue)
+    assert mh.segment_motion(frames, model=net, progress=False).mask("moving")[ball].mean() > 0.8
+
+
+@needs_data
+@pytest.mark.whole
 def test_tracked_object_gains_and_its_prompt_stays(net, monkeypatch):
     frames, truth = davis("goat", range(0, 15, 3))
     refined = mh.propagate(frames, truth[0], model=net, progress=False).mask(1)
