@@ -15,6 +15,7 @@ from midway_hub.inference.inputs import first_frames
 from midway_hub.inference.loading import Estimator, is_network
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.writers import Facts, Tally, joined_notes
+from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import flow_picture
@@ -97,11 +98,11 @@ class Comparison:
             estimator's flow; and a `note` if some flow is probably wrong.
         """
         check_places(pair.files, [checked_picture(out)])
-        frames = list(pair)
+        frames = list(without_bars(pair))
         results = self._estimate(frames)
 
         largest = largest or common_scale(_scale_flows(results))
-        panels = [(f"image {number}", Image.fromarray(frame.rgb)) for number, frame in enumerate(frames, start=1)]
+        panels = [(f"image {number}", _shown(frame)) for number, frame in enumerate(frames, start=1)]
         save_picture(strip([*panels, *self._panels(results, largest)]), Path(out))
         return {"out": str(out), "colours_full_at": float(f"{largest:.4g}"), **self._facts()}
 
@@ -115,11 +116,11 @@ class Comparison:
         scale = ColourScale(largest)
 
         def images() -> Iterator[np.ndarray]:
-            for position, (frame, following) in enumerate(pairwise(clip)):
+            for position, (frame, following) in enumerate(pairwise(without_bars(clip, separate=True))):
                 results = self._estimate([following] if position else [frame, following])
                 reliable = any(result.reliable for result in results)
                 full = scale.of(np.concatenate(_scale_flows(results)), reliable=reliable)
-                yield np.asarray(strip([("frame", Image.fromarray(frame.rgb)), *self._panels(results, full)]))
+                yield np.asarray(strip([("frame", _shown(frame)), *self._panels(results, full)]))
 
         done = firsts.write_video(out, images(), lambda done: progress("flow", done, len(firsts.numbers)))
         return {"out": str(out), "pairs": done, **scale.facts(), **self._facts(clip.note)}
@@ -142,6 +143,10 @@ class Comparison:
         notes = [f"{name}: {each.tally.note}" for name, each in self._contenders.items() if each.tally.note]
         compared = {name: contender.facts() for name, contender in self._contenders.items()}
         return {"compared": compared, **joined_notes(clip_note, *notes)}
+
+
+def _shown(frame: Frame) -> Image.Image:
+    return Image.fromarray(uncropped(frame)[0].rgb)
 
 
 def _scale_flows(results: Sequence[FlowResult]) -> list[np.ndarray]:

@@ -18,8 +18,8 @@ from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.loading import Estimator, FlowNetwork, is_network, model_name
 from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.results import FlowResult
-from midway_hub.inference.sizes import Size, of_one_clip, short_side
-from midway_hub.media.bars import uncropped, without_bars
+from midway_hub.inference.sizes import Size, check_size, of_one_clip, short_side
+from midway_hub.media.bars import cropped, find_bars, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, as_pixels, check_integer, size_of
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, FlowStream, check_options
 from midway_hub.models.flow_peers import FlowPeer
@@ -100,15 +100,15 @@ class FlowEstimate:
 
 
 class FrameAfterGap(Frame):
-    """A frame for `predict_clips` that forms no pair with the one before it."""
+    """A frame that forms no pair with the one before it."""
 
 
 def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:
     """Yield the flow of every pair of consecutive frames; the errors are those of `estimate_flow`."""
     options.check(net)
-    frames = without_bars(frames) if isinstance(frames, Clip) else frames
+    frames = without_bars(frames, separate=True) if isinstance(frames, Clip) else frames
     batcher = Batcher.for_frames(frames, _device(net), options.batch, [net])
-    results = _results(model_name(net), batcher.map_clip(_stages(net, options, batcher), of_one_clip(frames)))
+    results = _results(model_name(net), batcher.map_clip(_stages(net, options, batcher), _paired(frames)))
     if isinstance(frames, Clip) and _suits_workers(net, options):
         return with_workers(results, frames, batcher.device, [net])
     return results
@@ -132,12 +132,11 @@ def predict_clips(
     stages = _stages(net, options, batcher)
 
     def compute(frames: Iterator[Marked[Frame]]) -> Iterator[FlowEstimate | None]:
-        frames = ((is_first or isinstance(frame, FrameAfterGap), frame) for is_first, frame in frames)
         if _suits_workers(net, options):
             return map_with_workers(stages, batcher.device, [net], frames)
         return ahead(stages(frames), lambda estimate: 1 if estimate is None else batcher.size(size_of(estimate.flow)))
 
-    with closing(batcher.map_clips(compute, map(of_one_clip, clips))) as estimated:
+    with closing(batcher.map_clips(compute, map(_paired, clips))) as estimated:
         for estimates in estimated:
             yield _results(name, estimates)
 
@@ -148,7 +147,7 @@ def predict_pairs(
     """Do as `predict` for pairs of frames that are unrelated, in batches."""
     options.check(net)
     batcher = Batcher(_device(net), options.batch, networks=[net])
-    estimated = batcher.map_clips(_stages(net, options, batcher), map(of_one_clip, pairs))
+    estimated = batcher.map_clips(_stages(net, options, batcher), map(_pair_without_bars, pairs))
     return chain.from_iterable(map(partial(_results, model_name(net)), estimated))
 
 
@@ -176,6 +175,32 @@ def estimate_flow(
     batcher = Batcher.for_frames(frames, _device(net), options.batch, [net])
     estimates = batcher.map_clip(_stages(net, options, batcher), of_one_clip(open_clip(iter(frames), stream=True)))
     return (estimate for _, estimate in estimates if estimate is not None)
+
+
+def _paired(frames: Iterable[Frame]) -> Iterator[Frame]:
+    """Pass on frames of one size. Two neighbours that were cropped differently are paired as they were."""
+    previous = None
+    for frame in frames:
+        whole, bars = uncropped(frame)
+        if previous is None:
+            size = size_of(whole.pixels)
+        check_size(frame.origin.frame, size_of(whole.pixels), size)
+
+        if previous is None or isinstance(frame, FrameAfterGap) or bars == uncropped(previous)[1]:
+            yield frame
+        else:
+            if previous.crop is not None:
+                yield FrameAfterGap(**vars(previous.crop.frame))
+            yield whole
+            if frame.crop is not None:
+                yield FrameAfterGap(**vars(frame))
+        previous = frame
+
+
+def _pair_without_bars(pair: Iterable[Frame]) -> Iterator[Frame]:
+    frames = [*of_one_clip(pair)]
+    bars = find_bars(frame.pixels for frame in frames)
+    yield from (cropped(frame, bars) for frame in frames)
 
 
 def _device(net: Estimator) -> torch.device:
@@ -210,9 +235,8 @@ def _stages(
     net: Estimator, options: FlowOptions, batcher: Batcher
 ) -> Callable[[Iterable[Marked[Frame]]], Iterator[FlowEstimate | None]]:
     """Return the function from frames to the flow that leads to each; it gives None for the first frame of a clip."""
-    if is_network(net):
-        return _NetworkFlow(net, options, batcher)
-    return partial(_peer_flow, net, options.bidirectional)
+    stages = _NetworkFlow(net, options, batcher) if is_network(net) else partial(_peer_flow, net, options.bidirectional)
+    return lambda frames: stages((is_first or isinstance(frame, FrameAfterGap), frame) for is_first, frame in frames)
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 import logging
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import chain, islice
@@ -10,8 +10,10 @@ from typing import Any, get_args
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from midway_hub._utils.batching import Batcher, check_batch
+from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL, clip_keyframes, propagate_by_keyframes
 from midway_hub.inference.loading import model_name
@@ -20,8 +22,8 @@ from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.trackers import ObjectTracker
 from midway_hub.inference.tracking import query_positions
-from midway_hub.media.bars import bars_of, uncropped, without_bars
-from midway_hub.media.clip import Clip, Frame, FrameSequence, check_integer, with_frames
+from midway_hub.media.bars import NO_BARS, Bars, bars_of, uncropped, without_bars
+from midway_hub.media.clip import Clip, Frame, FrameSequence, Pixels, check_integer, with_frames
 from midway_hub.media.edits import warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.auxiliary import auxiliary_of
@@ -38,6 +40,8 @@ from midway_hub.tracking.propagation_protocols import (
     adjusted,
     find_protocol,
 )
+from midway_hub.tracking.regions import as_image, box_of
+from midway_hub.tracking.shots import Shot
 from midway_hub.visualization.labels import Objects
 
 PROTOCOL_OPTIONS = ("protocol", "keyframes", "features", "layer")
@@ -188,7 +192,8 @@ def predict_propagated(
 
 def _picture(clip: Clip, prompts: Sequence[Prompt]) -> Clip:
     """Return a clip without its bars, unless a prompt marks something on them."""
-    return without_bars(clip, lambda bars: all(is_in_picture(prompt, bars, clip.size) for prompt in prompts))
+    size = clip.size
+    return without_bars(clip, lambda bars: all(is_in_picture(prompt, bars, size) for prompt in prompts))
 
 
 def _results(
@@ -250,7 +255,8 @@ def _track_objects(
 class _ClipTracker(ObjectTracker):
     """An object tracker whose frames and prompts are known in advance."""
 
-    _has_checked_bars = True  # by `without_bars`
+    def _choose_bars(self, pixels: Pixels) -> Bars:
+        return NO_BARS  # `without_bars` has cropped them
 
     def track(
         self, frames: Iterable[Frame], schedule: Schedule, batcher: Batcher
@@ -274,6 +280,8 @@ def propagate_mask(
 ) -> Iterator[SegmentationResult]:
     """Propagate the mask of the first frame with any encoder function and protocol; by default, on every frame.
 
+    A protocol that `options` names runs as it was published. Otherwise the labels end with their shot.
+
     Raises:
         ValueError: The mask has no objects, or another size than the frames; and as `read_objects`.
     """
@@ -293,5 +301,31 @@ def propagate_mask(
             auxiliary=auxiliary,
         )
 
+    def propagate_in_shot(pixels: Iterable[Any]) -> Iterator[np.ndarray]:
+        box = box_of(mask.foreground)
+        assert box is not None
+        return _in_first_shot(propagate, pixels, partial(Shot, box=box, device=batcher.device, auxiliary=auxiliary))
+
+    if options.protocol is None:
+        return _results(batcher.run_on_clip(partial(with_frames, compute=propagate_in_shot), clip), objects, model)
     labelled = batcher.run_on_clip(partial(with_frames, compute=propagate), clip)
     return _results(warning_of_transitions(labelled), objects, model)
+
+
+def _in_first_shot(
+    propagate: Callable[[Iterable[Pixels]], Iterator[np.ndarray]],
+    frames: Iterable[Pixels],
+    new_shot: Callable[[Tensor], Shot],
+) -> Iterator[np.ndarray]:
+    """Propagate labels through the frames of the first one's shot. All others get none."""
+
+    def marked() -> Iterator[tuple[bool, Pixels]]:
+        shot = None
+        for pixels in frames:
+            is_in_shot = shot is None or shot.includes(as_image(pixels))
+            shot = shot or new_shot(as_image(pixels))
+            if is_in_shot:
+                last = pixels
+            yield is_in_shot, last  # it stands in for the frames of other shots, which would become context
+
+    return (labels if is_in_shot else np.zeros_like(labels) for is_in_shot, labels in with_keys(marked(), propagate))

@@ -1,7 +1,7 @@
 """Features, motion, flow and classes of frames as they arrive, as from a camera."""
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -12,11 +12,14 @@ from midway_hub._utils.parallel import is_observed
 from midway_hub.inference.flow import FlowInput, restore_flow
 from midway_hub.inference.labels import restore_labels
 from midway_hub.inference.sizes import check_size
+from midway_hub.media.bars import NO_BARS, Bars, next_bars
 from midway_hub.models.default_heads import with_default_head
+from midway_hub.models.flow_inference import FlowStream
 from midway_hub.models.frames import EncodedFrame, Frames
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Features, Motion
 from midway_hub.processing import Geometry, MidwayImageProcessor, load_frame
+from midway_hub.visualization.labels import MOVING
 
 
 @dataclass(frozen=True)
@@ -136,12 +139,21 @@ class StreamOutput:
 Seen = StreamOutput  # its name in earlier releases
 
 
+class _Input(NamedTuple):
+    """A frame, or its picture, as the heads take it."""
+
+    image: Tensor
+    encoded: EncodedFrame
+    geometry: Geometry
+
+
 class MotionStream:
     """Computes features, motion, flow and classes of frames as they arrive, with one pass of each encoder per frame.
 
     Everything that reads the encoder shares the input that `processor` makes; only a head that needs other pixels
     (windows, or a resized frame) runs the encoder again. A flow head that reads only pixels works at the size that
     suits it, whatever the processor. Two frames are in memory, as copies, so the caller may reuse its buffer.
+    Flow and classes are those of the picture between any black bars, which then needs an encoder pass of its own.
 
     Args:
         net: A network in eval mode.
@@ -185,7 +197,9 @@ class MotionStream:
         self.number = 0
         self._size: tuple[int, int] | None = None
         self._previous: EncodedFrame | None = None
-        self._flows = self.net.flow_stream(prefer_nearest=True) if self.flow else None
+        self._previous_image: Tensor | None = None
+        self._bars = NO_BARS
+        self._flows: FlowStream | None = None
 
     @torch.inference_mode()
     def push(self, frame: Any) -> StreamOutput:
@@ -205,34 +219,50 @@ class MotionStream:
         size = (image.shape[-2], image.shape[-1])
         check_size(self.number, size, self._size or size)
 
-        inputs = self.processor([image])
-        asked = {"motion": net.config.dynamics, "flow": self.flow, "segmentation": self.segmentation}
-        heads = ["features", *(name for name, wanted in asked.items() if wanted)]
-        encoded = net.encode_frame(inputs["pixel_values"].to(net.device), heads=heads)
+        bars = next_bars(self._bars, image) if self.flow or self.segmentation else NO_BARS
+        whole_heads = ["features", "motion"] if net.config.dynamics else ["features"]
+        picture_heads = [name for name in ("flow", "segmentation") if getattr(self, name)]
+        whole = self._prepare(image, whole_heads if any(bars) else [*whole_heads, *picture_heads])
+        picture = self._prepare(bars.crop(image), picture_heads) if any(bars) else whole
 
-        features = net.encode(encoded)
+        features = net.encode(whole.encoded)
         motion = None
         if net.config.dynamics and self._previous is not None:
-            motion = net.infer_motion(self._previous, encoded)
+            motion = net.infer_motion(self._previous, whole.encoded)
         labels = None
         if self.segmentation:
-            (labels,) = restore_labels(net.segment(encoded).labels, self.processor, inputs.geometry)
-        flow = self._push_flow(image, encoded, inputs.geometry)
+            (labels,) = restore_labels(net.segment(picture.encoded).labels, self.processor, picture.geometry)
+            labels = bars.pad(labels, "constant" if net.segmentation_head.config.classes == MOVING.classes else "edge")
+        flow = self._push_flow(picture, bars) if self.flow else None
 
         output = StreamOutput(number=self.number, features=features, motion=motion, flow=flow, labels=labels)
         self.number += 1
         self._size = size
-        self._previous = encoded
+        self._bars = bars
+        self._previous = whole.encoded
+        self._previous_image = image.clone() if self.flow else None
         return output
 
-    def _push_flow(self, image: Tensor, encoded: EncodedFrame, geometry: Geometry) -> np.ndarray | None:
-        if self._flows is None:
-            return None
+    def _prepare(self, image: Tensor, heads: list[str]) -> _Input:
+        inputs = self.processor([image])
+        encoded = self.net.encode_frame(inputs["pixel_values"].to(self.net.device), heads=heads)
+        return _Input(image, encoded, inputs.geometry)
+
+    def _push_flow(self, picture: _Input, bars: Bars) -> np.ndarray | None:
+        """Return the flow to a picture. If the bars have changed, the previous frame is cropped again."""
+        if self._flows is None or bars != self._bars:
+            self._flows = self.net.flow_stream(prefer_nearest=True)
+            if self._previous_image is not None:
+                self._estimate(self._flows, self._prepare(bars.crop(self._previous_image), ["flow"]))
+        flow = self._estimate(self._flows, picture)
+        return None if flow is None else bars.pad(flow)
+
+    def _estimate(self, flows: FlowStream, picture: _Input) -> np.ndarray | None:
         if self.net.flow_head.config.requires:
-            placement = geometry.placements[0]
-            output = self._flows.push(encoded)
+            placement = picture.geometry.placements[0]
+            output = flows.push(picture.encoded)
         else:
-            model_input = FlowInput(self.net, geometry.sizes[0])
+            model_input = FlowInput(self.net, picture.geometry.sizes[0])
             placement = model_input.placement
-            output = self._flows.push(model_input(image[None]).to(self.net.device))
+            output = flows.push(model_input(picture.image[None]).to(self.net.device))
         return None if output is None else restore_flow(output.flow, placement)[0].cpu().numpy()

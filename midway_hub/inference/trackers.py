@@ -2,6 +2,7 @@
 
 import logging
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -11,8 +12,8 @@ from midway_hub.inference.inputs import read_frame
 from midway_hub.inference.loading import Device, Dtype, Model, get_model, model_for, prepared_for
 from midway_hub.inference.results import SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, check_size, short_side
-from midway_hub.media.bars import warn_if_bars
-from midway_hub.media.clip import size_of
+from midway_hub.media.bars import NO_BARS, Bars, first_bars
+from midway_hub.media.clip import Pixels, size_of
 from midway_hub.media.transitions import TransitionFinder, TransitionWarning
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.heads import IGNORE
@@ -20,10 +21,11 @@ from midway_hub.registry import FLOW_MODEL
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
 from midway_hub.tracking.mask_refiner import can_refine
 from midway_hub.tracking.object_flow import ObjectFlow
-from midway_hub.tracking.object_prompts import Prompt, PromptSegmenter, load_sam
+from midway_hub.tracking.object_prompts import Prompt, PromptSegmenter, in_picture, is_in_picture, load_sam
 from midway_hub.tracking.object_scene import Scene
 from midway_hub.tracking.object_track import ObjectTrack, resolve_overlaps, without_others
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
+from midway_hub.tracking.point_wrappers import BetweenBars
 from midway_hub.tracking.points import BasePointTracker, make_backend
 from midway_hub.tracking.regions import as_image
 from midway_hub.visualization.labels import Objects
@@ -41,7 +43,7 @@ class PointTracker(BasePointTracker):
         ...     print(tracker.step(frame).tracks)
     """
 
-    _has_checked_bars = False
+    _bars = NO_BARS
     _transitions: TransitionWarning | None = None
 
     def __init__(
@@ -62,9 +64,11 @@ class PointTracker(BasePointTracker):
         )
         if method == "flow":
             net, self._model = prepared_for("flow", net, self._model)
-        self._options = TrackOptions(method=method, when_lost=when_lost, keyframes=keyframes).for_network(net)
-        super().__init__(make_backend(net, self._options, short_side(size)))
-        if self._options.method != "flow":
+        options = TrackOptions(method=method, when_lost=when_lost, keyframes=keyframes)
+        self._options = options.for_network(net)
+        self._new_backend = partial(make_backend, net, options, short_side(size))
+        super().__init__(self._new_backend())
+        if options.asks_for_patches:
             self._transitions = TransitionWarning()
         self._bgr = bgr
         self._number = 0
@@ -82,9 +86,8 @@ class PointTracker(BasePointTracker):
         size = size_of(loaded.pixels)
         check_size(self._number, size, self._frame_size or size)
         self._set_frame_size(size)
-        if self.ids and not self._has_checked_bars:
-            self._has_checked_bars = True
-            warn_if_bars(loaded.pixels)
+        if self._pending and not self._tracked:
+            self._choose_bars(loaded.pixels)
         if self.ids and self._transitions is not None:
             self._transitions.check(loaded)
         tracked = self.advance(loaded.pixels)
@@ -104,6 +107,15 @@ class PointTracker(BasePointTracker):
             _has_time_axis=False,
         )
 
+    def _choose_bars(self, pixels: Pixels) -> None:
+        """Crop the bars of the frame in which the first points start, unless one of them is on a bar."""
+        bars = first_bars(pixels)
+        if not bars.contains(np.array([*self._pending.values()]), size_of(pixels)).all():
+            bars = NO_BARS
+        if bars != self._bars:
+            self._bars = bars
+            self._backend = BetweenBars(self._new_backend(), bars)
+
 
 class ObjectTracker:
     """Follows objects through frames that arrive one by one, at constant memory.
@@ -117,7 +129,7 @@ class ObjectTracker:
         ...     print(tracker.step(frame).mask(dog).sum())
     """
 
-    _has_checked_bars = False
+    _bars = NO_BARS
 
     def __init__(
         self,
@@ -169,12 +181,14 @@ class ObjectTracker:
 
         Raises:
             OSError: SAM 2.1, which turns boxes and clicks into masks, could not be loaded.
-            ValueError: The prompt is malformed or outside the frames, or there are 254 objects already.
+            ValueError: The prompt is malformed or outside the picture, or there are 254 objects already.
         """
         prompt = Prompt(box=box, points=points, exclude=exclude, mask=mask, id=id)
         prompt.check_complete()
         if self._frame_size is not None:
             prompt.check_inside(self._frame_size)
+            if self._tracks:
+                self._check_in_picture(prompt, self._frame_size)
         if mask is None:
             load_sam(self._net.device, self._offline)
         object_id = self._next_id() if id is None else int(id)
@@ -207,22 +221,43 @@ class ObjectTracker:
         loaded = read_frame(frame, self._number, bgr=self._bgr)
         size = size_of(loaded.pixels)
         check_size(self._number, size, self._frame_size or size)
-        if self.ids and not self._has_checked_bars:
-            self._has_checked_bars = True
-            warn_if_bars(loaded.pixels)
-        side = None if self._size is None else short_side(self._size) or min(size)
+        for prompt in self._pending.values():
+            prompt.check_inside(size)
+        if self._pending and not self._tracks and (bars := self._choose_bars(loaded.pixels)) != self._bars:
+            self._bars = bars
+            self._flow.restart()
+
+        picture = as_image(self._bars.crop(loaded.pixels))
+        side = None if self._size is None else short_side(self._size) or min(size_of(picture))
         with torch.autocast(self._net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
-            labels = self._label(Scene(as_image(loaded.pixels), self._net, self._flow, side))
+            labels = self._bars.pad(self._label(Scene(picture, self._net, self._flow, side)))
         self._frame_size = size
         self._number += 1
         objects = Objects.of(self.ids)
         return SegmentationResult(labels=labels, model=self._model, _head=objects, _source=loaded, _has_time_axis=False)
 
+    def _choose_bars(self, pixels: Pixels) -> Bars:
+        """Return the bars of the frame in which the first objects start, unless one of them is on a bar."""
+        bars = first_bars(pixels)
+        return bars if all(is_in_picture(each, bars, size_of(pixels)) for each in self._pending.values()) else NO_BARS
+
+    def _check_in_picture(self, prompt: Prompt, size: tuple[int, int]) -> None:
+        """Refuse a prompt for something on the bars that are being cropped. A mask may reach into them."""
+        if prompt.mask is None:
+            is_on_bars = any(self._bars) and not is_in_picture(prompt, self._bars, size)
+        else:
+            is_on_bars = not self._bars.crop(prompt.mask.foreground).any()
+        if is_on_bars:
+            raise ValueError(
+                f"the prompt is on the black bars of the video, {self._bars}, which are cropped; use another tracker"
+            )
+
     @torch.inference_mode()
     def _label(self, scene: Scene) -> np.ndarray:
         """Return the label map of a frame, and learn from it."""
         segment = PromptSegmenter(scene.frame, self._net.device, offline=self._offline)
-        prompted = {object_id: segment(prompt) for object_id, prompt in self._pending.items()}
+        prompts = {object_id: in_picture(prompt, self._bars) for object_id, prompt in self._pending.items()}
+        prompted = {object_id: segment(prompt) for object_id, prompt in prompts.items()}
         previous = self._flow.advance(scene.frame)
         if self._tracks and self._transitions.update(scene.frame):
             for track in self._tracks.values():
@@ -251,7 +286,7 @@ class ObjectTracker:
 
         for object_id, claim in claims.items():
             self._tracks[object_id].update(scene, None if claim is None else without_others(claim, labels, object_id))
-        for object_id, prompt in self._pending.items():
+        for object_id, prompt in prompts.items():
             mask = labels == object_id if object_id in labels else prompted[object_id]
             unknown = None if prompt.mask is None else prompt.mask.labels == IGNORE
             track = self._tracks.setdefault(object_id, ObjectTrack())

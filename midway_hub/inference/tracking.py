@@ -15,13 +15,14 @@ from midway_hub.inference.loading import model_name
 from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.inference.results import TrackResult
 from midway_hub.inference.sizes import Size, short_side
-from midway_hub.media.bars import Bars, bars_of, uncropped, without_bars
+from midway_hub.media.bars import Bars, WithOpening, bars_of, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.flow_tracking import flow_network
 from midway_hub.tracking.point_options import TrackOptions
+from midway_hub.tracking.point_wrappers import with_points_on_bars
 from midway_hub.tracking.points import checked_query_frames, track_points
 from midway_hub.tracking.tracks import TrackedFrame
 
@@ -62,6 +63,7 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
     if clip.count == 1:
         name = clip.files[0] if clip.files else "the clip"
         logger.warning("%s has only one frame, so no point moves; pass a video or a folder of frames", name)
+    clip = WithOpening(clip) if clip.count is None else clip
     height, width = clip.size
     default_frame = _default_frame(clip, options)
     if options.mask is None:
@@ -85,16 +87,16 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
             frames = FrameSequence(clip, forward=frames)
         shared: dict[str, Any] = {"encoder": options.encoder, "backward": options.backward, "batcher": batcher}
         follow: Callable[..., Iterator[TrackedFrame]] = partial(
-            track_points, net, frames, size=side, **shared, **asdict(tracker)
+            track_points, net, frames, size=side, **shared, **asdict(options.tracker)
         )
         if not any(bars := bars_of(clip)):
             return follow(points, query_frames=positions)
         return _between_bars(follow, points, np.array(positions), bars, (height, width), backward=options.backward)
 
     steps: Iterator[tuple[Frame, TrackedFrame]] = batcher.run_on_clip(lambda frames: with_frames(frames, track), clip)
-    if tracker.method != "flow":
+    if options.tracker.asks_for_patches:
         steps = warning_of_transitions(steps)
-    elif flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
+    elif tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
         steps = with_workers(steps, clip, net.device, [net, options.encoder])
 
     name = model_name(net)
@@ -136,13 +138,9 @@ def _between_bars(
     inside = bars.contains(points, size)
 
     def with_bars(step: TrackedFrame) -> TrackedFrame:
-        positions = points.astype(np.float32)
-        lost = (step.number < query_frames) & (not backward)
-        confidence = (~lost).astype(np.float32)
-        positions[inside] = step.positions + bars.corner
-        confidence[inside] = step.confidence
-        lost[inside] = step.lost
-        return replace(step, positions=positions, confidence=confidence, lost=lost)
+        result = with_points_on_bars(step, points, bars, size)
+        is_early = ~inside & (step.number < query_frames) & (not backward)
+        return replace(result, confidence=result.confidence * ~is_early, lost=result.lost | is_early)
 
     return map(with_bars, follow(points[inside] - bars.corner, query_frames=query_frames[inside]))
 
@@ -157,7 +155,7 @@ def _default_frame(clip: Clip, options: TrackingOptions) -> int:
         return options.query_frame
     if not _is_grid(options):
         return clip.numbers[0]
-    number = first_full_frame(clip)
+    number = first_full_frame(clip.opening if isinstance(clip, WithOpening) else clip)
     if number != clip.numbers[0]:
         logger.warning("the video opens with blank frames, so the grid of points starts in frame %d", number)
     return number

@@ -8,29 +8,32 @@ from __future__ import annotations
 
 import copy
 import logging
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, islice
 from typing import Literal, NamedTuple, Self
 
 import numpy as np
 
 from midway_hub.media.clip import DECODED_TOGETHER, Clip, Crop, Frame, FrameOrigin, Pixels, size_of
-from midway_hub.media.edits import BLACK_LEVEL, is_blank
+from midway_hub.media.edits import BLACK_LEVEL, Opening
 from midway_hub.media.video import VideoError
 from midway_hub.media.video.depth import as_float, evenly_spaced
 
 SAMPLED_FRAMES = 8  # spread over a clip, which must all have its bars
 SAMPLED_PIXELS = 128  # of each row and each column
-MIN_FRAMES = 3  # of a clip; an image or a pair is taken as it is
+MIN_FRAMES = 2  # of a clip; a single image is taken as it is
+MAX_READ_AHEAD = 60  # frames of an iterator's blank opening and its fade, after which its bars are sought
 MIN_BAR = 0.02  # thickness of a bar, as a share of the frame's side
 MAX_BAR = 0.375  # a little more than beside upright video in a wide frame
 MAX_DIFFERENCE = 0.02  # between the thicknesses of opposite bars
 RINGING = 8  # pixels of a bar next to the picture, which compression may light up
 MAX_LIT = 0.01  # share of any other line of a bar that is not black
 MAX_EDGE_MOTION = 2  # pixels between frames, beyond which an edge is that of an object on a black ground
-MIN_EDGE = 0.6  # the same of the picture's first line, in some frame; an object on a black ground has less
+MIN_EDGE = 0.6  # share of the picture's first line that is lit in some frame; an object on a black ground has less
+MIN_DARK_EDGE = 0.25  # the same at the opposite bar, where the picture may be partly dark
 
 logger = logging.getLogger("midway_hub")
 
@@ -77,7 +80,7 @@ NO_BARS = Bars()
 def find_bars(frames: Iterable[Pixels]) -> Bars:
     """Return the bars that some frames of a video all have. It stops reading as soon as there can be none.
 
-    Bars come in equal pairs and have a straight edge that stays in place, unlike the border of a dark scene.
+    Bars come in equal pairs, and each has a straight edge that stays in place, unlike the border of a dark scene.
     """
     lit: list[np.ndarray] = []
     edges: list[set[int]] = [set() for _ in NO_BARS]
@@ -93,6 +96,20 @@ def find_bars(frames: Iterable[Pixels]) -> Bars:
     return Bars(*chain.from_iterable(map(_bar_pair, lit)))
 
 
+def first_bars(pixels: Pixels) -> Bars:
+    """Return the bars of a stream, for a task that has to choose them in its first frame and for good.
+
+    One frame cannot tell a picture from an object that will move over a black ground, unless it spans the frame.
+    """
+    bars = find_bars([pixels])
+    return NO_BARS if all(bars) else bars
+
+
+def next_bars(bars: Bars, pixels: Pixels) -> Bars:
+    """Return the bars of a stream's next frame. Those of the frame before stay while they can, as in a dark scene."""
+    return bars if any(bars) and _has_bars(pixels, bars) else find_bars([pixels])
+
+
 def sample_frames(numbers: Sequence[int], read: Callable[[list[int]], Iterable[Pixels]]) -> Iterator[Pixels]:
     """Read a few frames for `find_bars`. A damaged one is skipped, since the task reports it when it gets there."""
     for position in evenly_spaced(len(numbers), SAMPLED_FRAMES):
@@ -101,15 +118,19 @@ def sample_frames(numbers: Sequence[int], read: Callable[[list[int]], Iterable[P
 
 
 def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: True, *, separate: bool = False) -> Clip:
-    """Return the picture of a clip as a clip. If it has bars that cannot be cropped, a warning says so.
+    """Return the picture of a clip as a clip. If something is shown or followed on its bars, they stay.
 
     Args:
-        clip: An iterator cannot be read ahead, so it keeps its bars.
+        clip: Of an iterator, the first frame is read now, with any blank opening; but none if it is `separate`.
         can_crop: Whether the task can do without some bars, which it cannot if it was asked to follow something there.
-        separate: The task takes each frame by itself, so that one which lacks the bars can be passed on whole.
+        separate: The task takes each frame or pair by itself, so that one which lacks the bars can be passed on whole.
     """
+    if clip.count is None and separate:
+        return _CroppedStream(clip)
     if clip.count is None:
-        return _Stream(clip)
+        stream = clip if isinstance(clip, WithOpening) else WithOpening(clip)
+        bars = first_bars(stream.opening[-1].pixels)
+        return CroppedClip(stream, bars) if any(bars) and can_crop(bars) else stream
     if clip.count < MIN_FRAMES:
         return clip
 
@@ -124,8 +145,10 @@ def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: Tru
         return CroppedClip(clip, bars, separate=separate)
 
     # Subtitles hide the bars only in some of the frames
-    if any(bars) or (len(samples) > 1 and any(any(find_bars([pixels])) for pixels in samples.values())):
-        _warn_of_bars()
+    if not any(bars) and len(samples) > 1 and any(any(find_bars([pixels])) for pixels in samples.values()):
+        logger.warning(
+            "some frames show something in the black bars, which therefore stay; crop them if it is only text"
+        )
     return _WithFirstFrame(clip, samples[clip.numbers[0]]) if clip.numbers[0] in samples else clip
 
 
@@ -139,10 +162,9 @@ def uncropped(frame: Frame) -> tuple[Frame, Bars]:
     return (frame, NO_BARS) if frame.crop is None else (frame.crop.frame, Bars(*frame.crop.bars))
 
 
-def warn_if_bars(pixels: Pixels) -> None:
-    """Log a warning if a frame that is taken as it is has bars."""
-    if any(find_bars([pixels])):
-        _warn_of_bars()
+def cropped(frame: Frame, bars: Bars) -> Frame:
+    """Return the picture of a frame; `uncropped` undoes this."""
+    return replace(frame, content=bars.crop(frame.pixels), crop=Crop(frame, bars)) if any(bars) else frame
 
 
 class _Wrapper(Clip):
@@ -198,6 +220,31 @@ class _WithFirstFrame(_Wrapper):
                 yield from self._clip.part(positions).iterate(batch)
 
 
+class WithOpening(_Wrapper):
+    """An iterator that has been read up to the first frame that shows its scene in full."""
+
+    def __init__(self, clip: Clip) -> None:
+        super().__init__(clip)
+        self._size = clip.size
+        self._frames = iter(clip)
+        self.opening: deque[Frame] = deque()
+        opening = Opening()
+        for frame in islice(self._frames, MAX_READ_AHEAD):
+            self.opening.append(frame)
+            opening.includes(frame)
+            if opening.has_ended:
+                break
+
+    @property
+    def size(self) -> tuple[int, int]:
+        return self._size
+
+    def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
+        while self.opening:
+            yield self.opening.popleft()
+        yield from self._frames
+
+
 class CroppedClip(_Wrapper):
     """The picture between the bars of a clip. Closing it leaves that clip open."""
 
@@ -221,44 +268,42 @@ class CroppedClip(_Wrapper):
 
     def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
         for frame in self._clip.iterate(batch):
-            if size_of(frame.pixels) != self._frame_size or (self._separate and not self._has_black_bars(frame.pixels)):
+            if size_of(frame.pixels) != self._frame_size or (self._separate and not _has_bars(frame.pixels, self.bars)):
                 yield frame
                 continue
-            if not self._lit_frames and not self._has_black_bars(frame.pixels):
+            if not self._lit_frames and not _has_bars(frame.pixels, self.bars):
                 self._lit_frames.add(frame.origin.frame)
                 logger.warning(
                     "frame %d shows something in the black bars of the video, which are ignored", frame.origin.frame
                 )
-            yield replace(frame, content=self.bars.crop(frame.pixels), crop=Crop(frame, self.bars))
-
-    def _has_black_bars(self, pixels: Pixels) -> bool:
-        lines = _from_each_side(_lit_shares(pixels))
-        return all(_is_black(lit, thickness) for lit, thickness in zip(lines, self.bars, strict=True))
+            yield cropped(frame, self.bars)
 
 
 class CroppedImages(_Wrapper):
     """Unrelated images, each without the bars that it seems to have."""
 
     def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
-        for frame in self._clip.iterate(batch):
-            bars = find_bars([frame.pixels])
-            yield replace(frame, content=bars.crop(frame.pixels), crop=Crop(frame, bars)) if any(bars) else frame
+        return (cropped(frame, find_bars([frame.pixels])) for frame in self._clip.iterate(batch))
 
 
-class _Stream(_Wrapper):
-    """The frames of an iterator, with a warning if the first that is not blank has bars."""
+class _CroppedStream(_Wrapper):
+    """The frames of an iterator, each without its `next_bars`."""
 
     def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
-        is_opening = True
+        bars = NO_BARS
+        size = None
         for frame in self._clip.iterate(batch):
-            if is_opening and not is_blank(frame):
-                is_opening = False
-                warn_if_bars(frame.pixels)
-            yield frame
+            bars = next_bars(bars if size_of(frame.pixels) == size else NO_BARS, frame.pixels)
+            size = size_of(frame.pixels)
+            yield cropped(frame, bars)
 
 
-def _warn_of_bars() -> None:
-    logger.warning("the black bars around the picture are taken as a part of it; crop them for better results")
+def _has_bars(pixels: Pixels, bars: Bars) -> bool:
+    """Return whether some bars are black in a frame, and its picture has not moved into them."""
+    return all(
+        _is_black(lit, thickness) and (lit[: max(0, thickness - MAX_EDGE_MOTION)] < MIN_EDGE).all()
+        for lit, thickness in zip(_from_each_side(_lit_shares(pixels)), bars, strict=True)
+    )
 
 
 def _lit_shares(pixels: Pixels) -> list[np.ndarray]:
@@ -292,13 +337,22 @@ def _has_black_ends(lit: np.ndarray) -> bool:
     return all(_is_black(each, max(2, MIN_BAR * len(lit))) for each in (lit, lit[::-1]))
 
 
+def _edge(lit: np.ndarray) -> tuple[int, float]:
+    """Return the line at which the black ends, and the share of it along which it does."""
+    start = int(np.argmax(lit > MAX_LIT))
+    near = lit[start : start + RINGING + 1]
+    return start + int(np.argmax(near >= MIN_EDGE * near.max())), float(near.max())
+
+
 def _bar_pair(lit: np.ndarray) -> tuple[int, int]:
     """Return the thickness of the bars at both ends of a frame's lines, given their `_lit_shares`."""
     ends = (lit, lit[::-1])
-    first, last = edges = [int(np.argmax(each >= MIN_EDGE)) for each in ends]
-
-    # Where the picture is dark next to one bar, only the other shows its edge
-    if abs(first - last) > MAX_DIFFERENCE * len(lit) or not all(map(_is_black, ends, edges)):
-        first = last = min(edges)
-    is_pair = max(2, MIN_BAR * len(lit)) <= min(first, last) <= MAX_BAR * len(lit)
-    return (first, last) if is_pair and all(map(_is_black, ends, (first, last))) else (0, 0)
+    (first, last), lengths = zip(*map(_edge, ends), strict=True)
+    has_edges = min(lengths) >= MIN_DARK_EDGE and max(lengths) >= MIN_EDGE
+    is_equal = abs(first - last) <= MAX_DIFFERENCE * len(lit)
+    is_bar_sized = max(2, MIN_BAR * len(lit)) <= min(first, last) <= MAX_BAR * len(lit)
+    return (
+        (first, last)
+        if has_edges and is_equal and is_bar_sized and all(map(_is_black, ends, (first, last)))
+        else (0, 0)
+    )

@@ -76,6 +76,11 @@ class Opening:
         self._growth = FADE_START
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the first full frame is known to have been taken."""
+        return self._has_ended
+
+    @property
     def is_blank(self) -> bool:
         """Whether all frames so far are blank."""
         return self._contrast is None
@@ -101,29 +106,28 @@ class Opening:
         return True
 
 
-def first_full_frame(clip: Clip) -> int:
+def first_full_frame(frames: Clip | Sequence[Frame]) -> int:
     """Return the number of a clip's first frame, or of the first one after a blank opening and its fade.
 
-    An iterator cannot be read ahead, so it always gets its first frame. So does a clip that stays blank for long,
-    and one whose first frames only show the plain background of what then enters it.
+    A clip that stays blank for long gets its first frame. So does one whose first frames only show the plain background
+    of what then enters it.
     """
-    number = clip.numbers[0]
-    if clip.count is None or not is_blank(clip.frame(0)):
-        return number
+    first = full = frames.frame(0) if isinstance(frames, Clip) else frames[0]
+    if not is_blank(first):
+        return first.origin.frame
 
     opening = Opening()
-    deadline = clip.time(number) + MAX_OPENING
-    for frame in clip:
-        if frame.origin.time > deadline or not opening.includes(frame):
+    for frame in frames:
+        if frame.origin.time > first.origin.time + MAX_OPENING or not opening.includes(frame):
             break
         if not opening.is_blank:
-            number = frame.origin.frame
+            full = frame
 
-    blank, full = (_block_colours(clip.frame(position)) for position in (0, clip.numbers.index(number)))
+    blank, shown = map(_block_colours, (first, full))
     is_background = (
-        blank.shape == full.shape and (np.abs(full - blank).max(axis=1) < BLANK_BLOCK_RANGE).mean() > MAX_PLAIN
+        blank.shape == shown.shape and (np.abs(shown - blank).max(axis=1) < BLANK_BLOCK_RANGE).mean() > MAX_PLAIN
     )
-    return clip.numbers[0] if is_background else number
+    return (first if is_background else full).origin.frame
 
 
 def without_blank(frames: Sequence[Frame]) -> Sequence[int]:

@@ -3,6 +3,7 @@
 Neighbouring frames of a dissolve look alike, so it shows only over a span of frames. The two ends of such a span are
 unrelated, and its middle is their blend, with half of their fine detail everywhere. Motion can also give a blend of the
 coarse colours, but it keeps the detail, or blurs it unevenly. A flash or a shadow changes the brightness of the middle.
+Dimming light lowers the detail too, but not relative to the brightness.
 
 A tracker that notices hard cuts needs no such test for a fade through black, whose darkest frames do not continue each
 other.
@@ -73,7 +74,7 @@ class TransitionFinder:
 
 
 class TransitionWarning:
-    """Warns of the first dissolve or fade through black, for a method that carries on into the next shot."""
+    """Warns of the first dissolve or fade through black, for a published method that carries on into the next shot."""
 
     def __init__(self) -> None:
         self._dissolves = TransitionFinder()
@@ -114,6 +115,10 @@ class _Thumbnail:
     pattern: np.ndarray  # the same without their mean, with unit length
     contrast: float  # their standard deviation
     detail: np.ndarray  # the mean squared gradient of each region
+
+    @property
+    def detail_at_equal_light(self) -> np.ndarray:
+        return (self.detail + NOISE) / (float(self.colours.mean()) ** 2 + NOISE)
 
     @classmethod
     def of(cls, pixels: Pixels, box: Box) -> Self:
@@ -157,4 +162,6 @@ def _is_blend(first: _Thumbnail, middle: _Thumbnail, last: _Thumbnail) -> bool:
 
     relative_detail = middle.detail / ((1 - weight) * first.detail + weight * last.detail + NOISE)
     low, high = np.quantile(relative_detail, DETAIL_QUANTILES)
-    return bool(DETAIL_RANGE[0] < low and high < DETAIL_RANGE[1])
+    of_ends = (1 - weight) * first.detail_at_equal_light + weight * last.detail_at_equal_light
+    high_at_equal_light = np.quantile(middle.detail_at_equal_light / of_ends, DETAIL_QUANTILES[1])
+    return bool(DETAIL_RANGE[0] < low and max(high, high_at_equal_light) < DETAIL_RANGE[1])

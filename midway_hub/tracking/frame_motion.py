@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Self
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.transfer import to_device
@@ -25,10 +26,18 @@ PROBES = 256  # about as many patches per frame test the flow
 MIN_PROBES = 16  # that a change of exposure is estimated from
 VERIFIED = 0.7  # similarity of a probe's two ends that confirms its flow
 CONTINUOUS = 0.4  # mean correlation of the textured probes below which there is a cut or a blank frame
+SAME_SHOT = 0.8  # correlation of two thumbnails above which no flow is needed to rule out a cut
 NOISE_MARGIN = 1.5  # variance of a probe, relative to that of the flattest quarter, up to which it may be noise
 MIN_SIGNAL = 0.01  # weight of such a probe, for frames with the same texture everywhere
 MIN_ROLL = 0.01  # radians per frame; aligning the templates follows a slower roll by itself
 REACH = 24.0  # pixels of distance to a probe that count like one pixel of difference in motion
+
+
+def look_alike(first: Tensor, second: Tensor) -> bool:
+    """Return whether the thumbnails of two small images (1, C, H, W) show that they are of one shot."""
+    thumbnails = F.avg_pool2d(torch.cat([first, second]), 4)
+    thumbnails = (thumbnails - thumbnails.mean((2, 3), keepdim=True)).flatten(1)
+    return bool(torch.cosine_similarity(*thumbnails, dim=0) > SAME_SHOT)
 
 
 @dataclass(frozen=True)

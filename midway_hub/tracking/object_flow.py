@@ -108,6 +108,11 @@ class ObjectFlow:
         self._frames.append(frame)
         return previous
 
+    def restart(self) -> None:
+        """Forget all frames, so that the next one may have another size."""
+        self._frames.clear()
+        self._paths.clear()
+
     def is_previous(self, frame: Tensor) -> bool:
         """Return whether a frame is the one before the current one."""
         return len(self._frames) == 2 and frame is self._frames[0]

@@ -22,7 +22,7 @@ from midway_hub.segmentation.labels.prompts import MAX_OBJECTS, ObjectMask, Plan
 from midway_hub.tracking.object_detection import nearby_parts
 from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.regions import Window, box_centre, box_extent
-from midway_hub.tracking.tracks import checked_inside, warn_of_fractions
+from midway_hub.tracking.tracks import check_not_fractions, checked_inside
 
 SAM_SIDE = 1024  # pixels of its square input
 BOX_SLACK = 0.1  # by which a mask may exceed its box, relative to the box's sides
@@ -190,7 +190,7 @@ class PromptSegmenter:
 
         for values in (prompt.box, prompt.points):
             if values is not None:
-                warn_of_fractions(values)
+                check_not_fractions(values)
         mask = self._predict(prompt)
         if prompt.box is not None:
             mask &= self._filled(prompt.box, BOX_SLACK)

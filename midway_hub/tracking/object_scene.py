@@ -6,7 +6,7 @@ from torch import Tensor
 
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.tracking.frame_motion import FrameMotion
+from midway_hub.tracking.frame_motion import FrameMotion, look_alike
 from midway_hub.tracking.object_appearance import View
 from midway_hub.tracking.object_flow import FLOW_CELL, FLOW_CELLS, FRAME_CELLS, ObjectFlow
 from midway_hub.tracking.regions import Region, Window
@@ -18,7 +18,6 @@ FRAME_ROWS = 1.6  # patches along a frame's short side, relative to those
 LARGE_WINDOW = 2.3  # its patches, relative to those of a small one
 WHOLE_FRAME = 5.0  # the same for a mask that is scattered over the frame
 MATCH_TOLERANCE = 0.3  # difference of normalised pixels at which trust in the flow falls by a factor of e
-SAME_SHOT = 0.8  # correlation of two thumbnails above which no flow is needed to rule out a cut
 
 
 class Scene:
@@ -40,7 +39,7 @@ class Scene:
         rows = DEFAULT_ROWS if side is None else side / encoder.config.patch_size / FRAME_ROWS
         self._num_patches = min(max(rows, MIN_ROWS), MAX_ROWS) ** 2
         self._views: dict[tuple[Window, float], View] = {}
-        self._flows: dict[tuple[int, Window, Window], tuple[Tensor, Tensor]] = {}
+        self._flows: dict[tuple[int, Window, Window, bool], tuple[Tensor, Tensor]] = {}
 
     def view(self, window: Window, factor: float | None = None, *, detail: float = 1.0) -> View:
         """Encode a window with `factor` times the usual patches; by default, `detail` times what suits its size."""
@@ -49,18 +48,20 @@ class Scene:
             self._views[window, factor] = View.encode(self._encoder, self.frame, window, factor * self._num_patches)
         return self._views[window, factor]
 
-    def carry(self, mask: Region, earlier: Tensor, source: Window, target: Window) -> Region:
+    def carry(self, mask: Region, earlier: Tensor, source: Window, target: Window, *, alone: bool = False) -> Region:
         """Carry a mask by the flow from the window `source` of an earlier frame to `target` of this one.
+
+        With `alone`, the flow is estimated on these windows only, so that nothing around them disturbs it.
 
         Returns:
             Two maps: the mask, and the trust in it from 0 to 1, which is low where the pixels do not match.
         """
         size = target.grid(FRAME_CELLS if target == self.whole else FLOW_CELLS, FLOW_CELL)
-        key = (id(earlier), source, target)
+        key = (id(earlier), source, target, alone)
         if key not in self._flows:
             now = self._flow.normalise(target.crop(self.frame, size))
             before = self._flow.normalise(source.crop(earlier, size))
-            if self._flow.is_previous(earlier):
+            if self._flow.is_previous(earlier) and not alone:
                 flow = self._flow.to_previous(source, target, size)
             else:
                 flow = self._flow.between(now, before)
@@ -73,9 +74,7 @@ class Scene:
         """Return whether this frame is of the same shot as an earlier one, by the test that the point tracker uses."""
         size = self.whole.grid(FLOW_CELLS, FLOW_CELL)
         before, now = (self._flow.normalise(self.whole.crop(frame, size)) for frame in (earlier, self.frame))
-        thumbnails = F.avg_pool2d(torch.cat([before, now]), 4)
-        thumbnails = (thumbnails - thumbnails.mean((2, 3), keepdim=True)).flatten(1)
-        if torch.cosine_similarity(*thumbnails, dim=0) > SAME_SHOT:
+        if look_alike(before, now):
             return True
         if self._flow.is_previous(earlier):
             return not FrameMotion.measure(now, before, self._flow.to_previous(self.whole, self.whole, size)).is_cut

@@ -52,6 +52,8 @@ LEAVING = 0.4  # distance of its centre from the edge of the frame, relative to 
 MIN_RETURN_LIKENESS = 0.9  # of an object that has left the frame
 MIN_ENTRY_LIKENESS = 0.65  # the same at the frame's edge
 ENTRY_LEAD = 1.05  # factor by which it must then exceed the look-alikes
+MIN_KEPT_LIKENESS = 0.65  # of an object that stays while the scene around it changes, which alters its features
+MIN_KEPT_TRUST = 0.6  # in the flow that carries it across a cut
 MAX_BACKGROUND = 0.6  # trust with which the flow may trace a candidate back to the background
 REJECTED_DAMPING = 0.8  # of the scores of such a candidate, so that others get their turn
 LIKENESS_DECAY = 0.02  # per frame, at which the usual likeness follows a lower one
@@ -120,6 +122,8 @@ class ObjectTrack:
 
     def cut(self, scene: Scene, previous: Tensor) -> None:
         """Note that `scene` begins another shot than the previous frame, before `detect`."""
+        if self._carry_into(scene):
+            return
         if self._own_shot is None:
             self._own_shot = previous
             self._frames_hidden += 1
@@ -132,6 +136,8 @@ class ObjectTrack:
 
     def dissolve(self, scene: Scene) -> None:
         """Note that its shot has dissolved into that of `scene`, before `detect`. Only its prompts still hold."""
+        if self._carry_into(scene):
+            return
         self._forget_tracked_frames()
         self._histograms = self._prompts[0].histograms
         self._usual_likeness = 0.0
@@ -219,6 +225,27 @@ class ObjectTrack:
         self._recent = [Sample.of(detection.view, agreed, unknown=mask.maps.maximum(refined.maps) - agreed)]
         self._histograms = self._histograms.lerp(self._recent[0].histograms, COLOUR_ADAPTATION)
         self._look_alikes.extend(detection.look_alikes)
+
+    def _carry_into(self, scene: Scene) -> bool:
+        """Go on in a changed scene if the object does, as a speaker in front of the next slide; return whether it does.
+
+        Its pixels must continue those of the last frame, which rules out a look-alike after a cut. In a dissolve they
+        always do, so it must also still resemble its prompt.
+        """
+        if self._frames_hidden:
+            return False
+        box = self._window(scene, margins=0)
+        carried = scene.carry(self._mask, self._frame, box, box, alone=True)
+        view = scene.view(self._window(scene))
+        mask, trust = carried.resampled(view.window, view.size).split(1, 1)
+        likeness = self._template.likeness(Template.of(view, mask))
+        is_alike = likeness >= MIN_KEPT_LIKENESS * (self._usual_likeness or MIN_RETURN_LIKENESS)
+        if not (is_alike and trust[mask > 0.5].mean() > MIN_KEPT_TRUST):
+            return False
+
+        # Nothing has shown yet that its new surroundings are background
+        self._earlier = [Sample.of(view, mask, is_prompt=True), *self._surroundings(scene)]
+        return True
 
     def _forget_tracked_frames(self) -> None:
         """Discard what was learned from any frame but those of the prompts."""

@@ -73,6 +73,19 @@ class TrackOptions:
         if self.occluded_beyond is not None and not self.occluded_beyond >= 0:
             raise ValueError(f"occluded_beyond must be at least 0 patches, got {self.occluded_beyond}")
 
+    @property
+    def asks_for_patches(self) -> bool:
+        """Whether they select a patch-level method, by its name or by one of its options."""
+        return self.method not in (None, "flow") or bool(self._patch_options)
+
+    @property
+    def _patch_options(self) -> list[str]:
+        """The names of the patch-level options that differ from their defaults."""
+        general = ("method", "when_lost", "keyframes")
+        return [
+            each.name for each in fields(self) if each.name not in general and getattr(self, each.name) != each.default
+        ]
+
     def for_network(self, net: MidwayNetwork) -> TrackOptions:
         """Return the options with `method` resolved for a network.
 
@@ -80,12 +93,7 @@ class TrackOptions:
             MissingHeadError: The method is flow, and the network has no flow head.
             ValueError: An option does not apply to the method, or the network has no dynamics or no such level.
         """
-        general = ("method", "when_lost", "keyframes")
-        patch_options = [
-            field.name
-            for field in fields(self)
-            if field.name not in general and getattr(self, field.name) != field.default
-        ]
+        patch_options = self._patch_options
         method = self.method or ("flow" if net.has_flow_head and not patch_options else "dynamics")
 
         if method == "flow":

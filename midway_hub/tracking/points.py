@@ -18,12 +18,15 @@ from midway_hub._utils.batching import Batcher
 from midway_hub._utils.iterators import with_keys
 from midway_hub.media.clip import FrameSequence, VideoClip, check_integer
 from midway_hub.media.files import shown
+from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import load_frame
 from midway_hub.tracking.flow_tracking import FlowTracker
 from midway_hub.tracking.patch_tracker import PatchTracker
 from midway_hub.tracking.point_options import MAX_POINTS, MAX_SIZE, NO_FRAMES, TrackOptions
-from midway_hub.tracking.tracks import TrackedFrame, checked_inside, warn_of_fractions
+from midway_hub.tracking.point_wrappers import WithinShots
+from midway_hub.tracking.shots import Shot
+from midway_hub.tracking.tracks import TrackedFrame, check_not_fractions, checked_inside
 
 
 def checked_points(
@@ -94,12 +97,20 @@ def make_backend(
     encoder: MidwayNetwork | None = None,
     batcher: Batcher | None = None,
 ) -> PointBackend:
-    """Return the method of resolved options, whose `step` takes a frame; see `track_points`."""
-    if options.method == "flow":
+    """Return the method of some options, whose `step` takes a frame; see `track_points`.
+
+    A patch-level method that was asked for runs as it was published, and so carries on into the next shot.
+    """
+    resolved = options.for_network(net)
+    if resolved.method == "flow":
         return FlowTracker(
             net, size=size, encoder=encoder, when_lost=options.when_lost, keyframes=options.keyframes, batcher=batcher
         )
-    return PatchTracker(net, options, size)
+    new_tracker = partial(PatchTracker, net, resolved, size)
+    if options.asks_for_patches or options.when_lost == "ignore":
+        return new_tracker()
+    new_shot = partial(Shot, device=net.device, auxiliary=auxiliary_of(net))
+    return WithinShots(new_tracker, new_shot, resumes=options.when_lost == "search")
 
 
 class BasePointTracker:
@@ -187,7 +198,7 @@ class BasePointTracker:
         """Refuse the points that are outside frames of a height and width, now and in `add`."""
         new_points = np.array([*self._pending.values()])
         checked_inside(new_points, size)
-        warn_of_fractions(new_points)
+        check_not_fractions(new_points)
         self._frame_size = size
 
 
@@ -241,18 +252,19 @@ def track_points(
         ValueError: An option is invalid, a point is outside the frame, a query frame is past the end of the video,
             there are no frames, or their size changes.
     """
-    resolved = TrackOptions(**options).for_network(net)
+    requested = TrackOptions(**options)
+    resolved = requested.for_network(net)
     if encoder is not None and resolved.method != "flow":
         raise ValueError(f"a separate encoder applies only to the method 'flow', got {resolved.method!r}")
     if size is not None and not 1 <= size <= MAX_SIZE:
         raise ValueError(f"size must be from 1 to {MAX_SIZE} pixels, got {size}")
     query_points = checked_points(points)
     _check_count(len(query_points))
-    warn_of_fractions(query_points)
+    check_not_fractions(query_points)
     queries = PointQueries(query_points, checked_query_frames(query_frames, len(query_points)))
     batcher = batcher or Batcher.for_frames(frames, net.device, networks=[net, encoder])
     return track_queries(
-        partial(make_backend, net, resolved, size, encoder, batcher), frames, queries, backward=backward
+        partial(make_backend, net, requested, size, encoder, batcher), frames, queries, backward=backward
     )
 
 

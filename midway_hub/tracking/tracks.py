@@ -1,7 +1,6 @@
 """Point tracks of a single frame and of a whole video, and their file formats."""
 
 import json
-import logging
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,8 +17,6 @@ from midway_hub.processing.validation import need_finite
 FORMAT = "midway-hub tracks 1"
 COLUMNS = {"positions": np.float32, "confidence": np.float32, "lost": np.bool_}
 CSV_HEADER = ("frame", "time", "point", "x", "y", "visible", "confidence")
-
-logger = logging.getLogger("midway_hub")
 
 
 @dataclass(frozen=True)
@@ -174,11 +171,13 @@ def checked_inside(points: np.ndarray, size: tuple[int, int]) -> None:
             )
 
 
-def warn_of_fractions(coordinates: np.ndarray) -> None:
-    """Warn if all coordinates lie in the first pixel, as fractions of the frame's width and height do."""
-    if coordinates.size and coordinates.min() >= 0 and 0 < coordinates.max() <= 1:
-        logger.warning(
-            "%s is read as pixels; multiply fractions by the frame's width and height.", shown(coordinates.tolist())
+def check_not_fractions(coordinates: np.ndarray) -> None:
+    """Raise a ValueError if points (P, 2) or a box (4,) lie within the first pixel, as fractions of the frame do."""
+    are_whole_pixels = coordinates.ndim == 2 and (coordinates % 1 == 0).all()
+    if coordinates.size and not are_whole_pixels and coordinates.min() >= 0 and coordinates.max() <= 1:
+        raise ValueError(
+            f"coordinates are in pixels, got {shown(coordinates.tolist())}; multiply fractions by the frame's width "
+            "and height"
         )
 
 

@@ -13,6 +13,7 @@ from editing import (
     FPS,
     black,
     fade_in,
+    half_size_sample,
     join_shots,
     shown_pixel_aspect,
     to_and_fro,
@@ -20,6 +21,8 @@ from editing import (
     with_bars,
     write_lossless,
 )
+from locations import REAL_DATA
+from PIL import Image
 
 import midway_hub as mh
 from midway_hub.media.video.writer import write_video
@@ -110,6 +113,77 @@ def test_objects_points_and_training_pairs_end_with_a_transition(length, through
     middle = BEFORE + length // 2
     assert cuts(frames)[middle - 2 : middle].all()
     assert not cuts(frames)[-AFTER // 2 :].any()
+
+
+DAVIS = REAL_DATA / "real/davis32"
+
+
+@pytest.mark.skipif(not DAVIS.is_dir(), reason="needs real videos")
+def test_dimming_light_ends_no_object():
+    def read(folder, resample):
+        files = sorted((DAVIS / folder / "480p/india").iterdir())
+        return np.stack([np.array(Image.open(file).resize((427, 240), resample)) for file in files])
+
+    woman = read("Annotations", Image.NEAREST) == 1
+    share = np.clip((np.arange(32) - 4) / 16, 0, 1)[:, None, None, None]
+    dimmed = (read("JPEGImages", Image.BICUBIC) * (1 - share + share * [0.5, 0.3, 0.2])).astype(np.uint8)
+    masks = mh.propagate(dimmed, woman[0], progress=False).mask(1)
+    assert (masks & woman)[-5:].sum() > 0.7 * (masks | woman)[-5:].sum()
+
+
+def talk(length):
+    """Slides that change over some frames, behind an inset; and the inset's mask."""
+    share = ((np.arange(length + 6) - 2) / length).clip(0, 1)[:, None, None, None]
+    frames = ((1 - share) * half_size_sample()[140] + share * half_size_sample()[60]).astype(np.uint8)
+    inset = np.zeros(frames.shape[1:3], bool)
+    inset[-52:-4, -52:-4] = True
+    frames[:, -52:-4, -52:-4] = to_and_fro(walking_man(3), len(frames))[:, 20:116:2, :96:2]
+    return frames, inset
+
+
+@pytest.mark.parametrize("options", [{"size": 200}, {"size": 112, "keyframes": 1}], ids=["tracker", "labels"])
+@pytest.mark.parametrize("length", [1, 8], ids=["cut", "dissolve"])
+def test_inset_outlasts_a_change_of_slides(length, options):
+    frames, inset = talk(length)
+    assert cuts(frames).any()
+    mask = mh.propagate(frames, inset, progress=False, **options).mask(1)[-1]
+    assert (mask & inset).sum() > 0.6 * (mask | inset).sum()
+
+
+def visible_by_own_choice(task, frames):
+    """Run the methods that the tasks choose for a mask of many objects, and for a network without a flow head."""
+    if task == "propagate":
+        stripes = np.broadcast_to(np.arange(frames.shape[2]) // 16, frames.shape[1:3]).astype(np.uint8)
+        return mh.propagate(frames, stripes, **SMALL).visible
+    if task == "track":
+        return mh.track(frames, model="midway_dinov2_small", grid=3, size=56, progress=False).visible
+    tracker = mh.PointTracker("midway_dinov2_small", size=56)
+    tracker.add([(60, 40), (200, 100)])
+    return np.stack([tracker.step(frame).visible for frame in frames])
+
+
+@pytest.mark.parametrize("task", ["propagate", "track", "PointTracker"])
+@pytest.mark.parametrize(
+    ("length", "through_black"), [(0, False), (12, False), (12, True)], ids=["cut", "dissolve", "through black"]
+)
+def test_methods_of_the_tasks_choice_end_with_the_shot(caplog, task, length, through_black):
+    visible = visible_by_own_choice(task, join_shots(length, through_black=through_black))
+    assert visible[:BEFORE].any(axis=1).all()
+    assert not visible[2 - AFTER if length else BEFORE :].any()
+    assert not warned_frames(caplog)
+
+
+@pytest.mark.parametrize("task", ["propagate", "track"])
+def test_they_resume_when_the_shot_returns(task):
+    visible = visible_by_own_choice(task, half_size_sample()[[187, 188, 140, 141, 189, 190]])
+    assert visible.any(axis=1).tolist() == [True, True, False, False, True, True]
+
+
+def test_points_may_join_in_a_later_shot():
+    points = [(60, 40, 0), (60, 40, 2)]
+    frames = half_size_sample()[[187, 187, 140, 140, 187]]
+    visible = mh.track(frames, points, model="midway_dinov2_small", size=56, progress=False).visible
+    assert visible.T.tolist() == [[True, True, False, False, True], [False, False, True, True, False]]
 
 
 def step_through(frames, method):

@@ -171,12 +171,14 @@ def test_box_and_click_select_runners(real_data, cached_sam):
     assert (result.boxes[:, 1, 2] < truth[:4, 0]).all()
 
 
-@pytest.mark.parametrize(("points", "warnings"), [([(0.25, 0.5), (1, 0)], 2), ([(0.25, 0.5), (30, 30)], 0)])
-def test_fractions_of_the_frame_warn(points, warnings, caplog):
+def test_fractions_of_the_frame_are_refused():
     options = {"model": "midway_pico", "method": "similarity", "size": 32}
-    mh.track(FRAMES[:2], points, progress=False, **options)
+    fractions = [(0.25, 0.5), (1, 0)]
+    with pytest.raises(ValueError, match=r"0\.25, 0\.5"):
+        mh.track(FRAMES[:2], fractions, progress=False, **options)
     tracker = mh.PointTracker(**options)
-    tracker.add(points)
-    for frame in FRAMES[:2]:
-        tracker.step(frame)
-    assert caplog.text.count("[0.25, 0.5]") == warnings
+    tracker.add(fractions)
+    with pytest.raises(ValueError, match=r"0\.25, 0\.5"):
+        tracker.step(FRAMES[0])
+    for pixels in ([(0.25, 0.5), (30, 30)], [(1, 1)]):
+        assert mh.track(FRAMES[:2], pixels, progress=False, **options).visible[0].all()

@@ -34,9 +34,15 @@ def test_bars_are_found_to_the_pixel(tmp_path, bars, crf):
         assert bars_of(without_bars(clip)) == bars
 
 
-def test_one_clear_edge_is_enough(letterboxed):
-    letterboxed[:, 100:] = 0
+def test_picture_may_be_partly_dark_at_a_bar(letterboxed):
+    letterboxed[:, 100:, 70:] = 0
     assert find_bars(letterboxed) == LETTERBOX
+
+
+def test_each_bar_needs_its_own_edge():
+    stage = np.zeros((3, 180, 320, 3), np.uint8)
+    stage[:, 110:130] = stage[:, 60:110, 200:224] = 200  # the floor and a performer
+    assert find_bars(stage) == find_bars(stage[:, ::-1]) == find_bars(stage.swapaxes(1, 2)) == NO_BARS
 
 
 def test_dark_scenes_have_no_bars():
@@ -110,28 +116,25 @@ def test_points_of_a_grid_stay_on_a_bar(letterboxed, backward):
     np.testing.assert_allclose(result.tracks[:, inside] - (0, 20), plain.tracks, atol=0.05)
 
 
-def test_chosen_point_on_a_bar_is_followed(letterboxed, caplog):
+def test_chosen_point_on_a_bar_is_followed(letterboxed):
     for number, frame in enumerate(letterboxed):
         frame[4:14, 20 + 4 * number : 30 + 4 * number] = 22
     assert mh.track(letterboxed, [(20, 4), (30, 60)], **FLOW).tracks[-1, 0, 0] == pytest.approx(32, abs=2)
-    assert caplog.text.count("black bars") == 1
     with pytest.raises(ValueError, match="176"):
         mh.track(letterboxed, [(30, 60), (30, 176)], **FLOW)
 
 
 @pytest.mark.parametrize("options", [{}, {"protocol": "dino", "size": 64}], ids=["tracker", "protocol"])
-def test_mask_on_a_bar_is_kept_with_a_warning(letterboxed, caplog, options):
+def test_mask_on_a_bar_is_kept(letterboxed, options):
     mask = np.zeros(letterboxed.shape[1:3], bool)
     mask[20:100, :35] = True
     labels = mh.propagate(letterboxed, mask, **options, **TOY).labels
     np.testing.assert_array_equal(
         labels[:, 20:-20], mh.propagate(walking_man(4), mask[20:-20], **options, **TOY).labels
     )
-    assert "bars" not in caplog.text
 
     mask[10:20, :35] = True
     np.testing.assert_array_equal(mh.propagate(letterboxed, mask, **options, **TOY).labels[0], mask)
-    assert caplog.text.count("black bars") == 1
 
 
 def test_prompts_move_into_the_picture():
@@ -148,16 +151,83 @@ def test_prompts_move_into_the_picture():
     assert (moved.frame, moved.id) == (3, 2)
 
 
-def test_iterators_and_trackers_warn_once(letterboxed, caplog):
-    list(mh.flow(iter(np.concatenate([black(letterboxed, 1), letterboxed])), stream=True, **FLOW))
-    points = mh.PointTracker(FLOW["model"])
-    points.add((30, 60))
-    objects = mh.ObjectTracker(TOY["model"])
-    objects.add(mask=letterboxed[0, ..., 0] > 128)
-    for frame in letterboxed[:2]:
-        points.step(frame)
-        objects.step(frame)
-    assert caplog.text.count("black bars") == 3
+def streamed(task, frames, *prompts, **options):
+    return list(task(iter(frames), *prompts, stream=True, **options))
+
+
+def test_pairs_and_streams_get_the_flow_of_the_clip(letterboxed):
+    expected = mh.flow(letterboxed, **FLOW).flow
+    stream = mh.MotionStream(mh.MidwayNetwork.from_pretrained(FLOW["model"]), flow=True)
+    opened = np.concatenate([black(letterboxed, 1), letterboxed])
+    for flow in (
+        [mh.flow(*letterboxed[:2], **FLOW).flow],
+        mh.flow(letterboxed[:2], **FLOW).flow,
+        mh.flow(letterboxed[:-1], letterboxed[1:], **FLOW).flow,
+        [each.flow for each in streamed(mh.flow, opened, **FLOW)[1:]],
+        [stream.push(frame).flow for frame in opened][2:],
+    ):
+        np.testing.assert_allclose(flow, expected[: len(flow)], atol=0.01)
+
+
+def test_flow_covers_what_enters_the_bars(letterboxed):
+    frames = letterboxed.repeat(10, axis=0)[:30]
+    frames[2, 4:14, 20:40] = frames[3, 4:14, 24:44] = 200
+    for flow in (mh.flow(frames, **FLOW).flow, np.stack([each.flow for each in streamed(mh.flow, frames, **FLOW)])):
+        assert len(flow) == 29
+        assert flow[2, 9, 30, 0] == pytest.approx(4, abs=1)
+        assert not flow[4:, :20].any()
+
+
+def test_streams_get_the_classes_of_the_clip(letterboxed):
+    expected = mh.segment(letterboxed, **TOY).labels
+    np.testing.assert_array_equal([each.labels for each in streamed(mh.segment, letterboxed, **TOY)], expected)
+    stream = mh.MotionStream(mh.MidwayNetwork.from_pretrained(TOY["model"]), segmentation=True)
+    labels = stream.push(letterboxed[0]).labels
+    stream.reset()
+    np.testing.assert_array_equal(labels[20:-20], stream.push(letterboxed[0, 20:-20]).labels)
+
+
+def test_streams_get_the_tracks_of_the_clip(letterboxed):
+    points = [(30, 60), (100, 120)]
+    expected = mh.track(letterboxed, points, **FLOW).tracks
+    opened = np.concatenate([black(letterboxed, 2), letterboxed])
+    tracks = [each.tracks for each in streamed(mh.track, opened, points, query_frame=2, **FLOW)]
+    np.testing.assert_allclose(tracks[2:], expected, atol=0.01)
+
+    tracker = mh.PointTracker(FLOW["model"])
+    tracker.step(opened[0])
+    tracker.add(points)
+    np.testing.assert_allclose([tracker.step(frame).tracks for frame in letterboxed], expected, atol=0.01)
+    tracker.add((5, 5))
+    tracker.step(letterboxed[-1])
+    tracker.remove(0)
+    np.testing.assert_allclose(tracker.step(letterboxed[-1]).tracks, [expected[-1, 1], (5, 5)], atol=0.5)
+
+
+def test_streams_get_the_masks_of_the_clip(letterboxed):
+    mask = np.zeros(letterboxed.shape[1:3], bool)
+    mask[20:100, :35] = True
+    expected = mh.propagate(letterboxed, mask, **TOY).labels
+    assert ([each.labels for each in streamed(mh.propagate, letterboxed, mask, **TOY)] != expected).mean() < 0.001
+
+    tracker = mh.ObjectTracker(TOY["model"])
+    tracker.step(black(letterboxed, 1)[0])
+    tracker.add(mask=mask)
+    assert ([tracker.step(frame).labels for frame in letterboxed] != expected).mean() < 0.001
+    with pytest.raises(ValueError, match="top=20"):
+        tracker.add(mask=np.pad(np.ones((10, 160), bool), ((0, 166), (0, 0))))
+
+
+def test_object_on_black_is_no_picture_of_a_stream():
+    sheet = np.pad(walking_man(1), ((0, 0), (12, 12), (12, 12), (0, 0)))
+    assert bars_of(without_bars(open_clip(iter(sheet), stream=True))) == NO_BARS
+
+
+def test_grid_of_a_stream_starts_after_the_opening():
+    frames = np.concatenate([black(walking_man(), 2), walking_man(3)])
+    visible = [each.visible for each in streamed(mh.track, frames, **FLOW)]
+    np.testing.assert_array_equal(visible, mh.track(frames, **FLOW).visible)
+    assert visible[2].all()
 
 
 @pytest.mark.whole

@@ -69,7 +69,7 @@ def test_grid_of_track_starts_after_the_opening(shot, caplog):
     np.testing.assert_allclose(edited.tracks[2:], plain.tracks, atol=0.05)
 
 
-@pytest.mark.parametrize("options", [{"query_frame": 0}, {"points": [(20, 30)]}, {"stream": True}])
+@pytest.mark.parametrize("options", [{"query_frame": 0}, {"points": [(20, 30)]}, {"stream": True, "query_frame": 0}])
 def test_chosen_blank_frame_is_kept_with_a_warning(shot, caplog, options):
     frames = iter(np.concatenate([black(shot, 1), shot[:2]]))
     first, *_ = mh.track(frames, model=FLOW, **options)

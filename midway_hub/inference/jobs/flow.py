@@ -199,7 +199,7 @@ class _Pairs:
 
     def frames(self) -> Iterator[Frame]:
         """Yield the frames of all runs as one clip."""
-        picture = without_bars(self.clip) if self.missing else self.clip
+        picture = without_bars(self.clip, separate=True) if self.missing else self.clip
         for run in self.missing:
             for position, frame in enumerate(picture.part(slice(run.start, run.stop + 1))):
                 yield frame if position else FrameAfterGap(**vars(frame))
