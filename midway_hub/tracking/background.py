@@ -187,7 +187,7 @@ def match_exposure(source: Tensor, target: Tensor) -> Tensor:
     changes = (target - source)[0, :, ::4, ::4].flatten(1).T
     residuals = changes - changes.median(0).values
     for _ in range(ALIGNMENT_STEPS):
-        weights = reweighted_fit(inputs, changes, residuals.norm(dim=1))
+        weights = reweighted_fit(inputs, changes, residuals.square().sum(1).sqrt())  # `norm` is slow over this axis
         residuals = changes - inputs @ weights
     return source + torch.einsum("ck,bchw->bkhw", weights, terms)
 
