@@ -79,25 +79,6 @@ def _register_pipelines(pipelines: ModuleType) -> None:
 
     _batch_any_sizes(pipelines.ImageSegmentationPipeline)
     _batch_any_sizes(pipelines.ImageFeatureExtractionPipeline)
-    _resize_as_features_do(pipelines.ImageFeatureExtractionPipeline)
-
-
-def _resize_as_features_do(pipeline_class: Any) -> None:
-    """Give a pipeline with our network the default size of `midway_hub.features`, unless its processor resizes."""
-    initialise = pipeline_class.__init__
-    if hasattr(initialise, "resizes"):
-        return
-
-    @functools.wraps(initialise)
-    def initialise_and_resize(self: Any, *args: Any, **kwargs: Any) -> None:
-        initialise(self, *args, **kwargs)
-        if self.model.config.model_type == "midway" and getattr(self.image_processor, "fit", None) == "pad":
-            from midway_hub.inference.sizes import DEFAULT_SIDE
-
-            self.image_processor = self.image_processor.with_short_side(DEFAULT_SIDE)
-
-    initialise_and_resize.resizes = True  # type: ignore[attr-defined]  # so that it is wrapped once
-    pipeline_class.__init__ = initialise_and_resize
 
 
 def _batch_any_sizes(pipeline_class: Any) -> None:

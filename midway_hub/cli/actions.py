@@ -7,6 +7,7 @@ from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
+from midway_hub.registry import DEFAULT_SIDE
 
 MAX_ROWS = 20  # of the printed table
 
@@ -28,7 +29,7 @@ def classify(
         opt.out_option("A .csv table, a .png chart or a captioned .mp4. Can be repeated.", default="classes.csv"),
     ] = None,
     model: opt.DefaultModel = None,
-    size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
+    size: Annotated[str | None, opt.size_option(str(DEFAULT_SIDE))] = None,
     batch: opt.Batch = None,
     *,
     frames: opt.FrameRange,

@@ -8,6 +8,7 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
+from midway_hub.registry import DEFAULT_SIDE
 
 PCA_SIDE = 448  # pixels; limits the input, since attention grows with the square of the area
 SCENES = 192  # per kind of motion in an audit
@@ -29,7 +30,7 @@ def perturb(
     level: Annotated[str, Option(help="Level of the dynamics: an encoder block such as 2, or all.")] = "all",
     draws: Annotated[int, Option(max=opt.MAX_DRAWS, help="Random perturbations per point.")] = 16,
     exact: Annotated[bool, Option("--exact", help="Use the full Jacobian instead of random perturbations.")] = False,
-    size: Annotated[str | None, opt.size_option(f"at most {opt.INPUT_SIDE}")] = None,
+    size: Annotated[str | None, opt.size_option(f"at most {DEFAULT_SIDE}")] = None,
     reader: opt.Reader = "auto",
     stretch: opt.Stretch = False,
     *,
@@ -63,7 +64,7 @@ def perturb(
     files = opt.fetched(inputs)
     check_places(files, [out])
     images = read_pair(files, pair=numbers, reader=reader, stretch=stretch)
-    side = opt.short_side(size, default=min(opt.INPUT_SIDE, *images[0].size))
+    side = opt.short_side(size, default=min(DEFAULT_SIDE, *images[0].size))
     name, net = runtime.model_for(model)
     with console.step_bars() as bars:
         options: dict[str, Any] = {"names": names, "draws": draws, "exact": exact, "size": side, "progress": bars}
@@ -165,7 +166,7 @@ def trajectories(
     video: opt.Video,
     out: OutputImage = Path("trajectories.png"),
     model: opt.DefaultModel = None,
-    size: Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))] = None,
+    size: Annotated[str | None, opt.size_option(str(DEFAULT_SIDE))] = None,
     *,
     frames: opt.Frames,
     runtime: opt.FastRuntime,
@@ -180,7 +181,7 @@ def trajectories(
     """
     from midway_hub.inference.pictures import write_trajectories
 
-    side = opt.short_side(size, default=opt.INPUT_SIDE)
+    side = opt.short_side(size, default=DEFAULT_SIDE)
     model, net = runtime.model_for(model)
     with console.step_bars() as bars:
         facts = write_trajectories(net, opt.fetched([video])[0], out, size=side, progress=bars, **vars(frames))

@@ -8,9 +8,10 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures, show
+from midway_hub.registry import DEFAULT_SIDE
 
 Output = Annotated[Path, opt.out_option("Output folder. For a single input, also a .npy or .npz file.")]
-Size = Annotated[str | None, opt.size_option(str(opt.INPUT_SIDE))]
+Size = Annotated[str | None, opt.size_option(str(DEFAULT_SIDE))]
 Gap = Annotated[
     int | None,
     Option(

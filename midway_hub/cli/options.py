@@ -34,7 +34,6 @@ MAX_DRAWS = 1024  # random perturbations per heatmap
 MAX_GRID = 256  # points per row
 MAX_COUNT = 1_000_000  # frames, steps and other counts
 
-INPUT_SIDE = 224  # pixels
 ORIGINAL = "original"  # the value of --size that turns resizing off
 BEST = ("best", "auto")  # spellings of --dtype for the fastest precision
 MODEL_PANEL = "Model"

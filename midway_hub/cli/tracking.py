@@ -10,7 +10,7 @@ from midway_hub._utils import console
 from midway_hub._utils.console import PAPER_PANEL
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
-from midway_hub.registry import FLOW_MODEL
+from midway_hub.registry import DEFAULT_SIDE, FLOW_MODEL
 
 METHOD_PANEL = "Tracking method"
 COORDINATE_SUFFIXES = (".csv", ".npz", ".json")
@@ -48,7 +48,7 @@ def track(
         int, Option(max=opt.MAX_COUNT, help="Length of the drawn trails in frames.", rich_help_panel=opt.OUTPUT_PANEL)
     ] = 24,
     model: opt.DefaultEncoder = None,
-    size: Annotated[str, opt.size_option()] = str(opt.INPUT_SIDE),
+    size: Annotated[str, opt.size_option()] = str(DEFAULT_SIDE),
     method: Annotated[
         str | None,
         Option(

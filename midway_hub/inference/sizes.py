@@ -5,9 +5,8 @@ from numbers import Integral
 from typing import Literal
 
 from midway_hub.media.clip import Frame, size_of
+from midway_hub.registry import DEFAULT_SIDE
 from midway_hub.tracking.point_options import MAX_SIZE
-
-DEFAULT_SIDE = 224  # pixels, for tracks, embeddings and motion latents
 
 Size = int | Literal["original"] | None
 """The short side in pixels; `"original"`: no resizing; None: the task's default."""

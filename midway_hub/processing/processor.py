@@ -32,7 +32,7 @@ from midway_hub.processing.geometry import (
 )
 from midway_hub.processing.normalisation import IMAGENET, Normalisation
 from midway_hub.processing.validation import FLOATS, check_dense_tensor
-from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
+from midway_hub.registry import DEFAULT_SIDE, IMAGENET_MEAN, IMAGENET_STD
 
 RESAMPLES = ("bicubic", "bilinear")
 LEAST_STD = 1e-3  # a quarter of a grey level: anything below is a slip, and overflows half precision
@@ -170,6 +170,14 @@ class MidwayImageProcessor(BaseImageProcessor):
         otherwise = Normalisation(found.image_mean, found.image_std)
         made = read_processor(found.file, patch_size=found.patch_size, normalisation=otherwise)
         return cls.from_dict(made.to_dict(), **kwargs)
+
+    @classmethod
+    def from_dict(cls, image_processor_dict: dict[str, Any], **kwargs: Any) -> Any:
+        """Make a processor from its settings. For transformers' feature pipeline, it resizes as the tasks do."""
+        is_for_features = kwargs.get("_from_pipeline") == "image-feature-extraction"
+        if is_for_features and image_processor_dict.get("fit", "pad") == "pad":
+            image_processor_dict = {**image_processor_dict, "fit": "patches", "size": DEFAULT_SIDE}
+        return super().from_dict(image_processor_dict, **kwargs)
 
     @property
     def normalisation(self) -> Normalisation:

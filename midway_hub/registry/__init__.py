@@ -29,6 +29,7 @@ from midway_hub.registry.names import (
     COMPLETE_COMMAND,
     COMPLETED,
     DEFAULT_CHECKPOINT,
+    DEFAULT_SIDE,
     ENCODERS,
     FIRST_RELEASE,
     FLOW_BASELINES,

@@ -50,6 +50,7 @@ CURRENT = [*RELEASES.values()][-1]
 
 DEFAULT_CHECKPOINT = CURRENT.full_model  # of every function and command but those for flow
 FLOW_MODEL = CURRENT.flow_model  # of `flow`, `live` and `fit-video`
+DEFAULT_SIDE = 224  # short side in pixels of the frames for features, embeddings, motion latents and tracks
 ALL_PAIRS_HEAD = RELEASES["v2"].flow_head
 ALL_PAIRS_HEAD_V3 = RELEASES["v3"].flow_head
 
