@@ -13,7 +13,9 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.batching import Batcher, Marked, Row, check_batch, download, gather, upload
+from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.parallel import ahead, map_with_workers, with_workers
+from midway_hub.inference.collecting import GB, MEMORY_SHARE, total_memory
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.loading import Estimator, FlowNetwork, is_network, model_name
 from midway_hub.inference.reliability import unreliable_pairs
@@ -31,6 +33,9 @@ from midway_hub.processing.arrays import pixels_from_array
 from midway_hub.processing.geometry import Placement, from_model, place, to_model
 
 MIN_HALF_SIDE = 64  # pixels
+MAX_DEFAULT_PIXELS = 2**25  # of the network's input, a little more than 8K; more have to be asked for with `size`
+BYTES_PER_FRAME_PIXEL = 50  # that a pair takes at its peak on a CPU, with the default model
+BYTES_PER_INPUT_PIXEL = 100  # in addition, per pixel of the network's input
 
 FlowSize = Size | Literal["half"]
 
@@ -262,7 +267,7 @@ class _NetworkFlow:
         )
         self._has_uncertainty = options.uncertainty
         self._is_recurrent = not net.flow_head.pairs_are_independent(options.tile)
-        self._input_for = cache(partial(FlowInput, net, size=options.size, tile=options.tile))
+        self._input_for = cache(partial(_checked_input, net, options))
 
     def __call__(self, frames: Iterable[Marked[Frame]]) -> Iterator[FlowEstimate | None]:
         rows = self._batcher.map_rows(self._prepare, frames, self._sizes)
@@ -375,6 +380,22 @@ class FlowInput:
     def __call__(self, images: Tensor) -> Tensor:
         """Map frames (B, 3, H, W) in [0, 1] to (B, 3, h, w), normalised."""
         return self._normalise(to_model(images, self.placement, self._model_size, self._resample))
+
+
+def _checked_input(net: FlowNetwork, options: FlowOptions, frame: tuple[int, int]) -> FlowInput:
+    """Return the input for frames of a (height, width); a MemoryError refuses those that are too large."""
+    model_input = FlowInput(net, frame, options.size, options.tile)
+    pixels = math.prod(model_input.placement.resized)
+    needed = BYTES_PER_FRAME_PIXEL * math.prod(frame) + BYTES_PER_INPUT_PIXEL * pixels
+    problem = f"the flow of frames of {frame[0]}×{frame[1]} pixels needs about {needed / GB:.2g} GB of memory"
+    if net.device.type == "cpu" and needed > MEMORY_SHARE * total_memory():
+        raise TooLargeError(
+            f"{problem}, too much for the {total_memory() / GB:.3g} GB here; pass a smaller size, such as size=1080 "
+            "(--size 1080)"
+        )
+    if options.size is None and pixels > MAX_DEFAULT_PIXELS:
+        raise TooLargeError(f"{problem}; pass size=1080 (--size 1080) to reduce them, or size='original' to go ahead")
+    return model_input
 
 
 def restore_flow(flow: Tensor, placement: Placement) -> Tensor:

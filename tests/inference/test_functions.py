@@ -200,6 +200,12 @@ def test_the_arrays_of_a_result_count_together(monkeypatch):
         mh.flow(frames, bidirectional=True)
 
 
+def test_flow_of_48_megapixels_is_refused():
+    image = np.zeros((6000, 8000, 3), np.uint8)
+    with pytest.raises(MemoryError, match="6000×8000"):
+        mh.flow(image, image)
+
+
 def test_progress_goes_to_stderr_or_to_a_function(net, monkeypatch, capsys):
     monkeypatch.setattr(_progress, "FIRST", 0.0)
     calls = []
