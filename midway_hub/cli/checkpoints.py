@@ -199,28 +199,35 @@ def download(name: Name, revision: Revision = None, cache_dir: CacheDir = None, 
 
 
 def convert(
-    file: Annotated[Path, Argument(help="A .pth checkpoint released by the paper's authors.")],
+    file: Annotated[Path, Argument(help="A .pth checkpoint of the paper's authors, or a pickled network or result.")],
     folder: Annotated[Path | None, Argument(help="Same as -o.")] = None,
     out: Annotated[
         Path | None,
-        opt.out_option("Folder for config.json and model.safetensors.", default="FILE's name without its extension"),
+        opt.out_option("Folder for a checkpoint, or .npz file for results.", default="named after FILE"),
     ] = None,
     overwrite: Annotated[bool, Option("--overwrite", help="Replace an earlier conversion.")] = False,
     keep_heads: Annotated[bool, Option("--keep-heads", help="Keep the DINO head, to continue pretraining.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Convert one of the authors' .pth files to safetensors.
+    """Convert a pickle to safetensors or .npz.
 
+    It takes the authors' .pth files, and the networks and results that any release of this package has pickled.
     No pickled code is executed.
 
     Examples:
       midway-hub convert midway-bdd-vit-s-ep300.pth -o vits
+      midway-hub convert flow.pickle -o flow.npz
     """
+    from midway_hub.migrations.pickles import convert_pickle
     from midway_hub.models.storage.cards import write_model_card
     from midway_hub.models.storage.convert import convert_checkpoint
 
     if folder is not None and out is not None:
         raise ValueError(f"got two output folders, {folder} and -o {out}; give only one")
+    if facts := convert_pickle(file.expanduser(), out or folder, overwrite=overwrite):
+        console.facts(facts, as_json=as_json)
+        return
+
     out = out or folder or Path(file.stem)
     report = convert_checkpoint(file, out, overwrite=overwrite, keep_heads=keep_heads)
     write_model_card(out)

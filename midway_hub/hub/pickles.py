@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import io
 import pickle
 import re
 import sys
@@ -13,6 +14,7 @@ import zipfile
 from collections import OrderedDict
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import IO, Any
 
 import numpy as np
@@ -36,9 +38,10 @@ class _InertType(type):
     """Stands in for a class or function that a pickle names. Calling it raises an error or returns an `Inert`."""
 
     origin = ""
+    refuses_calls = True
 
     def __call__(cls, *arguments: Any, **keywords: Any) -> Any:
-        if not _HARMLESS.fullmatch(cls.origin):
+        if cls.refuses_calls and not _HARMLESS.fullmatch(cls.origin):
             raise UnsafePickleError(
                 f"the pickle tries to run {shown(cls.origin, 120)[1:-1]}. Nothing was run. A checkpoint has no need "
                 "to run code: do not open this file with other tools, and download it again from a source that you "
@@ -132,6 +135,8 @@ class Unpickler(pickle._Unpickler):
     It extends the pure Python one. The C unpickler's memo is an array, so one damaged index makes it clear gigabytes.
     """
 
+    refuses_calls = True  # of anything but the constructors of plain values
+
     def find_class(self, module: str, name: str) -> Any:
         """Return the substitute for a class or function, without importing anything."""
         module = _MODULE_ALIASES.get(module, module)
@@ -143,7 +148,26 @@ class Unpickler(pickle._Unpickler):
             return getattr(torch, name)
         if module in ("torch", "torch.storage") and name.endswith("Storage"):
             return StorageType("ByteStorage" if name == "UntypedStorage" else name)
-        return _InertType(name.rpartition(".")[2] or "_", (Inert,), {"origin": f"{module}.{name}"})
+        attributes = {"origin": f"{module}.{name}", "refuses_calls": self.refuses_calls}
+        return _InertType(name.rpartition(".")[2] or "_", (Inert,), attributes)
+
+
+class _ObjectUnpickler(Unpickler):
+    """Gives an `Inert` for every other call too. Whole objects need this for their hooks, enumerations and the like."""
+
+    refuses_calls = False
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("torch.storage", "_load_from_bytes"):  # a tensor outside of `torch.save`
+            return lambda content: torch.load(io.BytesIO(content), "cpu", _OBJECT_MODULE, weights_only=False)
+        return super().find_class(module, name)
+
+
+_OBJECT_MODULE = SimpleNamespace(
+    __name__=__name__,
+    Unpickler=_ObjectUnpickler,
+    load=lambda file, **options: _ObjectUnpickler(file, **options).load(),
+)
 
 
 def load(file: IO[bytes], **options: Any) -> Any:
@@ -174,6 +198,27 @@ def load_checkpoint(path: Path) -> Any:
         return _read_or_explain(
             path, lambda: torch.load(path, "cpu", sys.modules[__name__], weights_only=False, mmap=is_archive)
         )
+
+
+def load_objects(path: Path) -> Any:
+    """Read a file of `pickle` or `torch.save`. Whatever it would call or construct becomes an `Inert`.
+
+    Raises:
+        ConversionError: The file is damaged.
+    """
+    is_archive = _is_archive(path)
+
+    def read() -> Any:
+        if not is_archive:
+            with path.open("rb") as file:
+                first = _ObjectUnpickler(file, encoding="latin1").load()
+            if not isinstance(first, int):  # the oldest format of torch starts with a magic number
+                return first
+        return torch.load(path, "cpu", _OBJECT_MODULE, weights_only=False, mmap=is_archive)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # about the source code of pickled modules
+        return _read_or_explain(path, read)
 
 
 def unwrap(value: Any) -> Any:

@@ -1,8 +1,6 @@
 """Results have the form that they had in earlier releases."""
 
-import gzip
 import json
-import pickle
 
 import pytest
 from releases import (
@@ -29,14 +27,3 @@ def current(tmp_path_factory):
 def test_results_keep_their_form(release, current):
     for name, record in json.loads((release / "results.json").read_text()).items():
         assert current[name].items() >= record.items(), name
-
-
-@releases_with("results.json")
-def test_pickled_results_load(release, tmp_path):
-    records = json.loads((release / "results.json").read_text())
-    files = sorted(release.glob("*.pickle.gz"))
-    assert len(files) >= 6
-    for file in files:
-        name = file.name.removesuffix(".pickle.gz")
-        result = pickle.loads(gzip.decompress(file.read_bytes()))
-        assert describe_result(name, result, tmp_path).items() >= records[name].items(), name

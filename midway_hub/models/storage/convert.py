@@ -86,9 +86,7 @@ def convert_checkpoint(
     started = time.perf_counter()
     source = Path(source_pth).expanduser()
     folder = Path(out_dir).expanduser()
-    if not source.exists():
-        raise FileNotFoundError(f"There is no file {source}. Pass the path of a .pth checkpoint.")
-    refuse_irregular(source)
+    check_source(source)
     _check_destination(folder, overwrite=overwrite)
 
     # Read and check the checkpoint.
@@ -108,7 +106,7 @@ def convert_checkpoint(
     }
 
     # Write the folder.
-    with _staged_folder(folder, overwrite=overwrite) as staging:
+    with staged_folder(folder, overwrite=overwrite) as staging:
         tensors = _write_tensors(staging / WEIGHTS, plan.tensors, origin)
         if dino:
             _write_tensors(staging / HEADS, dino, origin)
@@ -343,6 +341,13 @@ def _write_tensors(path: Path, tensors: Mapping[str, Tensor], origin: Mapping[st
     return digests
 
 
+def check_source(source: Path) -> None:
+    """Refuse a file to convert that is missing, or that is a device or a pipe."""
+    if not source.exists():
+        raise FileNotFoundError(f"There is no file {source}. Pass the path of a .pth checkpoint.")
+    refuse_irregular(source)
+
+
 def _check_destination(folder: Path, *, overwrite: bool) -> None:
     """Refuse a folder whose content a conversion would lose."""
     if not os.path.lexists(folder):
@@ -363,7 +368,7 @@ def _check_destination(folder: Path, *, overwrite: bool) -> None:
 
 
 @contextmanager
-def _staged_folder(folder: Path, *, overwrite: bool) -> Iterator[Path]:
+def staged_folder(folder: Path, *, overwrite: bool) -> Iterator[Path]:
     """Yield a hidden folder next to `folder`, which replaces it if the block ends without an error.
 
     Existing files, such as a README.md, are kept unless they are the checkpoint's weights or the block writes them
