@@ -199,7 +199,7 @@ class MotionStream:
         self._previous: EncodedFrame | None = None
         self._previous_image: Tensor | None = None
         self._bars = NO_BARS
-        self._flows: FlowStream | None = None
+        self._flows = self.net.flow_stream(prefer_nearest=True) if self.flow else None
 
     @torch.inference_mode()
     def push(self, frame: Any) -> StreamOutput:
