@@ -155,3 +155,15 @@ def test_external_encoder_is_downloaded_then_cached(hub, closed, tmp_path):
     assert gone.stdout == ran.stdout != "", gone.stderr
     assert "timm:hf-hub:a/b" in gone.stderr
     assert "not in the cache" in gone.stderr
+
+    # Preprocessing that could not be fetched is not guessed.
+    (note,) = (tmp_path / "home").rglob(f"models--them--dinov2/.no_exist/{commit}/preprocessor_config.json")
+    note.unlink()
+    unknown = run(
+        hub,
+        tmp_path / "home",
+        code + uncached.replace("timm:hf-hub:a/b", "transformers:them/dinov2"),
+        HF_HUB_OFFLINE="1",
+    )
+    assert unknown.stdout == ran.stdout
+    assert "WeightsError: the encoder transformers:them/dinov2" in unknown.stderr

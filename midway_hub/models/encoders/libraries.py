@@ -30,7 +30,7 @@ from midway_hub.hub.connection import (
 from midway_hub.hub.credits import origin_of_repository
 from midway_hub.hub.paths import looks_like_path, missing_path
 from midway_hub.hub.repository import Repository, commit_of
-from midway_hub.hub.weight_files import CONFIG, WEIGHTS, own_cache, read_note, write_note
+from midway_hub.hub.weight_files import CONFIG, PREPROCESSOR, WEIGHTS, own_cache, read_note, write_note
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
 from midway_hub.models.encoders.paths import is_local
@@ -327,6 +327,11 @@ def _normalisation(config: FrozenEncoderConfig, options: Mapping[str, Any], *, f
     except WeightsUnavailableError:
         raise
     except (OSError, ValueError):
+        # The cache notes a file that a repository lacks. A checkpoint, which pins a hash, has settings of its own.
+        if _is_published(config) and config.sha256 is None:
+            cached = try_to_load_from_cache(config.name, PREPROCESSOR, options["cache_dir"], options["revision"])
+            if cached is None:
+                raise
         logger.warning("%s has no preprocessing settings; using ImageNet mean and standard deviation", config)
         return IMAGENET
     return Normalisation.of_transformers(said)
