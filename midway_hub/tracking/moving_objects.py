@@ -16,6 +16,7 @@ from scipy import ndimage
 from torch import Tensor
 
 from midway_hub.models.heads.guided import smooth_along_edges
+from midway_hub.models.layers.correlation import unit
 from midway_hub.models.layers.flow import places, resized, warp
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.background import match_exposure, reweighted_fit
@@ -60,7 +61,7 @@ class MotionCues:
 
         # Take the least over the flows, since each is wrong where it is occluded.
         distance = torch.from_numpy(barrier_distance(cells.numpy())).amin(0)
-        deviation = (cells - camera).norm(dim=1).amin(0)
+        deviation = (cells - camera).square().sum(1).sqrt().amin(0)
         noise = FLOW_NOISE + PARALLAX * float(deviation.median())
         return cls(
             flows=cells,
@@ -104,7 +105,7 @@ def _camera_motion(flow: Tensor) -> Tensor:
     vectors = flow.flatten(1).T
     fitted = vectors.median(0).values
     for _ in range(CAMERA_STEPS):
-        fitted = terms @ reweighted_fit(terms, vectors, (vectors - fitted).norm(dim=1))
+        fitted = terms @ reweighted_fit(terms, vectors, (vectors - fitted).square().sum(1).sqrt())
     return fitted.T.reshape(flow.shape)
 
 
@@ -150,7 +151,7 @@ class Appearance:
         blocks = sorted({outline_block(net), net.config.depth - 1})
         frame = net.encode_frame(pixels, heads=heads, layers=blocks)
         layers = torch.cat(net.encode(frame, layers=blocks).layers).float().cpu()
-        features = F.normalize(F.normalize(layers - layers.mean((2, 3), keepdim=True), dim=1).flatten(0, 1), dim=0)
+        features = unit(unit(layers - layers.mean((2, 3), keepdim=True)).flatten(0, 1)[None])[0]
 
         size = (TARGET_CELLS * features.shape[1], TARGET_CELLS * features.shape[2])
         classes = torch.ones(1, *size, dtype=torch.float32, device="cpu")

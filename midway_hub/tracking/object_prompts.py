@@ -16,6 +16,7 @@ from midway_hub.media.bars import Bars
 from midway_hub.media.clip import check_integer
 from midway_hub.media.files import shown
 from midway_hub.models.global_state import quiet_loading
+from midway_hub.models.layers.products import fast_products
 from midway_hub.processing import IMAGENET
 from midway_hub.registry import SAM, SAM_REVISION
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS, ObjectMask, Planes, read_objects
@@ -208,7 +209,10 @@ class PromptSegmenter:
 
     @cached_property
     def _embeddings(self) -> list[Tensor]:
-        return load_sam(self._device, self._offline).get_image_embeddings(sam_input(self._frame).to(self._device))
+        sam = load_sam(self._device, self._offline)
+        pixels = sam_input(self._frame).to(self._device)
+        with fast_products(pixels):
+            return sam.get_image_embeddings(pixels)
 
     @torch.no_grad()
     def _predict(self, prompt: Prompt) -> np.ndarray:

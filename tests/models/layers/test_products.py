@@ -12,7 +12,10 @@ from torch import nn
 from torch.autograd import forward_ad
 from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
+from transformers import Dinov2Config, Dinov2Model
 
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.layers import products
 from midway_hub.models.layers.products import fast_products, linear_gelu
 
@@ -247,3 +250,21 @@ def test_threads(calls):
         outputs = [features.last for features in pool.map(net.encode, batches)]
     assert_close(outputs, [plain(net.encode, batch).last for batch in batches])
     assert calls
+
+
+@pytest.mark.parametrize("checkpointing", [False, True])
+def test_external_encoder(calls, checkpointing):
+    model = Dinov2Model(Dinov2Config(hidden_size=32, num_hidden_layers=2, num_attention_heads=2, image_size=28))
+    config = FrozenEncoderConfig(source="transformers:tiny")
+    encoder = ExternalEncoder(model, model.encoder.layer, model.layernorm, patch_size=14, config=config)
+    encoder.set_grad_checkpointing(checkpointing)
+    model.train()
+    frames = make_frames(encoder).requires_grad_()
+    calls.clear()
+
+    def step():
+        tokens = encoder.forward_features(frames)
+        return tokens, torch.autograd.grad(tokens[..., 0].sum(), frames)
+
+    assert_close(step(), plain(step))
+    assert calls or checkpointing
