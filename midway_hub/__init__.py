@@ -7,19 +7,14 @@ Names are loaded on first use: `import midway_hub` imports neither torch nor tra
 `model_type: "midway"` with transformers' Auto classes.
 """
 
-import gc
-import sys
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils import auto_classes as _auto_classes
-from midway_hub._utils import moved as _moved
 from midway_hub._utils.version import __version__
 
 if TYPE_CHECKING:
-    from midway_hub._legacy.adapters import migrate_adapter_config
-    from midway_hub._legacy.optimizer_states import migrate_optimizer_state
     from midway_hub.actions.functions import classify, embed_clip
     from midway_hub.actions.result import ClassificationResult
     from midway_hub.config import MidwayConfig
@@ -42,6 +37,8 @@ if TYPE_CHECKING:
     from midway_hub.media.clip import FrameOrigin
     from midway_hub.media.samples import sample_clip
     from midway_hub.media.video import open_video
+    from midway_hub.migrations.adapters import migrate_adapter_config
+    from midway_hub.migrations.optimizer_states import migrate_optimizer_state
     from midway_hub.models.auto import load_encoder
     from midway_hub.models.backbone import MidwayBackbone
     from midway_hub.models.network import MidwayNetwork
@@ -51,8 +48,8 @@ if TYPE_CHECKING:
     from midway_hub.tracking.object_prompts import Prompt
 
 _NAMES = {
-    "_legacy.adapters": "migrate_adapter_config",
-    "_legacy.optimizer_states": "migrate_optimizer_state",
+    "migrations.adapters": "migrate_adapter_config",
+    "migrations.optimizer_states": "migrate_optimizer_state",
     "actions.functions": "classify embed_clip",
     "actions.result": "ClassificationResult",
     "config": "MidwayConfig",
@@ -120,27 +117,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    if name in ("api", "apply"):  # earlier releases imported these packages with the first function
-        return import_module(f"{__name__}.{name}")
     if name not in _HOME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(_import(f"{__name__}.{_HOME[name]}"), name)
-
-
-def _import(module: str) -> Any:
-    """Import with the garbage collector paused: torch, timm and transformers make many objects and no garbage."""
-    if module in sys.modules:
-        return import_module(module)
-    collects = gc.isenabled()
-    gc.disable()
-    try:
-        return import_module(module)
-    finally:
-        if not gc.get_freeze_count():  # into the oldest generation, without being searched on the way
-            gc.freeze()
-            gc.unfreeze()
-        if collects:
-            gc.enable()
+    return getattr(import_module(f"{__name__}.{_HOME[name]}"), name)
 
 
 def __dir__() -> list[str]:
@@ -152,4 +131,3 @@ if Path(__file__).with_name("training").is_file():
     __path__.append(str(Path(__file__).parents[1]))
 
 _auto_classes.register_when_loaded()
-_moved.serve_old_names()

@@ -217,9 +217,6 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
             kwargs.update(_label_maps(head_config("segmentation", self.segmentation_head).class_set().names))
         super().__init__(**kwargs)
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__.update({**_DEFAULTS, **state})  # a pickle of an earlier release lacks the newer fields
-
     @classmethod
     def get_config_dict(
         cls, pretrained_model_name_or_path: str | os.PathLike[str], **kwargs: Any

@@ -1,5 +1,4 @@
 import json
-import pickle
 
 import pytest
 
@@ -150,12 +149,6 @@ def test_a_network_that_a_number_too_many_was_set_on_later_is_refused_too():
     config.depth = 10**6
     with pytest.raises(ValueError, match=r"depth.*1 to 1024"):
         config.check_numbers()
-
-
-def test_earlier_pickle_gets_defaults():
-    config = MidwayConfig(depth=10)
-    del config.projection_dim, config.position_dim
-    assert pickle.loads(pickle.dumps(config)) == MidwayConfig(depth=10)
 
 
 @pytest.mark.parametrize("absent", [{"dynamics": False, "motion_dim": 64}, {"backward": False, "predictor_heads": 4}])

@@ -31,7 +31,7 @@ REFERENCE = {
         *("midway_hub.ArrayResult", "midway_hub.FrameOrigin"),
     ),
     "Trackers": ("midway_hub.ObjectTracker", "midway_hub.PointTracker", "midway_hub.Prompt"),
-    "Fitting a segmentation head": ("midway_hub.segmentation",),
+    "Fitting a segmentation head": ("midway_hub.segmentation.fit_examples",),
     "The network": ("midway_hub.MidwayNetwork", "midway_hub.MidwayConfig", "midway_hub.MidwayBackbone"),
     "Network outputs": tuple(
         f"midway_hub.{name}" for name in ("Features", "Motion", "ClipOutput", "FlowOutput", "SegmentationOutput")
@@ -42,17 +42,27 @@ REFERENCE = {
     ),
     "Checkpoints": (
         *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.load_report.LoadReport"),
-        *("midway_hub.list_models", "midway_hub.load_encoder", "midway_hub.registry"),
-        "midway_hub.checkpoints",
+        *("midway_hub.list_models", "midway_hub.load_encoder"),
+        *(f"midway_hub.registry.{name}" for name in ("RegistryEntry", "compose", "register_checkpoint")),
+        *("midway_hub.checkpoints.resolve", "midway_hub.checkpoints.push_folder"),
     ),
-    "Processing files": ("midway_hub.inference", "midway_hub.load_features", "midway_hub.load_motion"),
+    "Files": (
+        *("midway_hub.load_features", "midway_hub.load_motion", "midway_hub.inference.read_metadata"),
+        *(f"midway_hub.media.flow.{name}" for name in ("read_flow", "write_flow", "flow_picture")),
+    ),
     "Analysis": (
-        *("midway_hub.analysis.perturbation", "midway_hub.tracking.points", "midway_hub.tracking.point_options"),
-        "midway_hub.tracking.propagation",
+        "midway_hub.analysis.perturbation.perturbation_heatmaps",
+        "midway_hub.analysis.coarse_flow.coarse_flow",
     ),
-    "Heads": ("midway_hub.models.heads.base", "midway_hub.models.heads.flow", "midway_hub.models.frames"),
-    "Export": ("midway_hub.export.runtime", "midway_hub.export.writing"),
-    "Training": ("midway_hub.training.methods.base", "midway_hub.training.data.needs"),
+    "Heads": (
+        "midway_hub.models.heads.base.register_head",
+        *(f"midway_hub.models.heads.flow.{name}" for name in ("BaseFlowConfig", "FlowHead", "FlowSequence")),
+    ),
+    "Export": ("midway_hub.export.runtime.load", "midway_hub.export.writing.export_part"),
+    "Training": (
+        *(f"midway_hub.training.methods.{name}" for name in ("HubMethod", "MidwayStep", "register", "register_loss")),
+        *(f"midway_hub.training.data.needs.{name}" for name in ("Needs", "Frames", "Crops", "Views")),
+    ),
 }
 """The pages of the API reference, and the objects that each documents."""
 

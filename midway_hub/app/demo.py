@@ -24,7 +24,6 @@ from midway_hub.inference.writers import tracked_frame
 from midway_hub.media.backups import Backup
 from midway_hub.media.drawing import scale_bar, strip
 from midway_hub.media.files import no_empty_folder
-from midway_hub.media.samples import sample_clip as sample_clip  # earlier releases documented it here
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.visualization.tracks import DEFAULT_LOOK

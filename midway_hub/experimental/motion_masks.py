@@ -12,7 +12,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.experimental.motion_segmenter import MotionSegmenter, masks_of
 from midway_hub.hub.local_files import segmenter_folder
 from midway_hub.media.video.depth import evenly_spaced
@@ -22,9 +21,6 @@ from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import lengths
 from midway_hub.tracking.explained_flow import FlowBetween, shares_explained_by, unexplained
 from midway_hub.tracking.moving_section import NothingMovesError, check_length
-
-__getattr__ = moved_names(__name__)
-
 
 # -- two segments: what moves, and the background ----------------------------------------------------------------------
 SOFTNESS = 0.5  # temperature of the affinity of masks

@@ -11,7 +11,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers import PreTrainedConfig, PreTrainedModel
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.config import MidwayConfig, normalise_layers
 from midway_hub.hub.weight_files import replacing_checkpoint
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
@@ -24,8 +23,6 @@ from midway_hub.outputs import Features
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.processing.validation import check_values
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
-
-__getattr__ = moved_names(__name__)
 
 TIMM = "timm"
 

@@ -1,9 +1,5 @@
-"""Find, download and check the files of checkpoints. Nothing here needs a network's code.
+"""Find, download and check the files of checkpoints. Nothing here needs a network's code."""
 
-`resolve` and the functions that upload have moved to `midway_hub.checkpoints`; they are still found here.
-"""
-
-from midway_hub._utils.moved import moved_names
 from midway_hub.hub.connection import (
     CorruptWeightsError,
     FallbackWarning,
@@ -19,8 +15,6 @@ from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import check_safetensors, shapes_of
 from midway_hub.registry import UnknownModelError
 
-__getattr__ = moved_names(__name__)
-
 __all__ = [
     "CorruptWeightsError",
     "FallbackWarning",
@@ -34,11 +28,6 @@ __all__ = [
     "beside",
     "check_safetensors",
     "origin_of",
-    "push_folder",
-    "push_to_hub",
-    "resolve",
-    "resolve_heads",
     "resolve_preprocessor",
     "shapes_of",
-    "write_model_card",
 ]

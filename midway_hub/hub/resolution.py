@@ -6,15 +6,11 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.hub.completed import completed_folder, completed_repository
 from midway_hub.hub.paths import as_path
 from midway_hub.hub.registered import Bundled, Composed, Published, Registered
 from midway_hub.hub.repository import Repository
 from midway_hub.registry import COMPLETED, RegistryEntry, encoder_of_repository, get_entry, is_name
-
-__getattr__ = moved_names(__name__)
-
 
 MAIN = "main"  # transformers' default revision, which programs pass for folders too
 

@@ -4,9 +4,8 @@ The top-level functions are in `functions`. The names here run jobs over many fi
 outputs. They are imported on first use, so that reading an output does not need torch.
 """
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
-
-from midway_hub import _import
 
 if TYPE_CHECKING:
     from midway_hub.inference.feature_files import FeatureTable, StorageError, load_features, read_metadata
@@ -32,9 +31,9 @@ if TYPE_CHECKING:
         find_sources,
     )
     from midway_hub.models.devices import choose_device
-    from midway_hub.visualization.flow import FlowLook, FlowStyle
-    from midway_hub.visualization.labels import LabelLook, LabelStyle
-    from midway_hub.visualization.tracks import TrackLook, TrackStyle, point_colours
+    from midway_hub.visualization.flow import FlowStyle
+    from midway_hub.visualization.labels import LabelStyle
+    from midway_hub.visualization.tracks import TrackStyle, point_colours
 
 _NAMES = {
     "inference.feature_files": "FeatureTable StorageError load_features read_metadata",
@@ -53,9 +52,9 @@ _NAMES = {
     "media.clip": "Reading",
     "media.sources": "FlowSource Source Sources find_flow_sources find_motion_sources find_sources",
     "models.devices": "choose_device",
-    "visualization.flow": "FlowLook FlowStyle",
-    "visualization.labels": "LabelLook LabelStyle",
-    "visualization.tracks": "TrackLook TrackStyle point_colours",
+    "visualization.flow": "FlowStyle",
+    "visualization.labels": "LabelStyle",
+    "visualization.tracks": "TrackStyle point_colours",
 }
 _HOME = {name: module for module, names in _NAMES.items() for name in names.split()}
 __all__: list[str] = sorted(_HOME)
@@ -64,4 +63,4 @@ __all__: list[str] = sorted(_HOME)
 def __getattr__(name: str) -> Any:
     if name not in _HOME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(_import(f"midway_hub.{_HOME[name]}"), name)
+    return getattr(import_module(f"midway_hub.{_HOME[name]}"), name)

@@ -20,7 +20,6 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.batching import Batcher, check_batch
-from midway_hub._utils.moved import moved_names
 from midway_hub._utils.parallel import with_workers
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.warnings import warn_user
@@ -65,8 +64,6 @@ from midway_hub.visualization.labels import MOVING, LabelStyle
 
 if TYPE_CHECKING:
     from midway_hub.experimental.motion_segmenter import MotionSegmenter
-
-__getattr__ = moved_names(__name__)
 
 ENCODER_SIDE = 238  # default short side in pixels of a network's input
 MAX_SECTION = 300  # frames

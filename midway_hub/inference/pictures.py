@@ -125,9 +125,6 @@ def query_points(
     ]
 
 
-Touch, LevelAnswer, touch_points = Query, Response, query_points  # their names in earlier releases
-
-
 def read_pair(
     paths: Sequence[str | Path], *, pair: tuple[int, int] | None = None, reader: str = "auto", stretch: bool = False
 ) -> list[Image.Image]:

@@ -96,14 +96,6 @@ class Result(ABC):
         array[0] = self
         return array.reshape(())
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-
-        # Results of `midway_hub.api` refer to all frames of their input, the last frame of flow included
-        if isinstance(self._source, Clip):
-            source = self._source.part(slice(len(self))) if self._has_time_axis else self._source.frame(0)
-            vars(self)["_source"] = source
-
     def plot(self, frame: int | None = None, **style: Any) -> Image.Image:
         """Draw the result of one frame.
 
@@ -309,12 +301,6 @@ class SegmentationResult(Result):
     _ARRAYS = ("labels", "confidence")
     _FORMATS = (".npz", *OBJECT_SUFFIXES, "")
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        head = state["_head"]
-        if not isinstance(head, Classes):  # results of `midway_hub.api` have the head's configuration
-            head = Classes(head.classes, head.palette)
-        super().__setstate__({**state, "_head": head})
-
     @property
     def names(self) -> dict[int, str]:
         """The name of every class, by its number."""
@@ -418,9 +404,6 @@ class TrackResult(Result):
     _ARRAYS = ("tracks", "visible", "confidence")
     _FORMATS = (".csv", ".npz", ".json")
     _DEFAULT_FRAME = -1  # where the trails show
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__({"_about": {}, **state})  # results of `midway_hub.api` lack it
 
     @staticmethod
     def _look(*, trail: int = TrackStyle.trail) -> TrackStyle:
@@ -586,7 +569,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
 def _restore_array(
     array: np.ndarray, origins: Sequence[FrameOrigin], model: str, layout: LatentLayout | None = None
 ) -> ArrayResult:
-    """Unpickle an `ArrayResult`. Stored pickles refer to this function by name."""
+    """Unpickle an `ArrayResult`."""
     return ArrayResult.of(array, origins, model, layout)
 
 

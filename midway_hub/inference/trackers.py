@@ -155,10 +155,6 @@ class ObjectTracker:
         self._number = 0
         self._frame_size: tuple[int, int] | None = None
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Complete the pickle of an earlier release."""
-        self.__dict__.update({"_transitions": TransitionFinder(), "_can_refine": False, **state})
-
     @property
     def ids(self) -> list[int]:
         """The ids of all objects, in ascending order."""

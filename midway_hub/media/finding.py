@@ -12,11 +12,8 @@ from importlib.util import find_spec
 from pathlib import Path, PurePath
 from typing import Literal
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.media.natural_order import natural_key
 from midway_hub.media.tiff import TIFF_SUFFIXES, is_tiff_stack
-
-__getattr__ = moved_names(__name__)
 
 logger = logging.getLogger("midway_hub")
 Kind = Literal["image", "video"]

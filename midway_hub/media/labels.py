@@ -7,7 +7,6 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, ImageDraw
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.media.drawing import INK, PAPER, font_for
 from midway_hub.media.files import IrregularFileError
 from midway_hub.media.picture_files import opened_picture, upright, upright_pixels
@@ -19,8 +18,6 @@ _MANY = 64
 _WHITE_OF = {"L;2": 85, "L;4": 17}  # by how much Pillow stretches grey of 2 and 4 bits, whose white it makes 255
 _AS_STORED = ("1", "L", "LA", "P", "P;1", "P;2", "P;4", "I;16", "I;16B", "I;16L", "I;16N", "I;32N", "I;32", "I;32B")
 _TIFF_COMPRESSION, _TIFF_JPEG = 259, (6, 7)
-
-__getattr__ = moved_names(__name__)
 
 
 class LabelMapError(ValueError):

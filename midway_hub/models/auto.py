@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.hub.weight_files import SEGMENTER_TYPE, stored_type
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.global_state import TRANSFORMERS_LOCK
@@ -17,8 +16,6 @@ from midway_hub.registry import is_name
 
 if TYPE_CHECKING:
     from midway_hub.experimental.motion_segmenter import MotionSegmenter
-
-__getattr__ = moved_names(__name__)
 
 
 def load_encoder(

@@ -9,12 +9,6 @@ from typing import Any
 
 from midway_hub.registry import FIRST_RELEASE, RELEASES, Release, get_entry
 
-# Names of earlier releases, which their pickles use too
-Auxiliary = Release
-VERSIONS = RELEASES
-V2 = RELEASES["v2"]
-V3 = RELEASES["v3"]
-
 
 def auxiliary_of(net: Any) -> Release:
     """Return the release of a network's flow head. With any default head, it is that of the default flow head."""

@@ -3,9 +3,6 @@
 import torch
 
 from midway_hub._utils.launch import current_launch
-from midway_hub._utils.moved import moved_names
-
-__getattr__ = moved_names(__name__)
 
 
 def choose_device(device: str | torch.device | None = None) -> torch.device:

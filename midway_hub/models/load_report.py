@@ -51,10 +51,6 @@ class LoadReport:
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "seconds": 0.0}  # so that caches which hash a pickle, as `datasets.map` does, are reused
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        # Pickles of earlier releases have the kind and the name only in `source`
-        vars(self).update({"heads": {}, **split_source(state["source"]), **state})
-
 
 def split_source(source: str) -> dict[str, str]:
     """Return the `kind` and the `name` in the `source` of a report; empty for any other text."""

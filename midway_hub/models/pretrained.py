@@ -16,7 +16,6 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from midway_hub import hub, registry
-from midway_hub._utils.moved import moved_names
 from midway_hub.hub.credits import Origin, merged, origins_of, write_credits
 from midway_hub.hub.weight_files import PREPROCESSOR, replacing_checkpoint, weight_names
 from midway_hub.media.files import some_of
@@ -48,8 +47,6 @@ from midway_hub.registry import HeadSource
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
-
-__getattr__ = moved_names(__name__)
 
 logger = logging.getLogger("midway_hub")
 

@@ -54,12 +54,6 @@ from midway_hub.registry.names import (
     Release,
 )
 
-# Names of earlier releases
-DEFAULT_MODEL = TOY_MODEL
-BEST_MODEL = DEFAULT_CHECKPOINT
-NO_VITS_SEGMENTATION = suggest("midway_vits_seg")
-
-
 __all__ = [
     "TASKS",
     "HeadSource",

@@ -7,16 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from midway_hub._utils.moved import moved_names
 from midway_hub._utils.reuse import IDENTITY, describe_mismatch, network_identity
 from midway_hub.inference.jobs.provenance import network_digest
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.retrieval.descriptors import WindowSettings, describe_moment
 from midway_hub.retrieval.index import By, Moment, MomentIndex
-
-__getattr__ = moved_names(__name__)
-
 
 _TIME = re.compile(r"(?:(?:(\d+):)?(\d+):)?(\d+(?:\.\d*)?|\.\d+)")
 

@@ -208,10 +208,6 @@ class FlowTracker:
         self._has_points = False
         self._age = 0  # frames since the first point joined
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Complete the pickle of an earlier release."""
-        self.__dict__.update({"_transitions": TransitionFinder(), "_transition_ends": set(), **state})
-
     def load_ahead(self, frames: Iterable[Any]) -> Iterator[LoadedFrame]:
         """Pass on the frames for `step`, from that of the first query, with all that can be computed in batches.
 

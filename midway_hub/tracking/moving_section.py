@@ -300,9 +300,6 @@ def patch_aligned_size(frame: tuple[int, int], short_side: int, patch_size: int)
     return height, width
 
 
-seen_size = patch_aligned_size  # the name in earlier releases
-
-
 class NothingMovesError(ValueError):
     """A video has no motion to learn from; the message says why."""
 

@@ -169,6 +169,3 @@ def step_above(length: float) -> float:
         return 1.0
     decade = 10.0 ** math.floor(math.log10(length))
     return next(step * decade for step in SCALE_STEPS if step * decade >= length)
-
-
-FlowLook = FlowStyle  # the name in earlier releases

@@ -193,6 +193,3 @@ def overlay_moving(frame: np.ndarray, moving: np.ndarray, opacity: float = MOVIN
         inner = inner & beyond[:-2, 1:-1] & beyond[2:, 1:-1] & beyond[1:-1, :-2] & beyond[1:-1, 2:]
     tinted[moving & ~inner] = OUTLINE_COLOUR
     return Image.fromarray(tinted.round().astype(np.uint8))
-
-
-LabelLook = LabelStyle  # the name in earlier releases

@@ -144,6 +144,3 @@ def _with_caption(picture: Image.Image, caption: Sequence[str], lost: int, count
             pen.line([left, middle - side * reach, left + 2 * reach, middle + side * reach], fill=GREY, width=2)
         pen.text((left + size, middle), LOST_MEANS, fill=INK, font=font, anchor="lm")
     return sheet
-
-
-TrackLook = TrackStyle  # the name in earlier releases

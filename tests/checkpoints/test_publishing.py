@@ -10,8 +10,8 @@ from hub_client import Client, RemoteError
 from hub_server import Repo
 from huggingface_hub import ModelCard, hf_hub_download
 
+from midway_hub.checkpoints import resolve
 from midway_hub.checkpoints.publishing import hub_card, publish
-from midway_hub.hub import resolve
 from midway_hub.hub.completed import TRIAL, completed_folder
 from midway_hub.hub.weight_files import GOLDEN
 from midway_hub.registry import COMPLETED, PREDECESSORS, TOYS, config_of, get_entry, list_models, own_models

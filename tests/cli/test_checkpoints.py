@@ -10,8 +10,8 @@ from hub_files import TINY, WEIGHTS
 from safetensors.torch import load_file, save_file
 from tiny_networks import make_tiny_net
 
+from midway_hub.checkpoints import write_model_card
 from midway_hub.cli.checkpoints import excerpt
-from midway_hub.hub import write_model_card
 from midway_hub.models.storage.cards import describe
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import TOY_MODEL, list_models

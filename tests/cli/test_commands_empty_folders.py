@@ -5,7 +5,7 @@ import pytest
 from commands import invoke, run_cli
 from PIL import Image
 
-from midway_hub.app.demo import sample_clip
+from midway_hub import sample_clip
 from midway_hub.cli import app
 from midway_hub.media.files import no_empty_folder
 from midway_hub.training.__main__ import app as training

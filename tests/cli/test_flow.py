@@ -5,11 +5,11 @@ import pytest
 import torch
 from commands import run_cli
 from PIL import Image
+from task_calls import flow_between, labels_of
 from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayConfig
-from midway_hub._legacy.inference import flow_between, labels_of
 from midway_hub.media.flow import flow_picture, read_flow
 from midway_hub.media.labels import WORLD_CLASSES, class_legend, classes_note
 from midway_hub.media.samples import sample_clip

@@ -9,10 +9,10 @@ import torch
 from commands import run_cli
 from PIL import Image
 from small_heads import CORRELATION
+from task_calls import clip_flow, compare_video, flow_between, options_by_kind
 from tiny_networks import make_minimal_net
 from video_clips import write_clip
 
-from midway_hub._legacy.inference import clip_flow, compare_video, flow_between, options_by_kind
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video

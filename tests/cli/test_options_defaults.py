@@ -10,8 +10,8 @@ from hub_client import small_network
 from user_files import write_user_files
 
 from midway_hub import MidwayNetwork
+from midway_hub.checkpoints import resolve
 from midway_hub.cli import app
-from midway_hub.hub import resolve
 from midway_hub.hub.connection import WeightsError
 from midway_hub.registry import (
     DEFAULT_CHECKPOINT,

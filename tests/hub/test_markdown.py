@@ -6,7 +6,7 @@ from html import escape
 import pytest
 from markdown_it import MarkdownIt
 
-from midway_hub.hub import write_model_card
+from midway_hub.checkpoints import write_model_card
 from midway_hub.hub.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.models.storage.cards import made_from
 

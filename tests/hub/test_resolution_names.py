@@ -16,8 +16,9 @@ from hub_server import Hub
 from safetensors.torch import load_file
 
 from midway_hub import registry
+from midway_hub.checkpoints import resolve
 from midway_hub.config import MidwayConfig
-from midway_hub.hub import CorruptWeightsError, Origin, origin_of, resolve
+from midway_hub.hub import CorruptWeightsError, Origin, origin_of
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.models.storage.authors import expected_shapes
 

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from hub_files import CONFIG, TINY, WEIGHTS, safetensors_bytes, sharded, write
 
-from midway_hub.hub import CorruptWeightsError, check_safetensors, resolve
+from midway_hub.checkpoints import resolve
+from midway_hub.hub import CorruptWeightsError, check_safetensors
 from midway_hub.hub.weight_files import read_header
 
 # -- safetensors files ----------------------------------------------------------------------------------------------

@@ -8,12 +8,12 @@ import pytest
 import torch
 from commands import run_cli
 from PIL import Image
+from task_calls import clip_flow, flow_between, write_pair_flow, write_video_flow
 from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub._legacy.inference import clip_flow, flow_between, write_pair_flow, write_video_flow
 from midway_hub.inference.flow import flow_size, max_displacement
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 from locations import ROOT
 from small_heads import CORRELATION
+from task_calls import clip_flow, labels_of
 from tiny_networks import make_minimal_net
 from video_clips import numbered_frame
 
 from midway_hub import MidwayNetwork, MotionStream
-from midway_hub._legacy.inference import clip_flow, labels_of
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.network import MissingHeadError
 
@@ -97,7 +97,7 @@ def test_any_callable_is_a_baseline():
 UNFINISHED = """
 import numpy as np
 from midway_hub import MidwayNetwork, MotionStream
-from midway_hub._legacy.inference import clip_flow
+from task_calls import clip_flow
 net = MidwayNetwork.from_pretrained("midway_pico_fast")
 frames = list(np.random.default_rng(0).integers(0, 256, (3, 64, 64, 3), np.uint8))
 stream = MotionStream(net, flow=True)

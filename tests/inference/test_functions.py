@@ -9,10 +9,10 @@ import pytest
 import torch
 from PIL import Image
 from safetensors.numpy import load_file
+from task_calls import labels_of
 from tiny_networks import make_tiny_net
 
 import midway_hub as mh
-from midway_hub._legacy.inference import labels_of
 from midway_hub._utils import progress as _progress
 from midway_hub.inference import collecting, extract_features, extract_motion, loading
 from midway_hub.media.flow import read_flow

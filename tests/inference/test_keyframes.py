@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from task_calls import clip_labels, write_label_folder
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayConfig, SegmentationOutput
-from midway_hub._legacy.inference import clip_labels, write_label_folder
 from midway_hub._utils.batching import Batcher
 from midway_hub.inference import OutputExistsError, find_sources, keyframes
 from midway_hub.media.video.writer import write_video

@@ -5,9 +5,9 @@ import pytest
 import torch
 import torch.nn.functional as F
 from PIL import Image
+from task_calls import clip_flow, write_video_flow
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub._legacy.inference import clip_flow, write_video_flow
 from midway_hub.inference.reliability import unexplained_share, unreliable_pairs
 from midway_hub.media.samples import sample_clip
 from midway_hub.models.flow_peers import make_peer

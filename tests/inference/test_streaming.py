@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from task_calls import flow_between
 from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayImageProcessor, MotionStream
-from midway_hub._legacy.inference import flow_between
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.models.network import MissingHeadError
 

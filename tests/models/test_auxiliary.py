@@ -12,11 +12,14 @@ import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.inference import keyframes, loading, trackers
 from midway_hub.inference.jobs.provenance import network_digest
-from midway_hub.models.auxiliary import V2, V3, auxiliary_of
-from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL
+from midway_hub.models.auxiliary import auxiliary_of
+from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, RELEASES
 from midway_hub.tracking import flow_tracking, online_tracker
 from midway_hub.training.data.manifests import read_manifest
 from midway_hub.training.runs.chain import read_chain
+
+V2 = RELEASES["v2"]
+V3 = RELEASES["v3"]
 
 SMALL = {"size": 56, "progress": False}
 

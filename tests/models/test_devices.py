@@ -69,7 +69,7 @@ def test_threads_get_their_own_features_from_an_external_encoder(external):
         return external.encode(image, layers=[0]).layers[0]
 
     images = torch.randn(2, 1, 3, 32, 48)
-    together = interleaved(encode, images, external.student.loaded().module.blocks[-1])
+    together = interleaved(encode, images, external.student.module.blocks[-1])
     torch.testing.assert_close(together, [encode(image) for image in images])
 
 
@@ -90,7 +90,7 @@ def test_threads_get_their_own_flow_from_the_raft_baseline():
 
 def test_an_external_encoder_lists_its_parameters_and_stays_frozen(external):
     net = copy.deepcopy(external).requires_grad_(True)
-    expected = sum(parameter.numel() for parameter in net.student.loaded().module.parameters())
+    expected = sum(parameter.numel() for parameter in net.student.parameters())
     assert net.num_parameters() == sum(parameter.numel() for parameter in net.encoder().parameters()) == expected > 0
     assert not any(parameter.requires_grad for parameter in net.parameters())
     assert net.state_dict().keys() == dict(net.named_parameters()).keys()

@@ -9,8 +9,9 @@ from safetensors.torch import load_file, save_file
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, MidwayNetwork
+from midway_hub.checkpoints import write_model_card
 from midway_hub.checkpoints.verify import describe_network
-from midway_hub.hub import CorruptWeightsError, write_model_card
+from midway_hub.hub import CorruptWeightsError
 from midway_hub.models.network import MissingHeadError
 from midway_hub.models.parts import IncompatibleHeadError
 from midway_hub.registry import HeadSource, get_entry

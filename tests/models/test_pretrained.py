@@ -17,7 +17,7 @@ from transformers import Dinov2Config, Dinov2Model, PreTrainedModel
 from transformers.utils import PushToHubMixin
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.hub import push_folder, resolve
+from midway_hub.checkpoints import push_folder, resolve
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 
 load = MidwayNetwork.from_pretrained

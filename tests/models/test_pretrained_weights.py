@@ -14,7 +14,7 @@ from transformers.utils import logging as hf_logging
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork
 from midway_hub._utils.installation import examine
 from midway_hub.models import devices, precision
-from midway_hub.models.pretrained import contradictions
+from midway_hub.models.weight_checks import contradictions
 
 
 @pytest.mark.parametrize("target_network", ["ema", "shared"])

@@ -146,9 +146,8 @@ def test_unfrozen_network_stays_trainable(stages, tmp_path):
     assert network_identity(net) == network_identity(stages["frozen"])
 
 
-def test_earlier_paths_and_keywords(published):
+def test_encoder_takes_images_by_keyword(published):
     encoder = published.encoder()
-    assert published.get_submodule("student.external.module") is getattr(encoder, "module", encoder)
     assert_close(encoder(images=images(published)), encoder(images(published)))
     assert_close(encoder.forward_features(images=images(published))[:, 0], encoder(images(published)))
 

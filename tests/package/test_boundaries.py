@@ -1,15 +1,16 @@
 """The boundaries of the tree: what the model needs, what is only imported on first use, and what is public."""
 
 import ast
+from pkgutil import resolve_name
 
 import pytest
 from locations import ROOT
 from processes import run_python
-from releases import look_up, public_names
+from releases import public_names
 from source_trees import imports_in, tree_of
 
 PACKAGE = ROOT / "midway_hub"
-SET_APART = {"experimental", "_legacy", "baselines"}
+SET_APART = {"experimental", "migrations", "baselines"}
 PUBLIC_API = ROOT / "docs" / "public_api.txt"
 
 EVERYDAY_USE = """
@@ -85,9 +86,8 @@ def test_top_of_the_package_is_small():
     assert len([path for path in entries if path.name not in ("model_cards", "__main__.py")]) <= 24
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_public_api_is_the_listed_one():
     listed = [line for line in PUBLIC_API.read_text(encoding="utf-8").splitlines() if line and line[0] != "#"]
     assert sorted(set(public_names()) - set(listed)) == []
     for name in listed:
-        look_up(name)
+        resolve_name(name)

@@ -9,10 +9,10 @@ import pytest
 import torch
 from commands import run_cli, run_training
 from PIL import Image
+from task_calls import flow_between, labels_of
 from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
-from midway_hub._legacy.inference import flow_between, labels_of
 from midway_hub._utils import console as _console
 from midway_hub.analysis.pca import cls_attention, motion_path
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps

@@ -15,8 +15,7 @@ from small_scenes import FEW_TILES
 from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
-from midway_hub import MidwayNetwork
-from midway_hub.app.demo import sample_clip
+from midway_hub import MidwayNetwork, sample_clip
 from midway_hub.inference import OutputExistsError, find_sources
 from midway_hub.media.drawing import strip
 from midway_hub.media.video import open_video
@@ -284,7 +283,7 @@ def test_only_the_last_process_writes_the_table(net, tmp_path, monkeypatch):
 KILLED = """
 import os, signal, sys
 from tiny_networks import make_tiny_net
-from midway_hub.retrieval.search import build_index
+from midway_hub.retrieval.building import build_index
 def die(progress):
     if progress.file == 2:
         os.kill(os.getpid(), signal.SIGKILL)

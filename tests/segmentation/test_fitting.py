@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from task_calls import labels_of
 from tiny_networks import make_minimal_net
 
-from midway_hub._legacy.inference import labels_of
 from midway_hub.segmentation import fit_examples, fitting
 from midway_hub.segmentation.crops import crop_loss
 from midway_hub.segmentation.examples import read_examples

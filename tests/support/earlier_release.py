@@ -26,7 +26,8 @@ def step(net, optimizer):
 
 def write(folder, name):
     net = MidwayNetwork.from_pretrained(name)
-    torch.save({"net": net, "state": net.state_dict(), "features": features(net).detach()}, folder / "frozen.pt")
+    torch.save({"state": net.state_dict(), "features": features(net).detach()}, folder / "frozen.pt")
+    torch.save(net, folder / "frozen_network.pt")
 
     # A probe, whose optimizer has all parameters of the model
     probe = nn.Sequential(copy.deepcopy(net), nn.Linear(2, 2))
@@ -47,7 +48,8 @@ def write(folder, name):
         parameter.requires_grad = True
     optimizer = torch.optim.SGD(net.parameters(), lr=1e-4, momentum=0.9)
     step(net, optimizer)
-    trained = {"net": net, "state": net.state_dict(), "optimizer": optimizer.state_dict()}
+    torch.save(net, folder / "trained_network.pt")
+    trained = {"state": net.state_dict(), "optimizer": optimizer.state_dict()}
     torch.save({**trained, "features": features(net).detach()}, folder / "trained.pt")
     if hasattr(net, "unfreeze_encoder"):
         net.save_pretrained(folder / "saved")

@@ -11,7 +11,6 @@ import pickle
 import re
 import sys
 import tempfile
-from importlib import import_module
 from pathlib import Path
 
 import numpy as np
@@ -24,21 +23,9 @@ RELEASES = TESTS / "data" / "releases"
 ARRAYS = ("flow", "reliable", "labels", "tracks", "visible", "confidence")
 
 
-def look_up(name):
-    module, _, attribute = name.rpartition(".")
-    return getattr(import_module(module), attribute)
-
-
 def public_names():
-    """Return the dotted names in the `__all__` of every public module, and those that the documentation imports."""
-    names = set()
-    for path in [*(ROOT / "midway_hub").rglob("*.py"), *(ROOT / "training").rglob("*.py")]:
-        if re.search(rb"(?m)^__all__ =", path.read_bytes()):
-            parts = path.relative_to(ROOT).with_suffix("").parts
-            module = ".".join(["midway_hub", *(part for part in parts if part not in ("midway_hub", "__init__"))])
-            if "._" not in module:
-                names |= {f"{module}.{name}" for name in import_module(module).__all__}
-
+    """Return the dotted names in the package's `__all__`, and those that the documentation imports."""
+    names = {f"midway_hub.{name}" for name in mh.__all__}
     for page in [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "examples").glob("*.ipynb")]:
         for module, imported in re.findall(r"from (midway_hub[\w.]*) import ([\w, ]+)", page.read_text("utf-8")):
             names |= {f"{module}.{name.split()[0]}" for name in imported.split(",") if name.strip()}

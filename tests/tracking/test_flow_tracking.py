@@ -11,9 +11,9 @@ from small_heads import ALL_PAIRS
 from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub._legacy.heads.pyramid import PyramidHeadConfig
 from midway_hub._utils.batching import Batcher
 from midway_hub.models.heads.flow import FlowHead, FlowSequence
+from midway_hub.models.heads.pyramid import PyramidHeadConfig
 from midway_hub.models.network import MissingHeadError
 from midway_hub.models.pixel_flow import NO_ENCODER, PixelFlow
 from midway_hub.processing import MidwayImageProcessor

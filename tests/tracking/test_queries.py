@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from task_calls import write_video_tracks
 from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
-from midway_hub._legacy.inference import write_video_tracks
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
 from midway_hub.media.video import open_video
 from midway_hub.tracking.points import track_points

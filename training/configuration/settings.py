@@ -66,13 +66,6 @@ class Settings(BaseModel):
         legacy_defaults = cls._legacy_defaults() if info.context == STORED else {}
         return legacy_defaults | as_known(values, cls.model_fields)
 
-    def __setstate__(self, state: dict[Any, Any]) -> None:
-        """Fill in the fields that a pickle of an earlier release predates."""
-        super().__setstate__(state)
-        for name, field in type(self).model_fields.items():
-            if name not in self.__dict__ and not field.is_required():
-                self.__dict__[name] = extra(field).get("before", field.get_default(call_default_factory=True))
-
     @classmethod
     def _legacy_defaults(cls) -> dict[str, Any]:
         """Return the values of the keys that a stored configuration may lack."""

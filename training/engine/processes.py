@@ -14,7 +14,6 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
-from pathlib import Path
 from types import FrameType
 from typing import Any, Literal, TypeVar
 
@@ -57,12 +56,11 @@ class Autocast(MixedPrecision):
         return data
 
 
-def make_fabric(settings: EngineSettings, directory: Path | None = None) -> Fabric:
+def make_fabric(settings: EngineSettings) -> Fabric:
     """Choose devices and precision, and start the processes.
 
     Under torchrun or srun, the processes already exist. Otherwise, with several devices, this starts the other
     processes. They run the same command line and also return from this function, each with its `fabric.global_rank`.
-    `directory` is not used; programs of earlier releases pass it.
 
     Raises:
         LaunchError: The processes that were started do not match the settings.

@@ -10,7 +10,6 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.moving import MovingOptions, SectionSegmentation
 from midway_hub.media.drawing import strip
@@ -27,8 +26,6 @@ from midway_hub.training.evaluation.labelled_videos import MOVING, SequenceSet
 from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, by_name, evaluate, network_settings, part
 from midway_hub.training.evaluation.propagation_scores import region_similarity
 from midway_hub.visualization.labels import overlay_moving
-
-__getattr__ = moved_names(__name__)
 
 FRAME_RATE = 2  # frames per unit of time of a synthetic scene, as in training
 

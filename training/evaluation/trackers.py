@@ -11,7 +11,6 @@ import numpy as np
 import torch
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.moved import moved_names
 from midway_hub._utils.plugins import how_to_install
 from midway_hub.inference.flow import FlowOptions, estimate_flow
 from midway_hub.models.flow_peers import make_peer
@@ -24,8 +23,6 @@ from midway_hub.tracking.points import PointQueries, track_points, track_queries
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
 from midway_hub.training.evaluation.loop import network_settings
 from midway_hub.training.evaluation.tapvid import PredictedTracks, Queries
-
-__getattr__ = moved_names(__name__)
 
 MovePoints = Callable[[int, int, np.ndarray], tuple[np.ndarray, np.ndarray]]
 """Moves points (P, 2) from a source frame to an adjacent target frame, both given by number.

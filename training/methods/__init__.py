@@ -6,7 +6,6 @@ compared methods in `baselines/` are imported when one of them, or `METHODS`, is
 
 from typing import Any
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.training.methods.base import HubMethod, Method, all_methods, make_method, method_class, register
 from midway_hub.training.methods.dino import Dino, DinoSettings
 from midway_hub.training.methods.extra_losses import MidwayStep, register_loss
@@ -20,20 +19,15 @@ METHODS: dict[str, type[Method]]
 
 
 def __getattr__(name: str) -> Any:
-    return all_methods() if name == "METHODS" else moved_names(__name__)(name)
+    if name == "METHODS":
+        return all_methods()
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 __all__ = [
     "METHODS",
-    "Cmp",
-    "Croco",
-    "Densecl",
     "Dino",
     "DinoSettings",
-    "Dora",
-    "Dynamo",
-    "DynamoWindow",
-    "Flowe",
     "HubMethod",
     "LatentDynamics",
     "Method",
@@ -41,10 +35,7 @@ __all__ = [
     "Midway",
     "MidwaySettings",
     "MidwayStep",
-    "Poodle",
     "ProjectedDynamicsMethod",
-    "Tcore",
-    "Tdv",
     "make_method",
     "method_class",
     "register",

@@ -86,7 +86,7 @@ class Configuration(Settings):
     @property
     def typed_keys(self) -> frozenset[str]:
         """The dotted keys that the user set, in overrides or in a recipe file of their own."""
-        return self._typed.keys if self.__pydantic_private__ else frozenset()  # an earlier release's pickle has none
+        return self._typed.keys
 
     def with_typed(self, values: Mapping[str, Any], overrides: Sequence[str]) -> Self:
         """Return a copy whose `typed_keys` are those of a user's values and overrides."""

@@ -17,7 +17,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.moved import moved_names
 from midway_hub.models.dynamics.subpatch import MATCH_SHARPNESS
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, Matching
@@ -38,8 +37,6 @@ from midway_hub.training.tasks.supervised_losses import (
     sequence_l1,
 )
 from midway_hub.training.tasks.unsupervised import UnsupervisedLosses, UnsupervisedSettings
-
-__getattr__ = moved_names(__name__)
 
 LOSSES = ("laplacian", "sequence_l1", "multiscale_robust")  # valid values of a head's `loss` attribute
 MATCHING_WEIGHT = 0.5  # weight of the cross-entropy loss on all-pairs matchings

@@ -9,10 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.models.layers.flow import resize_flow, resized, warp
-
-__getattr__ = moved_names(__name__)
 
 NEIGHBOURS = 10  # tracks that a query attends to
 GROUP_SIZE = 8  # tracks that the search for them rules out at once

@@ -13,7 +13,6 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub._legacy.motion_field import FieldConfig, MotionField
 from midway_hub.experimental.fitting.field import TrackField
 from midway_hub.experimental.fitting.optimization import REFIT_ADVICE
 from midway_hub.experimental.fitting.similarity import matches_field, matches_preview
@@ -22,6 +21,7 @@ from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.files import damaged, read_json
 from midway_hub.media.outputs import check_places
 from midway_hub.media.video import VideoError, as_uint8
+from midway_hub.migrations.motion_field import FieldConfig, MotionField
 from midway_hub.tracking.points import checked_points, checked_query_frames, grid_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
 from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackStyle

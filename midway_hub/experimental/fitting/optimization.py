@@ -8,7 +8,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._legacy.motion_field import FieldConfig
 from midway_hub._utils.console import stop_signals
 from midway_hub._utils.progress import Progress
 from midway_hub.experimental.fitting.field import TrackField
@@ -49,12 +48,6 @@ class FitSettings:
             raise ValueError(f"reach must be at least 1 frame, got {self.reach!r}")
         if not (self.lr > 0 and self.within > 0):
             raise ValueError(f"lr and within must be positive, got {self.lr!r} and {self.within!r}")
-
-    def field(self, frames: int) -> FieldConfig:
-        """Return the configuration that the field of earlier releases has for a number of frames."""
-        return FieldConfig(
-            frames=frames, couplings=self.couplings, hidden=self.hidden, canonical=self.canonical, samples=self.samples
-        )
 
 
 DEFAULT_SETTINGS = FitSettings()

@@ -16,7 +16,6 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from midway_hub._utils.deletion import delete_files, delete_tree
-from midway_hub._utils.moved import moved_names
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, cached, claim, network_identity, settings_changes
 from midway_hub.experimental.fitting.field import TrackField, cue_maps
@@ -41,8 +40,6 @@ from midway_hub.models.layers.flow import resized
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing.validation import need_finite
 from midway_hub.visualization.tracks import DEFAULT_LOOK
-
-__getattr__ = moved_names(__name__)
 
 logger = logging.getLogger("midway_hub")
 

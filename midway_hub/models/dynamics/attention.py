@@ -86,8 +86,6 @@ class DynamicsLevel(nn.Module):
 class Dynamics(nn.Module):
     """Motion latents between two frames, and the target's features predicted from the source's (paper Figure 2)."""
 
-    _is_ema = True  # for pickles of earlier releases
-
     def __init__(self, config: MidwayConfig) -> None:
         super().__init__()
         self._is_ema = config.target_network == "ema"

@@ -57,8 +57,6 @@ class FrozenEncoderConfig(PartConfig):
         """The library that loads it: one of `MAKERS`."""
         return self.source.partition(":")[0]
 
-    maker = library  # the name in earlier releases
-
     @property
     def name(self) -> str:
         """What it is called there."""

@@ -190,6 +190,3 @@ def check_same_weights(wanted: FrozenEncoderConfig, found: FrozenEncoderConfig) 
 
 def first_line(error: BaseException) -> str:
     return (str(error).strip().splitlines() or [type(error).__name__])[0].rstrip(". ")
-
-
-ForeignEncoder = ExternalEncoder  # the name in earlier releases

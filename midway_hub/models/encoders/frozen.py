@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights
@@ -16,8 +15,6 @@ from midway_hub.models.encoders.importing import empty_encoder, imported, is_imp
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.global_state import TRANSFORMERS_LOCK
-
-__getattr__ = moved_names(__name__)
 
 SHARES = (0.75, 0.5, 0.25)  # shares of the depth that the paper predicts at: blocks 8, 5 and 2 of 12
 FRAME = 224  # side in pixels, or near it, that dynamics have places for where nothing else is said
@@ -98,6 +95,3 @@ def config_for_encoder(encoder: AnyEncoder, keywords: Mapping[str, Any], *, side
     heads = next(count for count in (6, 16, 8, 4, 2, 1) if width % count == 0 and width // count >= min(16, width))
     defaults = {"image_size": max(1, round(side / patch)) * patch, "levels": SHARES, **dict.fromkeys(HEADS, heads)}
     return MidwayConfig(**{**defaults, **keywords, **own, "num_heads": 1, "encoder": encoder.config.to_dict()})
-
-
-standing_on = config_for_encoder  # the name in earlier releases

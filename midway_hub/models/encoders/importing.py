@@ -6,15 +6,12 @@ from typing import Any
 
 import torch
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.encoders.vit import MidwayEncoder, timm_keys
 from midway_hub.models.layers.initialisation import SkipMetaInitialisation
-
-__getattr__ = moved_names(__name__)
 
 VIT_SMALL = {
     "num_channels": 3,

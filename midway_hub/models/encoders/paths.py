@@ -13,6 +13,3 @@ def is_local(encoder: FrozenEncoderConfig) -> bool:
     if encoder.library == "timm":
         return encoder.name.startswith(FOLDER_OF_TIMMS)
     return looks_like_path(encoder.name) or Path(encoder.name).exists()
-
-
-lies_here = is_local  # the name in earlier releases

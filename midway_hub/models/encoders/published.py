@@ -141,20 +141,3 @@ class PublishedMixin(nn.Module):
     def _unwrapped(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
         """Rename the state of an `ExternalEncoder` with the same weights to this encoder's keys."""
         return state
-
-    # The interface of `FrozenEncoder`, which programs of earlier releases use on a network's encoder
-
-    @property
-    def external(self) -> Any:
-        if self.published is None:
-            raise AttributeError("external")
-        return self.loaded()
-
-    def hold(self, encoder: nn.Module) -> None:
-        import_module("midway_hub._legacy.frozen_encoder").hold(self, encoder)
-
-    def loaded(self, **access: Any) -> Any:
-        return import_module("midway_hub._legacy.frozen_encoder").as_external(self)
-
-    def is_stored(self) -> bool:
-        return not (self._is_frozen() and self.has_published_weights())

@@ -46,7 +46,6 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
 
     reads_clips = False
     int8: Int8Blocks | None = None  # runs in place of the blocks
-    position_resizing = "dino"  # for pickles of earlier releases
 
     def __init__(self, config: MidwayConfig, *, drop_path_rate: float = 0.0) -> None:
         super().__init__(
@@ -240,7 +239,3 @@ def timm_keys(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         parts = [renamed.pop(name.replace(".q.", f".{part}.")) for part in "qkv"]
         renamed[name.replace(".q.", ".qkv.")] = torch.cat(parts)
     return renamed
-
-
-def _quantise_again(encoder: MidwayEncoder, incompatible_keys: object) -> None:
-    """Do nothing; pickles of an earlier release name this function as a hook."""

@@ -24,9 +24,6 @@ TASKS = HEAD_TASKS
 KIND_KEYS = {"flow": "kind", "segmentation": "name"}  # the configuration key that selects the class
 DEFAULT_KINDS = {"flow": "dpt", "segmentation": "linear"}
 
-LEGACY_HEADS = {"affine": "midway_hub._legacy.heads.affine", "pyramid": "midway_hub._legacy.heads.pyramid"}
-"""The modules of the flow heads that only superseded checkpoints use, by kind. They are imported on first use."""
-
 _registry: dict[str, dict[str, type[Head]]] = {task: {} for task in TASKS}
 
 
@@ -146,7 +143,7 @@ def register_head(task: str, kind: str) -> Callable[[type[H]], type[H]]:
     def register(head: type[H]) -> type[H]:
         if task not in TASKS or getattr(head, "task", None) != task:
             raise ValueError(f"{head.__name__} is not a {task!r} head; derive it from FlowHead or SegmentationHead")
-        if not head.__module__.startswith(f"{heads.__name__}.") and head.__module__ not in LEGACY_HEADS.values():
+        if not head.__module__.startswith(f"{heads.__name__}."):
             head_classes(task)  # imports the built-in heads, so that their names are taken
         taken = _registry[task].get(kind, head)
         if taken.__module__ != head.__module__:
@@ -160,22 +157,18 @@ def register_head(task: str, kind: str) -> Callable[[type[H]], type[H]]:
 def head_classes(task: str) -> dict[str, type[Head]]:
     """Return the registered heads of a task by kind, the default one first."""
     classes = _imported_heads(task)
-    for module in LEGACY_HEADS.values():
-        import_module(module)
     kinds = sorted(classes, key=lambda kind: (kind != DEFAULT_KINDS[task], kind))
     return {kind: classes[kind] for kind in kinds}
 
 
 def head_class(task: str, config: HeadConfig | Mapping[str, Any]) -> type[Head]:
     """Return the class that a configuration selects, or raise a ValueError that lists the known kinds."""
-    classes = _imported_heads(task)
+    classes = head_classes(task)
     key = KIND_KEYS[task]
     if isinstance(config, Mapping):
         kind = config.get(key, DEFAULT_KINDS[task])
     else:
         kind = getattr(config, key, DEFAULT_KINDS[task])
-    if not isinstance(kind, str) or kind not in classes:
-        classes = head_classes(task)  # with the legacy heads
     if not isinstance(kind, str) or kind not in classes:
         raise ValueError(
             f"{key} must be one of {', '.join(classes)}, got {shown(kind)}; a plugin's head must be imported first"
@@ -209,7 +202,7 @@ def build_head(task: str, config: HeadConfig | Mapping[str, Any], network: Featu
 
 
 def _imported_heads(task: str) -> dict[str, type[Head]]:
-    """Return the live table of a task's heads, which has all built-in ones but may lack the legacy heads."""
+    """Return the live table of a task's heads, which has all built-in ones."""
     if task not in TASKS:
         raise ValueError(f"task must be one of {', '.join(TASKS)}, got {shown(task)}")
     _import_builtin_heads()

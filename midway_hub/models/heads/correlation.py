@@ -131,8 +131,6 @@ class CorrelationHead(RecurrentHead):
         context = self.context(eighth) + _spread(self.context_tokens(tokens), size)
         return FrameFeatures(detail=detail, match=match, context=context)
 
-    see = extract_features  # the name in earlier releases
-
     def forward(
         self,
         source: FrameFeatures,

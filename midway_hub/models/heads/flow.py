@@ -250,9 +250,6 @@ class FrameFeatures(TensorRecord):
         return self.map(lambda maps: maps.roll(count, 0))
 
 
-SeenFrame = FrameFeatures  # the name in earlier releases
-
-
 def bounded_scale(raw: Tensor, bounds: tuple[float, float]) -> Tensor:
     """Map the head's raw scale s to a Laplacian's scale (b - a) · sigmoid(s) + a in pixels, in fp32."""
     least, largest = bounds

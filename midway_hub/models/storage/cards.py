@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 
 import huggingface_hub
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.credits import Origin, encoder_origin, licence_of, merged, read_credits, registered_origin
 from midway_hub.hub.local_files import open_local
@@ -36,8 +35,6 @@ from midway_hub.registry import HEAD_TASKS, RegistryEntry, get_entry, of_file
 
 if TYPE_CHECKING:
     from midway_hub.config import MidwayConfig
-
-__getattr__ = moved_names(__name__)
 
 logger = logging.getLogger("midway_hub")
 

@@ -149,11 +149,6 @@ def foreground_mask(mask: Any) -> np.ndarray:
         return read_objects(mask, binary=True).foreground
 
 
-def object_ids(mask: Any, *, binary: bool = False) -> np.ndarray:
-    """Return the labels of `read_objects`; a function of earlier releases."""
-    return read_objects(mask, binary=binary).labels
-
-
 # Decoding
 
 

@@ -10,10 +10,10 @@ import torch
 from commands import run_cli
 from network_commands import command_on
 from PIL import Image
+from task_calls import flow_between, write_flow_folder
 from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
-from midway_hub._legacy.inference import flow_between, write_flow_folder
 from midway_hub.inference import find_flow_sources
 from midway_hub.inference.jobs.flow import REVISION
 from midway_hub.media.flow import read_flow

@@ -17,11 +17,11 @@ from commands import run_cli
 from network_commands import command_on
 from PIL import Image
 from processes import Python
+from task_calls import write_flow_folder, write_video_flow
 from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub._legacy.inference import write_flow_folder, write_video_flow
 from midway_hub.inference import (
     OutputExistsError,
     extract_features,

@@ -5,11 +5,11 @@ import pytest
 import torch
 from network_commands import command_on
 from PIL import Image
+from task_calls import labels_of, write_label_folder, write_video_labels
 from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork
-from midway_hub._legacy.inference import labels_of, write_label_folder, write_video_labels
 from midway_hub.inference import OutputExistsError, find_sources
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError

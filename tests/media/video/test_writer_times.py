@@ -3,17 +3,18 @@
 import numpy as np
 import pytest
 from PIL import Image
-from tiny_networks import make_tiny_net
-from video_clips import HEIGHT, WIDTH, write_clip
-
-from midway_hub._legacy.inference import (
+from task_calls import (
     compare_video,
+    write_moving,
     write_propagated,
     write_video_flow,
     write_video_labels,
     write_video_tracks,
 )
-from midway_hub.experimental.motion_masks import load_segmenter, write_moving
+from tiny_networks import make_tiny_net
+from video_clips import HEIGHT, WIDTH, write_clip
+
+from midway_hub.experimental.motion_masks import load_segmenter
 from midway_hub.inference.pictures import write_video_features
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import make_peer

@@ -5,10 +5,9 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
 
-from midway_hub import MidwayConfig, MidwayNetwork, open_video
+from midway_hub import MidwayConfig, MidwayNetwork, open_video, sample_clip
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
-from midway_hub.app.demo import sample_clip
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.registry import MOTION_MODEL, bundled_folder, get_entry
 from midway_hub.training.engine.protocol import RunLength

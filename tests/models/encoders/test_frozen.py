@@ -24,16 +24,15 @@ from transformers import (
     VJEPA2Model,
 )
 
-from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork, open_video
+from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork, open_video, sample_clip
 from midway_hub.analysis.pca import cls_attention
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.app.demo import sample_clip
+from midway_hub.checkpoints import push_folder
 from midway_hub.checkpoints.verify import verify
-from midway_hub.hub import push_folder
 from midway_hub.hub.connection import CorruptWeightsError, WeightsError, cache_alone
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.encoders.frozen import standing_on
-from midway_hub.models.encoders.libraries import load_foreign
+from midway_hub.models.encoders.frozen import config_for_encoder
+from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.storage.cards import write_model_card
 from midway_hub.processing import IMAGENET
 
@@ -65,9 +64,9 @@ def folders(tmp_path_factory):
 
 def on(encoder, **keywords):
     """A small untrained network on an encoder."""
-    found = load_foreign(encoder)
+    found = load_external(encoder)
     small = {"motion_dim": 16, "midway_heads": 2, "midway_depth": 1, "predictor_depth": 2, "num_motion_tokens": 3}
-    return MidwayNetwork(standing_on(found, small | keywords, side=64), found).eval()
+    return MidwayNetwork(config_for_encoder(found, small | keywords, side=64), found).eval()
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +78,7 @@ def saved(folders, tmp_path_factory):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_model_of_transformers_is_read_as_it_reads_itself(folders, kind):
-    encoder = load_foreign(f"transformers:{folders / kind}")
+    encoder = load_external(f"transformers:{folders / kind}")
     module, patch = KINDS[kind][0].from_pretrained(folders / kind).eval(), KINDS[kind][2]["patch_size"]
     images = torch.randn(2, 3, 3 * patch, 5 * patch)
     with torch.no_grad():
@@ -98,7 +97,7 @@ def test_a_model_of_transformers_is_read_as_it_reads_itself(folders, kind):
 def test_released_weights_are_read_and_find_what_has_moved():
     """DINOv2 as its authors released it, from the Hub or a cache; its own library says what is right."""
     try:
-        encoder = load_foreign("transformers:facebook/dinov2-small")
+        encoder = load_external("transformers:facebook/dinov2-small")
     except OSError as missing:
         pytest.skip(f"no released weights here: {missing}")
     assert re.fullmatch("[0-9a-f]{40}", encoder.config.revision)
@@ -115,11 +114,11 @@ def test_released_weights_are_read_and_find_what_has_moved():
 
 
 def test_a_model_of_timms_is_read_as_it_reads_itself():
-    encoder = load_foreign(UNTRAINED)
+    encoder = load_external(UNTRAINED)
     images = torch.randn(1, 3, 32, 64)
     with torch.no_grad():
         torch.testing.assert_close(encoder.tokens(images, (5,))[0], encoder.module.forward_features(images))
-    assert encoder.config.sha256 == load_foreign(UNTRAINED).config.sha256
+    assert encoder.config.sha256 == load_external(UNTRAINED).config.sha256
 
 
 def test_the_mean_of_the_patches_stands_in_for_a_missing_cls_token(monkeypatch):
@@ -129,7 +128,7 @@ def test_the_mean_of_the_patches_stands_in_for_a_missing_cls_token(monkeypatch):
     monkeypatch.setattr(
         timm, "create_model", lambda name, **options: create(name, **options, class_token=False, global_pool="avg")
     )
-    encoder = load_foreign(UNTRAINED)
+    encoder = load_external(UNTRAINED)
     with torch.no_grad():
         (tokens,) = encoder.tokens(torch.randn(1, 3, 32, 48), (2,))
     assert tokens.shape == (1, 1 + 6, 64)
@@ -137,7 +136,7 @@ def test_the_mean_of_the_patches_stands_in_for_a_missing_cls_token(monkeypatch):
 
 
 def test_an_encoder_of_ours_is_the_teacher():
-    encoder, net = load_foreign("midway:midway_pico"), MidwayNetwork.from_pretrained("midway_pico")
+    encoder, net = load_external("midway:midway_pico"), MidwayNetwork.from_pretrained("midway_pico")
     images = torch.randn(1, 3, 32, 48)
     with torch.no_grad():
         (tokens,) = encoder.tokens(images, (1,))
@@ -205,10 +204,10 @@ def test_a_loaded_network_does_all_that_others_do(saved, folders):
 
 def test_the_encoder_goes_where_the_network_goes(saved):
     net = MidwayNetwork.from_pretrained(saved, dtype="bfloat16")
-    assert {p.dtype for p in net.student.loaded().parameters()} == {torch.bfloat16}
-    assert {p.dtype for p in net.double().student.loaded().parameters()} == {torch.float64}
+    assert {p.dtype for p in net.student.parameters()} == {torch.bfloat16}
+    assert {p.dtype for p in net.double().student.parameters()} == {torch.float64}
     net.train()
-    assert not net.student.loaded().module.training
+    assert not net.student.module.training
     shared = net.with_shared_encoder()
     assert all(p.requires_grad for p in shared.dynamics.parameters())
     assert shared.encode(torch.randn(1, 3, 28, 28)).last.shape == (1, 48, 2, 2)
@@ -244,7 +243,7 @@ def test_another_encoder_in_its_place_is_refused(saved, folders, tmp_path):
 )
 def test_what_is_no_encoder_is_a_sentence(name, said):
     with pytest.raises((ValueError, OSError), match=said) as caught:
-        load_foreign(name)
+        load_external(name)
     assert "\n" not in str(caught.value)
 
 

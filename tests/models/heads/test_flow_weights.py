@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from task_calls import flow_between
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork, open_video
-from midway_hub._legacy.inference import flow_between
 from midway_hub.models.flow_peers import DIS
 from midway_hub.registry import DEFAULT_CHECKPOINT, get_entry
 from midway_hub.training.data.flow import PhotographedFlow

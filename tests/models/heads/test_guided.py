@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from task_calls import labels_of
 from tiny_networks import make_tiny_net
 from transformers import AutoModel
 
 from midway_hub import MidwayNetwork
-from midway_hub._legacy.inference import labels_of
-from midway_hub.hub import resolve
+from midway_hub.checkpoints import resolve
 from midway_hub.models.heads.guided import refine
 from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.training.data.segmentation import build_segmentation_dataset

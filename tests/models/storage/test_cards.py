@@ -10,8 +10,9 @@ from huggingface_hub import ModelCard
 from locations import ROOT, SHARED
 
 from midway_hub import registry
+from midway_hub.checkpoints import write_model_card
 from midway_hub.config import MidwayConfig
-from midway_hub.hub import UnknownModelError, WeightsNotFoundError, write_model_card
+from midway_hub.hub import UnknownModelError, WeightsNotFoundError
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.storage import cards
 from midway_hub.registry import Measured, RegistryEntry, Reported, get_entry, list_models

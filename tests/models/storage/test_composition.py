@@ -17,8 +17,9 @@ from safetensors.torch import load_file
 from transformers import AutoConfig, AutoImageProcessor, AutoModel
 
 from midway_hub import MidwayBackbone, MidwayNetwork, registry
+from midway_hub.checkpoints import resolve
 from midway_hub.checkpoints.verify import golden_outputs, save_golden, verify, weights_digest
-from midway_hub.hub import origin_of, resolve
+from midway_hub.hub import origin_of
 from midway_hub.hub.weight_files import WEIGHTS, hash_file
 from midway_hub.models.network import MissingHeadError
 from midway_hub.models.parts import IncompatibleHeadError

@@ -53,7 +53,7 @@ def test_tasks_of_a_sweep_train_independently(monkeypatch, tmp_path):
     for name, value in {**FOUR_TASKS, "SLURM_STEP_ID": "0", "SLURM_PROCID": "2", "SLURM_LOCALID": "2"}.items():
         monkeypatch.setenv(name, value)
     settings = EngineSettings(accelerator="cpu", devices=1)
-    fabric = make_fabric(settings, tmp_path / "seed43")
+    fabric = make_fabric(settings)
     assert (fabric.world_size, fabric.is_global_zero) == (1, True)
     with pytest.raises(ValueError, match="started 4"):
         make_fabric(EngineSettings(accelerator="cpu", devices=1, strategy="ddp"))

@@ -2,7 +2,6 @@
 
 import logging
 import math
-import pickle
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -50,12 +49,6 @@ def finished(*overrides, folder="run"):
 )
 def test_gain(score, before, after, expected):
     assert score.is_gain(before, after) == expected
-
-
-def test_pickled_config_without_labels():
-    validation = Pretraining.load("smoke").validation.model_copy()
-    del validation.__dict__["labels"]
-    assert pickle.loads(pickle.dumps(validation)).labels is None
 
 
 def test_gain_needs_the_same_data():

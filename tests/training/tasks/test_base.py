@@ -15,9 +15,9 @@ from tiny_networks import make_projected_net
 from tiny_networks import make_tiny_net as make_net
 
 from midway_hub import MidwayNetwork
-from midway_hub._legacy.heads.pyramid import PyramidHeadConfig
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.dpt import FlowHeadConfig
+from midway_hub.models.heads.pyramid import PyramidHeadConfig
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods.losses import prediction_loss
 from midway_hub.training.methods.optimization import (

@@ -9,7 +9,7 @@ import torch
 from small_scenes import FEW_TILES, SHIFTING
 
 from midway_hub import MidwayNetwork
-from midway_hub._legacy.heads.affine import AffineHeadConfig
+from midway_hub.models.heads.affine import AffineHeadConfig
 from midway_hub.models.heads.flow import Matching
 from midway_hub.models.layers.flow import warp
 from midway_hub.training.data.flow.degrade import DegradedExamples, FlowDegradation

@@ -6,10 +6,9 @@ import numpy as np
 import pytest
 import torch
 from small_scenes import SHIFTING
+from task_calls import flow_between
 
-from midway_hub import MidwayNetwork
-from midway_hub._legacy.inference import flow_between
-from midway_hub.app.demo import sample_clip
+from midway_hub import MidwayNetwork, sample_clip
 from midway_hub.models.layers.flow import warp
 from midway_hub.training.methods.optimization import Muon
 from midway_hub.training.tasks.data import FlowData

@@ -9,7 +9,7 @@ from small_heads import CORRELATION
 from tiny_networks import make_tiny_net
 from training_runs import SMALL, command
 
-from midway_hub.app.demo import sample_clip
+from midway_hub import sample_clip
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.layers.flow_losses import (
     cut_border,

@@ -11,13 +11,11 @@ from midway_hub.training.data.views.transforms import (
 )
 
 GROUPS = ("globals", "locals", "dense")  # the groups of views that `ViewSettings` produces
-ColourRecipe = ColorRecipe  # the spelling of the first release
 
 __all__ = [
     "GROUPS",
     "ColorRecipe",
     "ColourDraw",
-    "ColourRecipe",
     "CropDraw",
     "DinoViews",
     "ViewDraw",

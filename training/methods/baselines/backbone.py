@@ -7,12 +7,9 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub._utils.moved import moved_names
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.training.methods.base import Architecture, Method, copy_for_export, hub_network
 from midway_hub.training.methods.initial import BaselineInitial, initialise_encoder
-
-__getattr__ = moved_names(__name__)
 
 TIMM = "timm"  # key of the `model` section that selects a convolutional encoder
 

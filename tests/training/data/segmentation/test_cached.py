@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 import yaml
 from PIL import Image
+from task_calls import labels_of
 from tiny_networks import make_minimal_net
 from training_runs import command
 
 from midway_hub import MidwayNetwork
-from midway_hub._legacy.inference import labels_of
 from midway_hub.training.data.segmentation import cached
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.runs.finetuning import SegmentationFinetuning

@@ -16,9 +16,9 @@ from torch import nn
 from torch.testing import assert_close
 
 from midway_hub import MidwayNetwork, migrate_optimizer_state
-from midway_hub.models.encoders.frozen import FrozenEncoder
+from midway_hub.migrations.pickles import convert_pickle
 
-pytestmark = pytest.mark.filterwarnings("ignore:(All weights|The queries|The state dict has no|midway_hub.* has moved)")
+pytestmark = pytest.mark.filterwarnings("ignore:(All weights|The state dict has no)")
 
 CLOSE = {"atol": 2e-3, "rtol": 1e-3}
 IN_RELEASE = """
@@ -60,21 +60,23 @@ def stored(request, tmp_path_factory):
 
 
 def read(path):
-    return torch.load(path, weights_only=False)
+    return torch.load(path, weights_only=True)
+
+
+def converted(path):
+    out = path.with_suffix("")
+    convert_pickle(path, out, overwrite=True)
+    return MidwayNetwork.from_pretrained(out)
 
 
 @pytest.mark.parametrize("stage", ["frozen", "trained"])
-def test_pickle_is_plain_and_keeps_its_weights(stored, stage, tmp_path):
+def test_pickle_is_converted_with_its_weights(stored, stage):
     folder, today = stored
-    old = read(folder / f"{stage}.pt")
-    net = old["net"]
+    net = converted(folder / f"{stage}_network.pt")
     assert type(net.student) is type(today.student)
     assert [name for name, _ in net.named_parameters()] == [name for name, _ in today.named_parameters()]
-    assert {parameter.requires_grad for parameter in net.student.parameters()} == {stage == "trained"}
     assert net.student.has_published_weights() == (stage == "frozen")
-
-    net.requires_grad_(False).save_pretrained(tmp_path)
-    assert_close(features(MidwayNetwork.from_pretrained(tmp_path)), old["features"], **CLOSE)
+    assert_close(features(net), read(folder / f"{stage}.pt")["features"], **CLOSE)
 
 
 def test_states_load(stored):
@@ -86,7 +88,7 @@ def test_states_load(stored):
         assert_close(features(net), trained["features"], **CLOSE)
         assert_close(features(MidwayNetwork.from_pretrained(folder / "saved")), trained["features"], **CLOSE)
 
-    net.load_state_dict(trained["net"].state_dict())
+    net.load_state_dict(converted(folder / "trained_network.pt").state_dict())
     frozen = read(folder / "frozen.pt")
     net.load_state_dict(frozen["state"])
     assert_close(features(net), frozen["features"], **CLOSE)
@@ -105,7 +107,7 @@ def test_adapter_loads(stored):
 def test_optimizer_of_the_network_resumes(stored):
     folder, _ = stored
     old = read(folder / "trained.pt")
-    net = old["net"]
+    net = converted(folder / "trained_network.pt").requires_grad_(True)
     optimizer = torch.optim.SGD(net.parameters(), lr=1)
     optimizer.load_state_dict(migrate_optimizer_state(old["optimizer"], optimizer, net))
     step(net, optimizer)
@@ -129,13 +131,3 @@ def test_optimizer_of_other_parameters_is_refused():
     state = torch.optim.SGD(nn.Linear(2, 2).parameters()).state_dict()
     with pytest.raises(ValueError, match="group of 2 parameters"):
         migrate_optimizer_state(state, torch.optim.SGD(net.parameters()), net)
-
-
-def test_wrapper_interface():
-    net = MidwayNetwork.from_pretrained("timm:test_vit@untrained")
-    encoder = FrozenEncoder(net.config)
-    assert type(encoder) is type(net.student)
-    nn.init.zeros_(encoder.norm.weight)
-    assert encoder.is_stored()
-    encoder.hold(net.student.loaded())
-    assert not encoder.is_stored()

@@ -13,7 +13,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.models.heads.all_pairs.state import FlowState
 from midway_hub.models.heads.flow import FrameFeatures
 from midway_hub.models.layers.affine_attention import MESSAGE_DIM, SIGMAS, AffineAttention
@@ -22,8 +21,6 @@ from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import doubled, places, warp
 from midway_hub.models.layers.modes import full_precision, stop_gradient, without_gradients
-
-__getattr__ = moved_names(__name__)
 
 SHARPNESS = 20.0  # inverse temperature of cosines in all-pairs matching
 MAX_MATCHED = 4096  # cells of a level up to which all pairs are compared; the cost is quadratic

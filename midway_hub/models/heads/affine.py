@@ -15,7 +15,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub._legacy.heads.global_update import (
+from midway_hub._utils.records import TensorRecord
+from midway_hub.models.encoders.base import FeatureInfo
+from midway_hub.models.heads.all_pairs.state import FlowState
+from midway_hub.models.heads.base import HeadInput, register_head
+from midway_hub.models.heads.flow import FlowSequence, FrameFeatures, Matching, RecurrentHead, Tile
+from midway_hub.models.heads.global_update import (
     MAX_MATCHED,
     SHARPNESS,
     Descriptors,
@@ -23,12 +28,7 @@ from midway_hub._legacy.heads.global_update import (
     Matches,
     match_all_pairs,
 )
-from midway_hub._legacy.heads.pyramid import PyramidHead, PyramidHeadConfig, coarse_to_fine, image_pyramid
-from midway_hub._utils.records import TensorRecord
-from midway_hub.models.encoders.base import FeatureInfo
-from midway_hub.models.heads.all_pairs.state import FlowState
-from midway_hub.models.heads.base import HeadInput, register_head
-from midway_hub.models.heads.flow import FlowSequence, FrameFeatures, Matching, RecurrentHead, Tile
+from midway_hub.models.heads.pyramid import PyramidHead, PyramidHeadConfig, coarse_to_fine, image_pyramid
 from midway_hub.models.layers.candidates import Readout, normed
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, splat, upsample_convex, warp

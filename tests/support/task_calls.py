@@ -1,9 +1,8 @@
-"""The functions of earlier releases, as wrappers. Nothing in the package uses them; their old paths lead here.
+"""One call for each step of inference that tests repeat: a prediction, a writer or a job, with plain keywords.
 
 Unlike everywhere else, `size=None` means the original size in the functions for flow and tracks.
 """
 
-import logging
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
@@ -13,13 +12,11 @@ from typing import Any
 import numpy as np
 import torch
 
-from midway_hub._utils.batching import Batcher, mark_first
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.experimental.motion_masks import SHORT_SIDE
 from midway_hub.experimental.motion_segmenter import MotionSegmenter
 from midway_hub.inference import flow, masks, moving, tracking, writers
 from midway_hub.inference.comparison import Comparison, supported_options
-from midway_hub.inference.features import FeatureOptions, features_of_frames, main_rows, motion_of_frames
 from midway_hub.inference.flow import FlowEstimate, FlowOptions
 from midway_hub.inference.inputs import first_frames, open_clip
 from midway_hub.inference.jobs.flow import FlowFolder, run_flow_job
@@ -28,7 +25,7 @@ from midway_hub.inference.keyframes import segment_frames
 from midway_hub.inference.labels import SegmentOptions, Slide
 from midway_hub.inference.loading import Estimator
 from midway_hub.inference.segmentation import write_segmentation
-from midway_hub.inference.sizes import Size, of_one_clip
+from midway_hub.inference.sizes import Size
 from midway_hub.inference.writers import Facts, StrPath
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places
@@ -36,8 +33,6 @@ from midway_hub.media.sources import FlowSource, Source
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import MidwayImageProcessor
-from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.propagation import Encoder
@@ -49,29 +44,7 @@ from midway_hub.visualization.labels import LabelStyle
 from midway_hub.visualization.tracks import DEFAULT_LOOK as TRACK_LOOK
 from midway_hub.visualization.tracks import TrackStyle
 
-__all__ = [
-    "clip_flow",
-    "clip_labels",
-    "flow_between",
-    "labels_of",
-    "write_flow_folder",
-    "write_image_labels",
-    "write_label_folder",
-    "write_pair_flow",
-    "write_video_flow",
-    "write_video_labels",
-    "write_video_tracks",
-]
-
 Estimators = Mapping[str, tuple[Estimator, Mapping[str, Any]]]
-
-logger = logging.getLogger("midway_hub")
-
-
-def load_default(model: StrPath | None = None, **kwargs: Any) -> tuple[MidwayNetwork, str]:
-    """Load a named model or the default, and return it with its name; see `get_model`."""
-    name = DEFAULT_CHECKPOINT if model is None else model
-    return MidwayNetwork.from_pretrained(name, **kwargs), str(name)
 
 
 # Flow
@@ -111,8 +84,6 @@ def flow_between(
     updates: int | None = None,
 ) -> np.ndarray:
     """Return the flow (H, W, 2) from one frame to another; see `midway_hub.flow`."""
-    if len(frames) != 2:
-        raise ValueError(f"flow is between two frames, got {len(frames)}")
     (estimate,) = clip_flow(net, frames, size=size, tile=tile, overlap=overlap, updates=updates)
     return estimate.flow
 
@@ -197,18 +168,6 @@ def _comparison(estimators: Estimators) -> Comparison:
     return Comparison({name: net for name, (net, _) in estimators.items()}, _flow_options(**options))
 
 
-def compare_pair(
-    estimators: Estimators,
-    images: Sequence[StrPath],
-    out: StrPath,
-    *,
-    largest: float | None = None,
-    stretch: bool = False,
-) -> Facts:
-    """Draw the flow of several estimators between two image files; see `Comparison.write_pair`."""
-    return _comparison(estimators).write_pair(open_clip(list(images), Reading(stretch=stretch)), out, largest=largest)
-
-
 def compare_video(
     estimators: Estimators,
     video: StrPath,
@@ -224,26 +183,6 @@ def compare_video(
 
 
 # Features
-
-
-def clip_embeddings(
-    net: MidwayNetwork, frames: Iterable[Any], processor: MidwayImageProcessor, *, batch: int = 8
-) -> Iterator[np.ndarray]:
-    """Yield the CLS token (D,) of every frame; see `midway_hub.embed`."""
-    marked = mark_first(open_clip(iter(frames), stream=True))
-    rows = features_of_frames(net, processor, FeatureOptions(), Batcher(net.device, batch), marked)
-    return main_rows(rows, "the embedding")
-
-
-def clip_motion(
-    net: MidwayNetwork, frames: Iterable[Any], processor: MidwayImageProcessor, *, batch: int = 8
-) -> Iterator[np.ndarray]:
-    """Yield the finest motion latents (M, Dm) of every pair; see `midway_hub.motion`."""
-    marked = mark_first(of_one_clip(open_clip(iter(frames), stream=True)))
-    return main_rows(
-        filter(None, (rows.latents for rows in motion_of_frames(net, processor, Batcher(net.device, batch), marked))),
-        "the motion",
-    )
 
 
 # Segmentation
@@ -266,22 +205,6 @@ def labels_of(net: MidwayNetwork, frame: Any, *, size: Size = None, slide: Slide
     return next(clip_labels(net, [frame], keyframes=1, size=size, slide=slide))
 
 
-def write_image_labels(
-    net: MidwayNetwork,
-    image: StrPath,
-    out: StrPath,
-    *,
-    labels_out: StrPath | None = None,
-    stretch: bool = False,
-    look: LabelStyle = LABEL_LOOK,
-    **estimation: Any,
-) -> Facts:
-    """Write the classes of an image file; see `SegmentationResult.save`."""
-    source = Source((Path(image),), "", "image")
-    output: dict[str, Any] = {"labels_out": labels_out, "look": look, "progress": no_progress}
-    return write_segmentation(net, source, out, SegmentOptions(**estimation), Reading(stretch=stretch), **output)
-
-
 def write_video_labels(
     net: MidwayNetwork,
     video: StrPath,
@@ -301,10 +224,7 @@ def write_video_labels(
     options = SegmentOptions(keyframes=keyframes, **estimation)
     reading = Reading(every, reader=reader, stretch=stretch)
 
-    def report(step: str, done: int, total: int) -> None:
-        progress("classes", done, total)  # the step's name in earlier releases
-
-    return write_segmentation(net, source, out, options, reading, labels_out=labels_out, look=look, progress=report)
+    return write_segmentation(net, source, out, options, reading, labels_out=labels_out, look=look, progress=progress)
 
 
 def write_label_folder(

@@ -5,9 +5,9 @@ import torch
 import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
-from midway_hub._legacy.heads import affine
-from midway_hub._legacy.heads.global_update import SHARPNESS, match_all_pairs
+from midway_hub.models.heads import affine
 from midway_hub.models.heads.base import build_head
+from midway_hub.models.heads.global_update import SHARPNESS, match_all_pairs
 from midway_hub.models.layers.affine_attention import AffineAttention
 from midway_hub.models.layers.candidates import leaving
 from midway_hub.models.layers.correlation import unit

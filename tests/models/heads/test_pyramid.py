@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from task_calls import clip_flow, flow_between
 
 from midway_hub import MidwayNetwork
-from midway_hub._legacy.inference import clip_flow, flow_between
 from midway_hub.inference.flow import predict_ahead
 from midway_hub.inference.inputs import ImageClip
 from midway_hub.models.flow_peers import DIS

@@ -15,7 +15,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub._utils.moved import moved_names
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.all_pairs.state import FlowState
 from midway_hub.models.heads.base import HeadInput, register_head
@@ -28,8 +27,6 @@ from midway_hub.models.layers.lucas_kanade import lucas_kanade
 from midway_hub.models.layers.modes import stop_gradient, without_gradients
 from midway_hub.models.rules import LARGEST, Rule, between
 from midway_hub.models.windows import pad_to, round_up
-
-__getattr__ = moved_names(__name__)
 
 COARSEST = 40  # pixels of the short side at which halving ends
 RIDGE = 3e-4  # of the Lucas-Kanade step

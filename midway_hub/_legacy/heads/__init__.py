@@ -1,1 +1,0 @@
-"""Flow heads that only superseded checkpoints use. The registry of heads imports them on first use."""
