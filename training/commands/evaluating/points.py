@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from midway_hub._utils import console
-from midway_hub.cli.options import INPUT_SIDE, size_of
+from midway_hub.cli.options import size_of
+from midway_hub.registry import DEFAULT_SIDE
 from midway_hub.training.commands._common import PositionalOut, command
 from midway_hub.training.commands.evaluating.group import app, writing
 from midway_hub.training.commands.evaluating.options import (
@@ -114,7 +115,9 @@ def tapvid(
         sequences = BadjaVideos(data.needed_root(dataset, takes_options=False))
         kinds = list(BADJA_TRACKERS) if trackers is None else words_of(trackers)
         with results.measuring() as options:
-            chosen = _trackers(model or [], kinds, rule, place, options, short_side or INPUT_SIDE, features, keyframes)
+            chosen = _trackers(
+                model or [], kinds, rule, place, options, short_side or DEFAULT_SIDE, features, keyframes
+            )
             scores = evaluate_badja(sequences, chosen, **options)
         results.show(scores, [badja_table(scores)])
         return
