@@ -19,7 +19,7 @@ def test_importing_the_package_brings_in_nothing_heavy():
     assert run(f"import sys, midway_hub; print([m for m in {heavy} if m in sys.modules])") == "[]"
 
 
-@pytest.mark.parametrize("call", ["list_models()", "hub.resolve('midway_pico')"])
+@pytest.mark.parametrize("call", ["list_models()", "checkpoints.resolve('midway_pico')"])
 @pytest.mark.whole
 def test_listing_and_fetching_models_needs_neither_torch_nor_transformers(call):
     heavy = ("torch", "transformers")
