@@ -23,7 +23,7 @@ def test_importing_the_package_brings_in_nothing_heavy():
 @pytest.mark.whole
 def test_listing_and_fetching_models_needs_neither_torch_nor_transformers(call):
     heavy = ("torch", "transformers")
-    code = f"import sys, midway_hub.hub; midway_hub.{call}; print([m for m in {heavy} if m in sys.modules])"
+    code = f"import sys, midway_hub.checkpoints; midway_hub.{call}; print([m for m in {heavy} if m in sys.modules])"
     assert run(code) == "[]"
 
 
