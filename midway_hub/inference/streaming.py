@@ -188,6 +188,7 @@ class MotionStream:
             net.require_segmentation_head()
         self.net = net
         self.processor = processor or net.image_processor.with_short_side(None)
+        self._has_given_size = processor is not None
         self.flow = flow
         self.segmentation = segmentation
         self.reset()
@@ -258,8 +259,9 @@ class MotionStream:
         return None if flow is None else bars.pad(flow)
 
     def _estimate(self, flows: FlowStream, picture: _Input) -> np.ndarray | None:
-        if self.net.flow_head.config.requires:
-            placement = picture.geometry.placements[0]
+        placement = picture.geometry.placements[0]
+        # Unless a size was given, resizing to whole patches must not change the flow.
+        if self.net.flow_head.config.requires and (self._has_given_size or placement.resized == placement.source):
             output = flows.push(picture.encoded)
         else:
             model_input = FlowInput(self.net, picture.geometry.sizes[0])
