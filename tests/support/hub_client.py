@@ -68,7 +68,7 @@ class Client:
         return self.receive()
 
     def resolve(self, name: str, **kwargs: Any) -> dict[str, Any]:
-        """Run `hub.resolve` and give the fields of its result, with `log` and `hashed`."""
+        """Run `resolve` and give the fields of its result, with `log` and `hashed`."""
         answer = self.call("resolve", name, **kwargs)
         return {**answer["value"], "log": answer["log"], "hashed": answer["hashed"]}
 
@@ -227,11 +227,11 @@ def describe(name: str, **kwargs: Any) -> dict[str, Any]:
 
 
 def _answer(request: dict[str, Any], lines: list[str], hashed: list[str]) -> dict[str, Any]:
-    from midway_hub import hub
+    from midway_hub import checkpoints, hub
 
     lines.clear()
     hashed.clear()
-    function = globals().get(request["function"]) or getattr(hub, request["function"])
+    function = {**vars(hub), **vars(checkpoints), **globals()}[request["function"]]
     try:
         value = function(*request["args"], **request["kwargs"])
     except Exception as error:

@@ -21,7 +21,7 @@ from midway_hub.media.drawing import strip
 from midway_hub.media.files import whole_file
 from midway_hub.media.labels import label_map, object_numbers
 from midway_hub.media.outputs import refuse_existing
-from midway_hub.models import encoders
+from midway_hub.models import auto
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.devices import checked_device
 from midway_hub.models.encoders.conv import ConvNetwork
@@ -113,7 +113,7 @@ def load_encoder(
     """
     precision = best_precision(device) if checked_precision(dtype) == "best" else getattr(torch, dtype)
     if not name.startswith(TIMM_PREFIX):
-        network = encoders.load_encoder(name, device=device, dtype=precision)
+        network = auto.load_encoder(name, device=device, dtype=precision)
         if isinstance(network, ConvNetwork):
             return conv_encoder(network, name=name, layer=layer)
         return network_encoder(network, name=name, features=features, layer=layer)
