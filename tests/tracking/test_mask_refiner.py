@@ -17,6 +17,7 @@ from midway_hub._utils.batching import Batcher
 from midway_hub.inference import moving, trackers
 from midway_hub.tracking import mask_refiner
 from midway_hub.tracking.mask_refiner import bundled_refiner, can_refine, refine_moving
+from midway_hub.tracking.moving_objects import MotionCues
 from midway_hub.training.evaluation.propagation_scores import region_similarity
 
 DAVIS = REAL_DATA / "real/davis32"
@@ -118,6 +119,19 @@ def test_swung_ball_stays(net):
     red, green, blue = frames.astype(int).transpose(3, 0, 1, 2)
     ball = (red > 120) & (red > 1.7 * green) & (red > 2.2 * blue)
     assert mh.segment_motion(frames, model=net, progress=False).mask("moving")[ball].mean() > 0.8
+
+
+@needs_data
+@pytest.mark.whole
+def test_bike_that_moves_with_its_rider_stays(net):
+    (frame,), (truth,) = davis("bike-packing", [0])
+    both = torch.from_numpy(truth > 0)
+    bike = torch.from_numpy(truth == 1)
+    rough = both.float() - 0.4 * bike  # its class is less certain to move
+    cues = MotionCues(flows=None, confirmed=both, saliency=both.float(), errors=None, speed=both.float())
+    image = torch.from_numpy(frame).permute(2, 0, 1)
+    (mask,) = refine_moving(net, Batcher(CPU), [image], [rough[None, None]], [cues])
+    assert (mask[0, 0][bike] > 0.5).float().mean() > 0.85
 
 
 @needs_data
