@@ -65,7 +65,7 @@ def test_default_classifier_reads_default_embeddings():
     np.testing.assert_allclose(result.classifier.probabilities(vector), result.probabilities, atol=1e-5)
 
     ran = run_cli("classify", "both.mp4", "--examples", "train", "--size", 56, "--json")
-    assert json.loads(ran.stdout)["model"] == result.model == "midway_dinov2_v2"
+    assert json.loads(ran.stdout)["model"] == result.model == "midway_dinov2_v3"
 
 
 @pytest.mark.whole

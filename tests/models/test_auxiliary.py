@@ -91,13 +91,6 @@ def test_tasks_run_only_the_networks_of_their_checkpoint(monkeypatch, model, exp
         assert set(used) == {expected}, name
 
 
-@pytest.mark.whole
-@pytest.mark.parametrize("task", [mh.embed, mh.motion, mh.embed_clip])
-def test_stored_vectors_stay_comparable(task):
-    clip = frames(190, 193)
-    assert np.array_equal(task(clip, **SMALL), task(clip, model="midway_dinov2_v2", **SMALL))
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("own", "other"), [(V2.full_model, V3.full_model), (V3.full_model, V2.full_model)])
 def test_saved_heads_and_their_folders_continue_with_their_model(tmp_path, monkeypatch, own, other):

@@ -123,7 +123,7 @@ def check_table(path: Path) -> None:
     import pyarrow.parquet  # noqa: F401
 
 
-def model_of_table(table: Path, inputs: Sequence[StrPath], *, clips: bool) -> StoredModel | None:
+def model_of_table(table: Path, inputs: StrPath | Sequence[StrPath], *, clips: bool) -> StoredModel | None:
     """Return the model that made a table's parts, or without any the table itself."""
     parts = table.with_suffix(PARTS_SUFFIX)
     stored = model_of_folder(parts, find_table_sources(inputs, clips=clips), "safetensors") if parts.is_dir() else None
