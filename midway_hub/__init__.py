@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from midway_hub.actions.functions import classify, embed_clip
     from midway_hub.actions.result import ClassificationResult
     from midway_hub.config import MidwayConfig
-    from midway_hub.inference import load_features, load_motion
+    from midway_hub.inference.feature_files import load_features
     from midway_hub.inference.functions import (
         embed,
         features,
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
         segment_motion,
         track,
     )
+    from midway_hub.inference.motion_files import load_motion
     from midway_hub.inference.patch_results import CorrespondenceResult, FeatureResult
     from midway_hub.inference.results import ArrayResult, FlowResult, SegmentationResult, TrackResult
     from midway_hub.inference.streaming import MotionStream
@@ -53,10 +54,12 @@ _NAMES = {
     "actions.functions": "classify embed_clip",
     "actions.result": "ClassificationResult",
     "config": "MidwayConfig",
-    "inference": "MotionStream load_features load_motion",
+    "inference.feature_files": "load_features",
     "inference.functions": "embed features flow motion perturb propagate segment segment_motion track",
+    "inference.motion_files": "load_motion",
     "inference.patch_results": "CorrespondenceResult FeatureResult",
     "inference.results": "ArrayResult FlowResult SegmentationResult TrackResult",
+    "inference.streaming": "MotionStream",
     "inference.trackers": "ObjectTracker PointTracker",
     "media.clip": "FrameOrigin",
     "media.samples": "sample_clip",

@@ -54,7 +54,7 @@ OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or few
 
 # -- commands ----------------------------------------------------------------------------------------------------------
 class Command(TyperCommand):
-    """A command whose help shows one long name per option; further long names are aliases from earlier releases."""
+    """A command that notes repeated options, and whose help shows the advanced ones last."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments, with a note if an option that takes one value is repeated."""
@@ -66,10 +66,7 @@ class Command(TyperCommand):
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         shown = copy(self)
-        shown.params = [copy(parameter) for parameter in self.params]
-        for parameter in shown.params:
-            aliases = [name for name in parameter.opts if name.startswith("--")][1:]
-            parameter.opts = [name for name in parameter.opts if name not in aliases]
+        shown.params = list(self.params)
         shown.params.sort(key=lambda parameter: getattr(parameter, "rich_help_panel", None) in ADVANCED_PANELS)
         shown.help = re.sub(r"(?<=\S)\n(?=\S)", " ", self.help or "")  # let the terminal wrap what is not indented
         TyperCommand.format_help(shown, ctx, formatter)

@@ -124,9 +124,9 @@ def pca(
       midway-hub pca dog.jpg cat.jpg
       midway-hub pca clip.mp4 --every 5 --attention
     """
-    from midway_hub.inference import find_sources
     from midway_hub.inference.pictures import write_image_features, write_video_features
     from midway_hub.media.finding import files_in
+    from midway_hub.media.sources import find_sources
     from midway_hub.media.video.writer import VIDEO_ENDINGS
 
     if out is None:
@@ -213,7 +213,6 @@ def audit(
         int | None,
         Option(
             "--scenes",
-            "--worlds",
             max=MAX_SCENES,
             help="Synthetic scenes of each kind for the linear probes.",
             show_default=str(SCENES),

@@ -223,10 +223,11 @@ def features(
       midway-hub features videos/ --motion --every 10 --gap 2
       midway-hub features photos/ --table photos.csv
     """
-    from midway_hub.inference import extract_features, extract_lerobot
     from midway_hub.inference.feature_files import check_own_columns, save_table, table_path
     from midway_hub.inference.features import feature_processor
     from midway_hub.inference.jobs.arrays import model_of_folder
+    from midway_hub.inference.jobs.features import extract_features
+    from midway_hub.inference.jobs.lerobot import extract_lerobot
     from midway_hub.inference.stored_models import model_of_files
     from midway_hub.media.sources import find_motion_sources, find_sources
 
@@ -313,9 +314,9 @@ def motion(
       midway-hub motion videos/ --every 10 --gap 2
       midway-hub motion a.png b.png -o motion.npz
     """
-    from midway_hub.inference import extract_motion
     from midway_hub.inference.features import feature_processor
     from midway_hub.inference.jobs.arrays import model_of_folder
+    from midway_hub.inference.jobs.features import extract_motion
     from midway_hub.media.sources import find_motion_sources
 
     inputs = opt.fetched(inputs)

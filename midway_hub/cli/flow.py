@@ -41,14 +41,13 @@ def flow(
         bool,
         Option(
             "--bidirectional",
-            "--both",
             help="Also write backward flow and occlusion masks (NAME_backward, NAME_occluded).",
         ),
     ] = False,
     fast: Annotated[bool, Option("--fast", help="Use half resolution, and half precision if supported.")] = False,
     iterations: Annotated[
         int | None,
-        Option("--iterations", "--updates", help="Refinement iterations.", show_default="set by the checkpoint"),
+        Option("--iterations", help="Refinement iterations.", show_default="set by the checkpoint"),
     ] = None,
     compare: Annotated[
         str | None,
@@ -68,7 +67,6 @@ def flow(
         Path | None,
         Option(
             "--preview",
-            "--picture",
             help="For two images: also write a colour image.",
             rich_help_panel=opt.OUTPUT_PANEL,
         ),
@@ -93,7 +91,6 @@ def flow(
         float | None,
         Option(
             "--max-flow",
-            "--scale",
             help="Displacement in pixels at which the colours saturate.",
             show_default="automatic",
             rich_help_panel=opt.OUTPUT_PANEL,

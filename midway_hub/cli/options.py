@@ -257,7 +257,7 @@ def short_side(text: str | None, *, default: int | None = None) -> int | None:
     """Parse the value of --size to pixels; None means the original size."""
     if text is None:
         return default
-    if text in (ORIGINAL, "own", "0"):  # the last two are spellings of earlier releases
+    if text == ORIGINAL:
         return None
     if not text.isdecimal() or not 1 <= int(text) <= MAX_SIDE:
         raise ValueError(f"--size must be the short side in pixels (1 to {MAX_SIDE}) or '{ORIGINAL}'; got {text!r}")

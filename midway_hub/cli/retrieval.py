@@ -29,7 +29,7 @@ def index(
     step: Annotated[float, Option(help="Seconds between the starts of consecutive moments.")] = 1.0,
     frame_interval: Annotated[
         float,
-        Option("--frame-interval", "--apart", help="Seconds between sampled frames; increase it for slow motion."),
+        Option("--frame-interval", help="Seconds between sampled frames; increase it for slow motion."),
     ] = 0.5,
     batch: opt.Batch = None,
     size: Annotated[str | None, opt.size_option("16 patches")] = None,
@@ -176,7 +176,6 @@ def curate(
         Path | None,
         Option(
             "--preview",
-            "--picture",
             help="Image of the selection.",
             show_default="a .jpg beside the list",
             rich_help_panel=opt.OUTPUT_PANEL,

@@ -179,7 +179,6 @@ def propagate(
         list[Path] | None,
         Option(
             "--mask",
-            "--labels",
             help="An image of the objects' ids or colours on black, a .npy file or labelme's JSON. Repeat it for one "
             "file per object.",
         ),

@@ -89,7 +89,6 @@ def track(
         float | None,
         Option(
             "--occlusion-threshold",
-            "--occluded-beyond",
             help="Forward-backward error, in patches, above which a point is occluded.",
             rich_help_panel=METHOD_PANEL,
         ),
@@ -105,7 +104,6 @@ def track(
         int,
         Option(
             "--top-k",
-            "--top",
             max=opt.MAX_COUNT,
             help="Heatmap peaks to compare by feature similarity.",
             rich_help_panel=PAPER_PANEL,

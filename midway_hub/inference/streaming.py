@@ -136,9 +136,6 @@ class StreamOutput:
     labels: np.ndarray | None = None
 
 
-Seen = StreamOutput  # its name in earlier releases
-
-
 class _Input(NamedTuple):
     """A frame, or its picture, as the heads take it."""
 

@@ -47,7 +47,7 @@ def test_an_interruption_outside_a_command_is_one_line_and_code_130(capsys):
 
 @pytest.mark.slow
 def test_ctrl_c_ends_a_training_command_without_a_traceback(tmp_path):
-    line = "-m midway_hub.training evaluate dynamics --dataset world --worlds 9999 -m midway_pico"
+    line = "-m midway_hub.training evaluate dynamics --dataset world --scenes 9999 -m midway_pico"
     process = Python(*line.split(), cwd=tmp_path)
     process.wait_until(lambda: " elapsed" in process.stderr)
     process.send_signal(signal.SIGINT)

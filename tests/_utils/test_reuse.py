@@ -21,8 +21,11 @@ from midway_hub._utils.reuse import cached, claim, files_identity, network_ident
 from midway_hub.actions.embedding import ClipEncoder
 from midway_hub.actions.examples import embed_examples
 from midway_hub.experimental.fitting.video import FitSettings, fit_video
-from midway_hub.inference import OutputExistsError, extract_features, run_flow_job, run_segmentation_job
 from midway_hub.inference.flow import FlowOptions
+from midway_hub.inference.jobs.features import extract_features
+from midway_hub.inference.jobs.flow import run_flow_job
+from midway_hub.inference.jobs.records import OutputExistsError
+from midway_hub.inference.jobs.segmentation import run_segmentation_job
 from midway_hub.inference.labels import SegmentOptions
 from midway_hub.media.clip import Reading
 from midway_hub.media.sources import FlowSource, Source

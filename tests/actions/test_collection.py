@@ -8,7 +8,7 @@ import pytest
 
 from midway_hub.actions.collection import read_collection
 from midway_hub.actions.examples import read_examples
-from midway_hub.inference import find_motion_sources
+from midway_hub.media.sources import find_motion_sources
 
 VIDEOS = ["data/wave/2.mp4", "data/jump/1.mp4", "data/wave/2.mp4"]
 LABELS = ["wave", "jump", "wave"]

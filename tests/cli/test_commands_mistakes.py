@@ -39,7 +39,7 @@ MISTAKES = [
     (f"segment a.png -m {SMALL} --opacity 60", "60", "0 to 1"),
     ("track clip.mp4 --points '10 20'", "10 20", "X,Y"),
     ("track clip.mp4 -o tracks.csv", "-o", "--tracks tracks.csv"),
-    (f"propagate frames -m {SMALL} --labels a.png", "a.png", "indexed"),
+    (f"propagate frames -m {SMALL} --mask a.png", "a.png", "indexed"),
     ("features a.png --dtype fp16", "fp16", "float16"),
     ("search index --like clip.mp4", "no index", "midway-hub index"),
     (lambda: mh.flow("a.png"), "one image", "flow(first, second)"),

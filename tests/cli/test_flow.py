@@ -110,7 +110,7 @@ def test_a_png_is_a_colour_picture_and_with_kitti_numbers(tmp_path, net, model, 
 
 
 def test_numbers_and_picture_can_be_had_at_once(tmp_path, model, frames):
-    options = ("--picture", tmp_path / "out.jpg", "--arrows", "--scale", 2, "-m", model)
+    options = ("--preview", tmp_path / "out.jpg", "--arrows", "--max-flow", 2, "-m", model)
     facts = facts_of("flow", *frames, "-o", tmp_path / "out.flo", *options)
     assert facts["pictures"] == [str(tmp_path / "out.jpg")]
     assert sorted(path.name for path in tmp_path.iterdir()) == ["out.flo", "out.jpg"]
@@ -118,7 +118,18 @@ def test_numbers_and_picture_can_be_had_at_once(tmp_path, model, frames):
 
 def test_tiles_and_sizes_reach_the_network(tmp_path, net, model, frames):
     facts_of(
-        "flow", *frames, "-o", tmp_path / "a.npy", "--tile", "32,48", "--overlap", 0.25, "--size", "own", "-m", model
+        "flow",
+        *frames,
+        "-o",
+        tmp_path / "a.npy",
+        "--tile",
+        "32,48",
+        "--overlap",
+        0.25,
+        "--size",
+        "original",
+        "-m",
+        model,
     )
     expected = network_flow(net, frames, tile=(32, 48), overlap=0.25)
     np.testing.assert_allclose(np.load(tmp_path / "a.npy"), expected, atol=1e-3)
@@ -163,12 +174,12 @@ def test_flow_has_a_place_for_everything(tmp_path, monkeypatch, model, clip, fra
 
 
 def test_every_other_frame_makes_half_the_pairs_at_half_the_rate(tmp_path, model, clip):
-    facts = facts_of("flow", clip, "-o", tmp_path / "out.mp4", "--every", 2, "--arrows", "--scale", 3, "-m", model)
+    facts = facts_of("flow", clip, "-o", tmp_path / "out.mp4", "--every", 2, "--arrows", "--max-flow", 3, "-m", model)
     assert (facts["pairs"], facts["fps"], facts["colours_full_at"]) == (4, 6.0, 3.0)
 
 
 def test_every_picture_of_the_video_is_that_of_its_own_pair(tmp_path, net, model, clip):
-    facts_of("flow", clip, "-o", tmp_path / "out.mp4", "--scale", 30, "--no-side-by-side", "-m", model)
+    facts_of("flow", clip, "-o", tmp_path / "out.mp4", "--max-flow", 30, "--no-side-by-side", "-m", model)
     with open_video(clip) as video:
         frames = video.get_frames(range(9))
     with open_video(tmp_path / "out.mp4") as video:
@@ -280,15 +291,15 @@ def test_a_checkpoint_without_the_head_is_one_line_that_says_so(tmp_path, comman
     [
         (("A", "B", "-o", "out.exr"), "flow between images is written as .flo .pfm"),
         (("A", "B", "-o", "out.flo", "--kitti"), "must be a .png"),
-        (("A", "B", "-o", "out.flo", "--picture", "out.txt"), "images are written as .png"),
+        (("A", "B", "-o", "out.flo", "--preview", "out.txt"), "images are written as .png"),
         (("A", "B", "-o", "out.flo", "--tile", "32"), "--tile must be HEIGHTxWIDTH"),
         (("A", "B", "-o", "out.flo", "--overlap", "0.5"), "set tile as well"),
-        (("A", "B", "-o", "out.png", "--scale", "0"), "must be a positive number of pixels"),
+        (("A", "B", "-o", "out.png", "--max-flow", "0"), "must be a positive number of pixels"),
         (("A", "-o", "out.flo"), "exactly two images"),
         (("A", "wide.png", "-o", "out.flo"), "one size"),
         (("A", "nothing.png", "-o", "out.flo"), "nothing.png"),
         (("wide.png", "A", "-o", "wide.png"), "overwrite the input wide.png"),
-        (("A", "B", "-o", "out.png", "--picture", "out.png"), "two outputs would be written"),
+        (("A", "B", "-o", "out.png", "--preview", "out.png"), "two outputs would be written"),
         (("A", "B", "-o", "nowhere/out.flo"), "there is no folder nowhere"),
         (("CLIP", "-o", "CLIP"), "would overwrite the input"),
         (("CLIP", "-o", "out.flo"), "-o DIR --format flo"),

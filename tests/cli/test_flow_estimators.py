@@ -59,7 +59,7 @@ def test_dis_writes_what_opencv_estimates(folder, tmp_path):
 
 
 def test_flow_back_and_occlusions_are_files_beside(folder, tmp_path):
-    code, out, _ = run(*pair(folder), "-o", tmp_path / "a.flo", "-m", "dis", "--both", "--json")
+    code, out, _ = run(*pair(folder), "-o", tmp_path / "a.flo", "-m", "dis", "--bidirectional", "--json")
     assert code == 0
     assert [path.rpartition("/")[2] for path in json.loads(out)["both"]] == ["a_backward.flo", "a_occluded.png"]
     forward, backward = (read_flow(tmp_path / name).flow for name in ("a.flo", "a_backward.flo"))
@@ -70,8 +70,8 @@ def test_flow_back_and_occlusions_are_files_beside(folder, tmp_path):
 
 
 def test_numbers_in_kitti_s_form_have_their_flow_back_in_it(folder, tmp_path):
-    assert run(*pair(folder), "-o", tmp_path / "a.png", "-m", "dis", "--kitti", "--both")[0] == 0
-    assert run(folder, "-o", tmp_path / "out", "-m", "dis", "--format", "kitti", "--both")[0] == 0
+    assert run(*pair(folder), "-o", tmp_path / "a.png", "-m", "dis", "--kitti", "--bidirectional")[0] == 0
+    assert run(folder, "-o", tmp_path / "out", "-m", "dis", "--format", "kitti", "--bidirectional")[0] == 0
     for path in (tmp_path / "a_backward.png", tmp_path / "out/0_backward.png"):
         assert np.abs(np.median(read_flow(path).flow, axis=(0, 1)) - (2, 1)).max() < 0.2
 
@@ -94,7 +94,7 @@ def test_reading_frames_is_not_the_first_estimator_s_time(folder, tmp_path, monk
 
 @pytest.mark.whole
 def test_a_folder_holds_both_and_a_second_run_makes_nothing_anew(folder, tmp_path):
-    command = (folder, "-o", tmp_path / "out", "-m", folder / "net", "--both", "--format", "flo,png", "--json")
+    command = (folder, "-o", tmp_path / "out", "-m", folder / "net", "--bidirectional", "--format", "flo,png", "--json")
     code, out, err = run(*command)
     assert code == 0, err
     assert json.loads(out)["pairs"] == 2
@@ -103,7 +103,7 @@ def test_a_folder_holds_both_and_a_second_run_makes_nothing_anew(folder, tmp_pat
     (tmp_path / "out/1_occluded.png").unlink()
     again = json.loads(run(*command)[1])
     assert (again["pairs"], again["finished_before"]) == (1, 1)
-    assert run(*command[:-3], "flo", "--updates", "5")[0] != 0  # made differently
+    assert run(*command[:-3], "flo", "--iterations", "5")[0] != 0  # made differently
 
 
 @pytest.mark.whole
@@ -183,13 +183,12 @@ def test_a_comparison_of_a_video_is_a_video(folder, tmp_path):
     ("options", "message"),
     [
         (("-m", "dis", "--size", "64"), "dis does not support size"),
-        (("-m", "dis", "--updates", "3"), "dis does not support"),
         (("-m", "dis", "--fast"), "--fast applies only to Midway checkpoints"),
         (("-m", "dis", "--compile"), "--compile applies only to Midway checkpoints"),
         (("-m", "dis=weights.pth"), "dis has no weights"),
         (("-m", "raft_large=missing.pth"), "no RAFT weights file missing.pth"),
         (("-m", "dis", "--compare", ","), "--compare needs"),
-        (("-m", "dis", "--compare", "raft_small=random", "--both"), "-o FILE.png"),
+        (("-m", "dis", "--compare", "raft_small=random", "--bidirectional"), "-o FILE.png"),
         (("-m", "dis", "--compare", "raft_small=random", "--arrows"), "-o FILE.png"),
         (("-m", "dis", "--compare", "dis"), "names one estimator twice"),
         (("-m", "dis", "--iterations", "3"), "dis does not support"),
@@ -212,7 +211,7 @@ def test_options_that_do_not_go_together_are_refused(folder, tmp_path, options, 
         ("dis", ("--size", "64"), "dis does not support size"),
         ("net", ("--iterations", "999"), "from 1 to 256, got 999"),
         ("net", ("--tile", "32x48"), "omit tile"),
-        ("dpt", ("--updates", "3"), "does not support updates"),
+        ("dpt", ("--iterations", "3"), "does not support updates"),
         ("dpt", ("--overlap", "0.5"), "set tile as well"),
         ("dpt", ("--tile", "32x48", "--overlap", "1"), "overlap must be at least 0 and below 1, got 1.0"),
     ],
@@ -236,7 +235,7 @@ def test_frames_whose_files_would_be_one_are_refused(folder, tmp_path):
     (tmp_path / "in").mkdir()
     for number, name in enumerate(("a.png", "a_backward.png", "b.png")):
         (tmp_path / "in" / name).write_bytes((folder / f"{number}.png").read_bytes())
-    code, _, err = run(tmp_path / "in", "-o", tmp_path / "out", "-m", "dis", "--both")
+    code, _, err = run(tmp_path / "in", "-o", tmp_path / "out", "-m", "dis", "--bidirectional")
     assert code != 0
     assert "two frames would write a_backward.flo" in " ".join(err.split())
     assert run(tmp_path / "in", "-o", tmp_path / "forward", "-m", "dis")[0] == 0
@@ -269,7 +268,7 @@ def test_fast_halves_the_frames_of_videos_too(folder, tmp_path, suffix, monkeypa
         return prepare(estimator, pixels)
 
     monkeypatch.setattr(FlowEstimator, "frame", watched)
-    for name, options in {"own": (), "half": ("--fast",), "updates": ("--fast", "--updates", "3")}.items():
+    for name, options in {"own": (), "half": ("--fast",), "updates": ("--fast", "--iterations", "3")}.items():
         code, _, err = run(tmp_path / "clip.mp4", "-o", tmp_path / f"{name}{suffix}", "-m", folder / "net", *options)
         assert code == 0, err
         assert ("--fast uses --size half" in " ".join(err.split())) == bool(options)

@@ -18,35 +18,8 @@ def parsed(line):
     return COMMANDS[name].make_context(name, arguments).params
 
 
-@pytest.mark.parametrize(
-    ("line", "old", "new"),
-    [
-        ("flow a.mp4 {}", "--both", "--bidirectional"),
-        ("flow a.mp4 {} 3", "--updates", "--iterations"),
-        ("flow a.mp4 {} 3", "--scale", "--max-flow"),
-        ("flow a.mp4 {} a.png", "--picture", "--preview"),
-        ("curate index --keep 0.5 {} a.png", "--picture", "--preview"),
-        ("track a.mp4 {} 2", "--occluded-beyond", "--occlusion-threshold"),
-        ("track a.mp4 {} 2", "--top", "--top-k"),
-        ("index a.mp4 {} 1", "--apart", "--frame-interval"),
-        ("audit net {} 9", "--worlds", "--scenes"),
-    ],
-)
-def test_an_earlier_spelling_works_and_is_hidden(line, old, new):
-    shown = run_cli(line.split()[0], "--help", env={"COLUMNS": "200"}).stdout.replace(",", " ").split()
-    assert new in shown
-    assert old not in shown
-    assert parsed(line.format(old)) == parsed(line.format(new))
-
-
-def test_every_spelling_of_the_original_size_turns_resizing_off():
-    assert [short_side(text, default=224) for text in ("original", "own", "0", "64", None)] == [
-        None,
-        None,
-        None,
-        64,
-        224,
-    ]
+def test_original_size_turns_resizing_off():
+    assert [short_side(text, default=224) for text in ("original", "64", None)] == [None, 64, 224]
 
 
 @pytest.mark.parametrize("name", COMMANDS)

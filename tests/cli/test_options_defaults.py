@@ -70,7 +70,7 @@ def run(line):
         ("segment a.png", "segmentation.png"),
         ("pca clip.mp4 --every 3", "pca.mp4"),
         ("perturb a.png b.png --at 9,9 --draws 1", "perturbation.png"),
-        ("propagate frames --labels mask.png --size original", "propagation.mp4"),
+        ("propagate frames --mask mask.png --size original", "propagation.mp4"),
     ],
 )
 def test_default_output(requested, line, out):

@@ -9,10 +9,10 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.inference import TrackStyle, point_colours
 from midway_hub.media.video import open_video
 from midway_hub.tracking.points import grid_points, track_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
+from midway_hub.visualization.tracks import TrackStyle, point_colours
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +60,7 @@ def test_tracks_of_a_video_are_a_video_with_every_frame(tmp_path, model, clip):
 @pytest.mark.parametrize("suffix", [".json", ".npz"])
 def test_the_numbers_are_those_of_the_library(tmp_path, net, model, clip, suffix):
     place = tmp_path / f"tracks{suffix}"
-    options = ("--every", 3, "--size", 32, "--draws", 1, "--top", 2, "--seed", 4, "--when-lost", "ignore", "--refine")
+    options = ("--every", 3, "--size", 32, "--draws", 1, "--top-k", 2, "--seed", 4, "--when-lost", "ignore", "--refine")
     facts = facts_of(clip, "--grid", 2, "--tracks", place, *options, "-m", model)
     tracks = Tracks.load(place)
     with open_video(clip) as video:
@@ -173,7 +173,7 @@ def test_absurd_numbers_are_refused_by_name(clip, option):
         (("CLIP", "--grid", "2", "--every", "0"), "at least 1, got 0"),
         (("CLIP", "--grid", "2", "--method", "luck"), "method.*flow.*dynamics.*similarity.*'luck'"),
         (("CLIP", "--grid", "2", "--level", "7"), "level 7 .*levels"),
-        (("CLIP", "--grid", "2", "--occluded-beyond", "-1"), r"occluded_beyond.* 0 .*-1\.0"),
+        (("CLIP", "--grid", "2", "--occlusion-threshold", "-1"), r"occluded_beyond.* 0 .*-1\.0"),
         (("CLIP", "--grid", "2", "--trail", "-1"), "trail.* 0 .*-1"),
         (("CLIP", "--grid", "2", "-o", "out.avi"), r"\.avi"),
         (("CLIP", "--grid", "2", "--tracks", "out.xlsx"), r"out\.xlsx"),

@@ -12,8 +12,8 @@ from full_disk import file_size_limit
 from pyarrow import parquet
 from safetensors import safe_open
 
-from midway_hub.inference import StorageError, read_metadata
-from midway_hub.inference.feature_files import FORMATS, Spool, remove_leftovers
+from midway_hub.inference import read_metadata
+from midway_hub.inference.feature_files import FORMATS, Spool, StorageError, remove_leftovers
 
 METADATA = {"kind": "features", "note": "größer"}
 

@@ -178,9 +178,8 @@ def test_a_video_whose_motion_grows_says_from_where_on_its_colours_stand_for_wha
     assert facts["colours_grew"] == {"from pair 0": 1.0, "from pair 3": 20.0, "from pair 4": 30.0}
 
 
-@pytest.mark.parametrize("name", ["--max-flow", "--scale"])
-def test_the_scale_may_be_fixed(tmp_path, clip, name):
-    ran = run_cli("flow", clip, "-o", tmp_path / "out.mp4", name, "7", "--json")
+def test_the_scale_may_be_fixed(tmp_path, clip):
+    ran = run_cli("flow", clip, "-o", tmp_path / "out.mp4", "--max-flow", "7", "--json")
     facts = json.loads(ran.stdout)
     assert facts["colours_full_at"] == 7
     assert "colours_grew" not in facts

@@ -11,7 +11,9 @@ from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayConfig, SegmentationOutput
 from midway_hub._utils.batching import Batcher
-from midway_hub.inference import OutputExistsError, find_sources, keyframes
+from midway_hub.inference import keyframes
+from midway_hub.inference.jobs.records import OutputExistsError
+from midway_hub.media.sources import find_sources
 from midway_hub.media.video.writer import write_video
 
 HEAD = {"classes": ("red", "green", "blue"), "palette": ((255, 0, 0), (0, 255, 0), (0, 0, 255))}

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from midway_hub.inference import find_motion_sources
 from midway_hub.media.clip_lists import read_clip_list
+from midway_hub.media.sources import find_motion_sources
 
 KINETICS = "label,youtube_id,time_start,time_end,split\n"
 

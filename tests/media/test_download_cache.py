@@ -15,8 +15,8 @@ from huggingface_hub import constants
 from PIL import Image
 
 from midway_hub.cli.options import fetched
-from midway_hub.inference import find_sources
 from midway_hub.media.download import FetchError, UnreachableError, cached_download
+from midway_hub.media.sources import find_sources
 
 
 def picture(grey: int, form: str = "PNG") -> bytes:

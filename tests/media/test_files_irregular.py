@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from midway_hub.inference import find_sources
 from midway_hub.media.files import IrregularFileError, refuse_irregular
 from midway_hub.media.flow import read_flow
 from midway_hub.media.labels import read_label_map
+from midway_hub.media.sources import find_sources
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.processing import load_frame
 from midway_hub.tracking.tracks import Tracks

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from PIL import Image, features
 
-from midway_hub.inference import find_flow_sources, find_motion_sources, find_sources
 from midway_hub.media.finding import kind_of
 from midway_hub.media.path_lists import read_list
+from midway_hub.media.sources import find_flow_sources, find_motion_sources, find_sources
 from midway_hub.media.splits import find_splits, split_folder
 from midway_hub.media.video import open_video
 from midway_hub.media.video.images import numbered_pictures

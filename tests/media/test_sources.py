@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from midway_hub.inference import find_motion_sources, find_sources
+from midway_hub.media.sources import find_motion_sources, find_sources
 
 
 def make(folder: Path, *names: str) -> Path:

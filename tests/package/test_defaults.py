@@ -10,8 +10,9 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub.hub import FallbackWarning
-from midway_hub.inference import extract_features, extract_motion, loading, read_metadata
+from midway_hub.inference import loading, read_metadata
 from midway_hub.inference.jobs.embeddings import extract_embeddings
+from midway_hub.inference.jobs.features import extract_features, extract_motion
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.cache import ModelCache

@@ -63,11 +63,11 @@ def test_a_network_gives_what_it_gave(stored):
 
 @pytest.mark.whole
 def test_an_evaluation_is_taken_up_by_the_same_command(stored):
-    command = "evaluate flow --dataset world --world-size 64x64 --worlds 2 -m networks/flow -o evaluations/flow"
+    command = "evaluate flow --dataset world --scene-size 64x64 --scenes 2 -m networks/flow -o evaluations/flow"
     lines = Path("evaluations/flow/per_pair.jsonl")
     measured, *rest = lines.read_text().splitlines(keepends=True)
     lines.write_text(measured)
-    ran = run_training(*command.split(), "--pictures", "0")
+    ran = run_training(*command.split(), "--previews", "0")
     assert ran.exit_code == 0, ran.output
     assert lines.read_text().startswith(measured)
     assert len(lines.read_text().splitlines()) == 1 + len(rest)

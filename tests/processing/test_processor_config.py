@@ -24,7 +24,7 @@ from midway_hub.app.figures import Pair, features
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.hub.connection import WeightsUnavailableError
 from midway_hub.hub.repository import Repository
-from midway_hub.inference import extract_features
+from midway_hub.inference.jobs.features import extract_features
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD, bundled_folder, get_entry
@@ -244,9 +244,9 @@ def black(tmp_path_factory):
         "segment a.png -o OUT.png",
         "segment clip.mp4 -o OUT.mp4 --size 48",
         "perturb a.png b.png --at 20,20 -o OUT.png --draws 2",
-        "track clip.mp4 --points 20,20 --draws 2 --size 0 -o OUT.mp4",
-        "propagate frames --labels objects.png --size 64 -o OUT.mp4",
-        "propagate clip.mp4 --labels objects.png --size 64 --features backward -o OUT.mp4",
+        "track clip.mp4 --points 20,20 --draws 2 --size original -o OUT.mp4",
+        "propagate frames --mask objects.png --size 64 -o OUT.mp4",
+        "propagate clip.mp4 --mask objects.png --size 64 --features backward -o OUT.mp4",
         "pca a.png b.png -o OUT.png",
         "trajectories clip.mp4 -o OUT.png",
     ],

@@ -91,7 +91,7 @@ COMMANDS = {
     "perturb exactly": ["perturb", "clip.mp4", "--at", "20,20", "--exact", "--level", "0", "-o", "out/x.png"],
     "track": ["track", "clip.mp4", "--points", "9,9", "-o", "out/x.mp4", "--tracks", "out/t.json", "--size", "64"],
     "track by features": ["track", "clip.mp4", "--points", "9,9", "--tracks", "out/t.npz", "--method", "similarity"],
-    "propagate": ["propagate", "clip.mp4", "--labels", "labels.png", "-o", "out", "--size", "64"],
+    "propagate": ["propagate", "clip.mp4", "--mask", "labels.png", "-o", "out", "--size", "64"],
     "pca": ["pca", "a.png", "-o", "out/x.png"],
     "pca of attention": ["pca", "clip.mp4", "-o", "out/x.mp4", "--attention"],
     "trajectories": ["trajectories", "clip.mp4", "-o", "out/x.png", "--size", "64"],
@@ -147,13 +147,13 @@ def test_what_overflows_in_float16_is_computed_in_float32(name, checkpoints, inp
 
 
 WORLDS = (
-    *("--dataset", "world", "--worlds", "2", "--world-size", "48x64"),
+    *("--dataset", "world", "--scenes", "2", "--scene-size", "48x64"),
     *("--set", "textures.tiles=4", "--set", "textures.tile_size=64"),
 )
 
 
 @pytest.mark.parametrize(
-    ("task", "options"), [("flow", []), ("flow", ["--peers", "matching"]), ("segmentation", []), ("dynamics", [])]
+    ("task", "options"), [("flow", []), ("flow", ["--baselines", "matching"]), ("segmentation", []), ("dynamics", [])]
 )
 def test_an_evaluation_counts_nothing_that_is_not_finite(task, options, checkpoints, tmp_path):
     words = ["evaluate", task, *WORLDS, *options, "-m", str(checkpoints / "nan"), "-o", str(tmp_path / "out"), "--json"]

@@ -16,8 +16,9 @@ from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, sample_clip
-from midway_hub.inference import OutputExistsError, find_sources
+from midway_hub.inference.jobs.records import OutputExistsError
 from midway_hub.media.drawing import strip
+from midway_hub.media.sources import find_sources
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.retrieval.building import build_index
@@ -318,7 +319,7 @@ def test_farthest_first_takes_one_of_each_kind_and_ends_at_near_duplicates():
 @pytest.mark.whole
 def test_a_curated_list_has_neither_copies_nor_stills_and_is_what_training_reads(world, indexed, tmp_path):
     listing = tmp_path / "list.txt"
-    facts = told("curate", indexed, "--keep", 0.5, "-o", listing, "--picture", tmp_path / "kept.png")
+    facts = told("curate", indexed, "--keep", 0.5, "-o", listing, "--preview", tmp_path / "kept.png")
     why = {Path(each["video"]).stem: each["why"] for each in facts["left_out"]}
     assert len(facts["kept"]) == 9
     assert why["still"] == "still"
@@ -366,7 +367,7 @@ def test_bad_input_is_a_sentence(world, indexed, tmp_path):
     for arguments, sentence in (
         (("index", tmp_path / "empty", "-o", tmp_path / "i", "-m", "midway_pico"), "contains no videos"),
         (("index", clip, "-o", indexed, "--step", 0.5), "step was 1.0, now 0.5"),
-        (("index", clip, "-o", tmp_path / "i", "--apart", 3), "is too long for windows of 2 s"),
+        (("index", clip, "-o", tmp_path / "i", "--frame-interval", 3), "is too long for windows of 2 s"),
         (("search", indexed, "--like", f"{clip}@9", "-o", out), "there is no frame at 9.0 s; the video is 2.000 s"),
         (("search", indexed, "--like", f"{clip}@noon", "-o", out), "expected a time after the @"),
         (("search", indexed, "--like", world / "still.mp4", "-o", out), "nothing moves in the query"),

@@ -248,7 +248,7 @@ EVALUATIONS = {
     "flow": "flow -m midway_pico_fast",
     "dynamics": "dynamics -m midway_pico --draws 1",
 }
-EVALUATE_ON = "--dataset world --worlds 1 --world-size 32x32 -s textures.tiles=2 --pictures 0 --device cuda"
+EVALUATE_ON = "--dataset world --scenes 1 --scene-size 32x32 -s textures.tiles=2 --previews 0 --device cuda"
 STEPS = {
     **{name: (f"small/{name}", f"{SCENES} {PAIRS} {OWN_SETTINGS.get(name, NETWORK)}") for name in sorted(METHODS)},
     "paper": ("paper/bdd_vits", PAPER),

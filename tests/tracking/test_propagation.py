@@ -589,7 +589,7 @@ def run(*arguments):
 @pytest.mark.parametrize(("flags", "method"), [([], "object tracker"), (["--protocol", "dino"], "dino, size=short:64")])
 def test_the_command_writes_an_overlay_and_a_label_map_per_frame(model, first, clip, tmp_path, flags, method):
     out = tmp_path / "out"
-    ran = run(clip, "--labels", first, "-o", out, "--size", 64, "--every", 2, "--json", *flags)
+    ran = run(clip, "--mask", first, "-o", out, "--size", 64, "--every", 2, "--json", *flags)
     assert ran.exit_code == 0, ran.stderr
     facts = json.loads(ran.stdout)
     assert (facts["frames"], facts["fps"], facts["protocol"]) == (4, 6.0, method)
@@ -607,7 +607,7 @@ def test_the_command_reads_a_folder_of_frames_from_the_frame_that_is_labelled(mo
     folder.mkdir()
     for number in (8, 9, 10, 11):
         Image.fromarray(np.full((96, 128, 3), number, np.uint8)).save(folder / f"{number}.png")
-    ran = run(folder, "--labels", first, "-o", tmp_path / "out", "--size", 64, "--start", 1, "--protocol", "cropmae")
+    ran = run(folder, "--mask", first, "-o", tmp_path / "out", "--size", 64, "--start", 1, "--protocol", "cropmae")
     assert ran.exit_code == 0, ran.stderr
     assert sorted(path.name for path in (tmp_path / "out/labels").iterdir()) == ["10.png", "11.png", "9.png"]
 
@@ -645,7 +645,7 @@ def test_a_folder_of_other_than_the_frames_of_one_video_is_refused(tmp_path, for
 
 
 def test_the_overlay_alone_is_an_mp4(model, first, clip, tmp_path):
-    ran = run(clip, "--labels", first, "-o", tmp_path / "seen.mp4", "--size", 64, "--features", "backward", "--fps", 5)
+    ran = run(clip, "--mask", first, "-o", tmp_path / "seen.mp4", "--size", 64, "--features", "backward", "--fps", 5)
     assert ran.exit_code == 0, ran.stderr
     assert {path.name for path in tmp_path.iterdir()} == {"first.png", "seen.mp4"}
     assert "object 4" in ran.stdout
@@ -661,7 +661,7 @@ def test_the_overlay_alone_is_an_mp4(model, first, clip, tmp_path):
     ],
 )
 def test_the_command_says_what_is_wrong_on_one_line(model, first, clip, tmp_path, changed, wanted):
-    ran = run(clip, "--labels", first, "-o", tmp_path / "out", "--size", 64, *changed)
+    ran = run(clip, "--mask", first, "-o", tmp_path / "out", "--size", 64, *changed)
     assert ran.exit_code == 1
     assert wanted in " ".join(ran.stderr.split())
 
@@ -675,7 +675,7 @@ def test_a_mask_of_black_and_white_is_one_object(model, clip, tmp_path):
 
 def test_an_empty_mask_is_refused(model, clip, tmp_path):
     Image.new("L", (128, 96)).save(tmp_path / "mask.png")
-    ran = run(clip, "--labels", tmp_path / "mask.png", "-o", tmp_path / "out")
+    ran = run(clip, "--mask", tmp_path / "mask.png", "-o", tmp_path / "out")
     assert ran.exit_code == 1
     assert "no objects" in " ".join(ran.stderr.split())
 
@@ -685,7 +685,7 @@ def test_propagate_follows_the_objects_that_the_file_holds(model, clip, tmp_path
     labels = np.zeros((96, 128), int)
     labels[10:40, 10:40], labels[50:90, 10:60], labels[10:60, 70:120] = 1, 2, 3
     first = write_png(tmp_path / "first.png", labels, depth)
-    ran = run(clip, "--labels", first, "-o", tmp_path / "out", "--size", 64, "--every", 3, "--json")
+    ran = run(clip, "--mask", first, "-o", tmp_path / "out", "--size", 64, "--every", 3, "--json")
     assert ran.exit_code == 0, ran.stderr
     assert sorted(json.loads(ran.stdout)["share_of_last_frame"]) == ["object 1", "object 2", "object 3"]
 
@@ -698,7 +698,7 @@ def test_soft_masks_are_one_object_each(
     away = np.hypot(*(np.mgrid[:96, :128] - np.array([40, 50])[:, None, None])) - 20
     light = (np.clip(0.5 - away / 5, 0, 1) * 255).round().astype(np.uint8)
     Image.fromarray(light).save(tmp_path / "m.png")
-    options = (clip, "--labels", tmp_path / "m.png", "-o", tmp_path / "out", "--size", 64, "--every", 3)
+    options = (clip, "--mask", tmp_path / "m.png", "-o", tmp_path / "out", "--size", 64, "--every", 3)
     Image.fromarray(light[::-1, ::-1]).save(tmp_path / "n.png")
     both = run(*options, "--mask", tmp_path / "n.png", "--json")
     assert list(json.loads(both.stdout)["share_of_last_frame"]) == ["object 1", "object 2"]
@@ -711,7 +711,7 @@ def test_soft_masks_are_one_object_each(
 @pytest.mark.whole
 def test_a_folder_with_maps_of_another_run_is_refused_and_keeps_them(model, first, clip, tmp_path, own):
     out = tmp_path / "out"
-    options = (clip, "--labels", first, "-o", out, "--size", 64, "--every", 2)
+    options = (clip, "--mask", first, "-o", out, "--size", 64, "--every", 2)
     assert run(*options).exit_code == 0
     assert run(*options).exit_code == 0  # what is written over is not in the way
     (out / "labels" / own).write_bytes(b"mine")
@@ -723,7 +723,7 @@ def test_a_folder_with_maps_of_another_run_is_refused_and_keeps_them(model, firs
 
 
 def test_a_shorter_run_into_the_folder_of_a_longer_one_is_refused(model, first, clip, tmp_path):
-    options = (clip, "--labels", first, "-o", tmp_path / "out", "--size", 64, "--every")
+    options = (clip, "--mask", first, "-o", tmp_path / "out", "--size", 64, "--every")
     assert run(*options, 2).exit_code == 0
     ran = run(*options, 4)
     assert ran.exit_code == 1

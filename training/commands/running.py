@@ -448,9 +448,7 @@ def export(
         int | None, typer.Option(help="Step of the checkpoint to export. Default: the latest complete one.")
     ] = None,
     dtype: Annotated[str, typer.Option(help="Storage dtype: float32, float16 or bfloat16.")] = "float32",
-    licence: Annotated[
-        str | None, typer.Option("--license", "--licence", help="Licence of the weights, e.g. cc-by-4.0.")
-    ] = None,
+    licence: Annotated[str | None, typer.Option("--license", help="Licence of the weights, e.g. cc-by-4.0.")] = None,
     name: Annotated[str | None, typer.Option(help="Model name for the model card.")] = None,
     best: Annotated[
         bool, typer.Option("--best", help="Export the best weights, as chosen by evaluation.keep_best.")

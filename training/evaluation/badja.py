@@ -11,7 +11,6 @@ from typing import Any, Unpack
 import numpy as np
 from PIL import Image
 
-from midway_hub.inference import TrackStyle
 from midway_hub.media.files import load_json
 from midway_hub.media.labels import read_binary_mask
 from midway_hub.media.picture_files import read_picture
@@ -20,6 +19,7 @@ from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, part, shown
 from midway_hub.training.evaluation.tapvid import PointTracker, Queries
+from midway_hub.visualization.tracks import TrackStyle
 
 ANNOTATED_SIZE = (1920, 1080)  # width and height in pixels of the frames in which the joints were annotated
 RESOLUTIONS = ("480p", "Full-Resolution")  # folders of DAVIS, in order of preference

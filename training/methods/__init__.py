@@ -1,7 +1,7 @@
 """Pretraining methods, one per file. Importing a method here registers it.
 
 Start with `midway.py`, the paper's method. `base.py` defines the interface that every method implements. The
-compared methods in `baselines/` are imported when one of them, or `METHODS`, is first asked for.
+compared methods in `baselines/` are imported when a recipe names one, or `METHODS` is first asked for.
 """
 
 from typing import Any

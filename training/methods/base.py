@@ -449,12 +449,6 @@ def find_method(name: object) -> type[Method] | None:
     return (_methods.get(name) or all_methods().get(name)) if isinstance(name, str) else None
 
 
-def __getattr__(name: str) -> Any:
-    if name == "METHODS":
-        return all_methods()
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
 M = TypeVar("M", bound=type[Method])
 
 

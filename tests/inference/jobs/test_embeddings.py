@@ -13,8 +13,8 @@ from processes import Python
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub.inference import OutputExistsError
 from midway_hub.inference.jobs.embeddings import extract_embeddings
+from midway_hub.inference.jobs.records import OutputExistsError
 
 parquet = pytest.importorskip("pyarrow.parquet")
 

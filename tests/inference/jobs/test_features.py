@@ -12,7 +12,9 @@ from safetensors.numpy import load_file
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayImageProcessor
-from midway_hub.inference import Progress, extract_features, read_metadata
+from midway_hub.inference import read_metadata
+from midway_hub.inference.jobs.features import extract_features
+from midway_hub.inference.jobs.runner import Progress
 
 
 def extract(net, source: Path, output: Path, **options) -> dict[str, np.ndarray]:

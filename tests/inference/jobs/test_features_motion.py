@@ -11,7 +11,8 @@ from safetensors.numpy import load_file
 from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import MidwayImageProcessor
-from midway_hub.inference import extract_motion, read_metadata
+from midway_hub.inference import read_metadata
+from midway_hub.inference.jobs.features import extract_motion
 
 
 def pairwise(net, frames: np.ndarray) -> dict[str, np.ndarray]:

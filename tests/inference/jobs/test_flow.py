@@ -14,9 +14,9 @@ from task_calls import flow_between, write_flow_folder
 from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
-from midway_hub.inference import find_flow_sources
 from midway_hub.inference.jobs.flow import REVISION
 from midway_hub.media.flow import read_flow
+from midway_hub.media.sources import find_flow_sources
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError
 from midway_hub.visualization.flow import FlowStyle
@@ -228,7 +228,7 @@ def test_another_format_may_be_added_later(tmp_path, run, clip):
     ("options", "message"),
     [
         (("--every", 2), "every was 1, now 2"),
-        (("--both",), "created without --bidirectional"),
+        (("--bidirectional",), "created without --bidirectional"),
         (("--stretch",), "created without --stretch"),
         (("--size", 48), "size was 'default', now 48"),
         (("--tile", "32x32"), "tile was 'default', now [32, 32]"),

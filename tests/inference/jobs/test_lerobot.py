@@ -14,8 +14,9 @@ from pyarrow import parquet
 from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
-from midway_hub.inference import OutputExistsError, extract_lerobot
 from midway_hub.inference.features import feature_processor
+from midway_hub.inference.jobs.lerobot import extract_lerobot
+from midway_hub.inference.jobs.records import OutputExistsError
 from midway_hub.media.video import open_video
 
 RATE, LENGTHS = 10, (5, 3)

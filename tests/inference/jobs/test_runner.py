@@ -19,7 +19,10 @@ from pyarrow import parquet
 from safetensors.numpy import load_file, save_file
 from tiny_networks import make_minimal_net
 
-from midway_hub.inference import OutputExistsError, StorageError, extract_features, extract_motion, read_metadata
+from midway_hub.inference import read_metadata
+from midway_hub.inference.feature_files import StorageError
+from midway_hub.inference.jobs.features import extract_features, extract_motion
+from midway_hub.inference.jobs.records import OutputExistsError
 from midway_hub.models.devices import choose_device
 
 NAMES = ["a.mp4", "b.mp4", "day/c.mp4"]
@@ -302,7 +305,7 @@ WORKER = """
 import sys
 import torch
 from tiny_networks import make_minimal_net
-from midway_hub.inference import extract_features
+from midway_hub.inference.jobs.features import extract_features
 torch.set_num_threads(1)
 result = extract_features(make_minimal_net(), sys.argv[1], sys.argv[2], batch=1)
 print(len(result.done), "done", len(result.skipped), "skipped", len(result.failed), "failed")

@@ -22,18 +22,13 @@ from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.inference import (
-    OutputExistsError,
-    extract_features,
-    extract_motion,
-    find_flow_sources,
-    find_motion_sources,
-    load_features,
-    load_motion,
-    read_metadata,
-)
-from midway_hub.inference.jobs.records import fingerprint_files
+from midway_hub.inference import read_metadata
+from midway_hub.inference.feature_files import load_features
+from midway_hub.inference.jobs.features import extract_features, extract_motion
+from midway_hub.inference.jobs.records import OutputExistsError, fingerprint_files
+from midway_hub.inference.motion_files import load_motion
 from midway_hub.media.flow import read_flow
+from midway_hub.media.sources import find_flow_sources, find_motion_sources
 
 COMMANDS = ["features", "motion", "flow", "segment"]
 FLOW_HEAD = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}

@@ -10,7 +10,8 @@ from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork
-from midway_hub.inference import OutputExistsError, find_sources
+from midway_hub.inference.jobs.records import OutputExistsError
+from midway_hub.media.sources import find_sources
 from midway_hub.media.video import open_video
 from midway_hub.models.network import MissingHeadError
 

@@ -6,8 +6,8 @@ import pytest
 from extraction import SMALL, make_video
 
 from midway_hub._utils.launch import current_launch
-from midway_hub.inference import extract_features
 from midway_hub.inference.jobs import sharing
+from midway_hub.inference.jobs.features import extract_features
 
 
 @pytest.fixture(autouse=True)

@@ -142,7 +142,7 @@ def test_training_accepts_the_head_and_reaches_its_weights(task, kind):
 
 COMMANDS = {
     "flow": {
-        "flow of a clip": "flow {clip} -o {out} --format flo --both --model {net}",
+        "flow of a clip": "flow {clip} -o {out} --format flo --bidirectional --model {net}",
         "compare": "flow {clip}/0.png {clip}/1.png -o {out}.png --compare dis --model {net}",
         "track": "track {clip} -o {out}.mp4 --grid 3 --model {net}",
         "live": "live {clip} --headless --flow -o {out}.mp4 --model {net}",
@@ -222,7 +222,7 @@ def test_info_names_the_head_and_verify_runs_it(task, kind, saved):
 @pytest.mark.whole
 @pytest.mark.parametrize("kind", [kind for task, kind in HEADS if task == "flow"])
 def test_flow_is_evaluated(kind, saved):
-    line = "evaluate flow --dataset world --model {net} --worlds 1 --world-size 64x64 --device cpu --json"
+    line = "evaluate flow --dataset world --model {net} --scenes 1 --scene-size 64x64 --device cpu --json"
     assert "epe" in json.dumps(run(training_app, f"{line} -s textures.tiles=2", net=saved("flow", kind)))
 
 

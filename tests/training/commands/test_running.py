@@ -161,7 +161,7 @@ def test_trace_prints_a_step_as_a_reading_map():
 
 @pytest.mark.whole
 def test_export_writes_half_precision_with_a_licence(run_dir, tmp_path):
-    code, out, err = command("export", run_dir, tmp_path / "net", "--dtype", "float16", "--licence", "cc0-1.0")
+    code, out, err = command("export", run_dir, tmp_path / "net", "--dtype", "float16", "--license", "cc0-1.0")
     assert code == 0, err
     assert "MidwayNetwork.from_pretrained" in out
     assert MidwayNetwork.from_pretrained(tmp_path / "net")

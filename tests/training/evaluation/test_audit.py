@@ -225,7 +225,7 @@ def test_page_and_results_are_written(tmp_path, noise):
 @pytest.mark.slow
 def test_command_prints_verdicts(tmp_path, noise):
     make_tiny_net(depth=2, levels=(1, 0)).save_pretrained(tmp_path / "net")
-    ran = run_cli("audit", tmp_path / "net", "--videos", noise, "--worlds", 40, "-o", tmp_path / "out")
+    ran = run_cli("audit", tmp_path / "net", "--videos", noise, "--scenes", 40, "-o", tmp_path / "out")
     assert ran.exit_code == 0, ran.stderr
     assert "Level 1 says nothing." in ran.stdout
     assert "Level 0 says nothing." in ran.stdout

@@ -58,7 +58,7 @@ def test_queries_are_first_frame_joints(root, folder):
 
 def test_pck_counts_visible_later_joints(root):
     pytest.importorskip("cv2")
-    options = ("-m", "midway_pico_fast", "--short-side", 64, "--out", root / "out", "--trackers", "track,dis,lk,still")
+    options = ("-m", "midway_pico_fast", "--size", 64, "--out", root / "out", "--trackers", "track,dis,lk,still")
     ran = run("--root", root, *options, "--json")
     assert ran.exit_code == 0, ran.stderr
     scores = {row["tracker"]: row["pck"] for row in json.loads(ran.stdout)["results"]}

@@ -421,12 +421,12 @@ def checkpoint(tmp_path_factory):
 
 
 FEW_TEXTURES = ("--set", "textures.tiles=4", "--set", "textures.tile_size=64")
-WORLDS = ("--dataset", "world", "--worlds", 2, "--world-size", "48x64", *FEW_TEXTURES)
+WORLDS = ("--dataset", "world", "--scenes", 2, "--scene-size", "48x64", *FEW_TEXTURES)
 
 
 @pytest.mark.whole
 def test_command_on_synthetic_scenes(checkpoint, tmp_path):
-    code, out, err = command(*WORLDS, "-m", checkpoint, "--draws", 2, "--pictures", 1, "-o", tmp_path)
+    code, out, err = command(*WORLDS, "-m", checkpoint, "--draws", 2, "--previews", 1, "-o", tmp_path)
     assert code == 0, err
     assert "world, 2 pairs" in out
     assert "level 2 peak, gates off" in out
@@ -446,7 +446,7 @@ def test_command_on_synthetic_scenes(checkpoint, tmp_path):
 def test_command_on_files_prints_json(checkpoint, chairs):
     code, out, err = command(
         *("--dataset", "chairs/train", "--root", chairs, "-m", checkpoint, "--limit", 1),
-        *("--draws", 1, "--gates", "on", "--short-side", 64, "--json"),
+        *("--draws", 1, "--gates", "on", "--size", 64, "--json"),
     )
     assert code == 0, err
     found = json.loads(out)

@@ -305,13 +305,13 @@ def checkpoint(tmp_path_factory):
 
 
 FEW_TEXTURES = ("--set", "textures.tiles=4", "--set", "textures.tile_size=64")
-WORLDS = ("--dataset", "world", "--worlds", 2, "--world-size", "48x64", *FEW_TEXTURES)
+WORLDS = ("--dataset", "world", "--scenes", 2, "--scene-size", "48x64", *FEW_TEXTURES)
 
 
 @pytest.mark.whole
 def test_command_on_synthetic_scenes(checkpoint, tmp_path):
     code, out, err = command(
-        *WORLDS, "-m", checkpoint, "--peers", "zero,matching", "--tile", "32x32", "--overlap", 0.5, "-o", tmp_path
+        *WORLDS, "-m", checkpoint, "--baselines", "zero,matching", "--tile", "32x32", "--overlap", 0.5, "-o", tmp_path
     )
     assert code == 0, err
     assert "world, 2 pairs" in out
@@ -325,7 +325,7 @@ def test_command_on_synthetic_scenes(checkpoint, tmp_path):
 
 @pytest.mark.whole
 def test_command_prints_json(checkpoint):
-    code, out, err = command(*WORLDS, "-m", checkpoint, "--short-side", 32, "--json")
+    code, out, err = command(*WORLDS, "-m", checkpoint, "--size", 32, "--json")
     assert code == 0, err
     estimators = json.loads(out)["estimators"]
     assert estimators[str(checkpoint)]["settings"]["short_side"] == 32
@@ -333,8 +333,8 @@ def test_command_prints_json(checkpoint):
 
 
 def test_command_uses_scenes_of_a_recipe():
-    recipe = ("--dataset", "world:flow_synthetic_small", "--worlds", 2, *FEW_TEXTURES, "--json")
-    code, out, err = command(*recipe, "-s", "motion.background_shift=0", "--peers", "zero")
+    recipe = ("--dataset", "world:flow_synthetic_small", "--scenes", 2, *FEW_TEXTURES, "--json")
+    code, out, err = command(*recipe, "-s", "motion.background_shift=0", "--baselines", "zero")
     assert code == 0, err
     measured = json.loads(out)
     assert measured["resolutions"] == {"32x32": 2}
@@ -343,7 +343,7 @@ def test_command_uses_scenes_of_a_recipe():
 
 def test_command_on_motorcycle_pair():
     pytest.importorskip("skimage")
-    code, out, err = command("--dataset", "motorcycle", "--peers", "zero", "--json")
+    code, out, err = command("--dataset", "motorcycle", "--baselines", "zero", "--json")
     assert code == 0, err
     measured = json.loads(out)
     assert measured["resolutions"] == {"500x741": 1}
@@ -352,7 +352,7 @@ def test_command_on_motorcycle_pair():
 
 @pytest.mark.whole
 def test_matching_needs_no_flow_head():
-    code, out, err = command(*WORLDS, "-m", "midway_pico_untrained", "--peers", "matching", "--json")
+    code, out, err = command(*WORLDS, "-m", "midway_pico_untrained", "--baselines", "matching", "--json")
     assert code == 0, err
     assert list(json.loads(out)["estimators"]) == ["matching"]
 
@@ -361,12 +361,12 @@ def test_matching_needs_no_flow_head():
     ("arguments", "message"),
     [
         (("--dataset", "sintel/subval/clean"), "--root FOLDER"),
-        ((*WORLDS, "--world-size", "48"), "--scene-size.*HEIGHTxWIDTH.* 64x64.*'48'"),
-        ((*WORLDS, "--world-size=-64x64"), "--scene-size.*HEIGHTxWIDTH.* 64x64.*'-64x64'"),
+        ((*WORLDS, "--scene-size", "48"), "--scene-size.*HEIGHTxWIDTH.* 64x64.*'48'"),
+        ((*WORLDS, "--scene-size=-64x64"), "--scene-size.*HEIGHTxWIDTH.* 64x64.*'-64x64'"),
         (("--dataset", "world:midway_pico"), "midway_pico has no synthetic scenes"),
         (("--dataset", "motorcycle", "--root", "."), "remove --root and --set"),
         (("--dataset", "world:flow_synthetic_smal"), "did you mean 'flow_synthetic_small'"),
-        ((*WORLDS, "--peers", "raft"), "unknown baseline 'raft'"),
+        ((*WORLDS, "--baselines", "raft"), "unknown baseline 'raft'"),
         ((*WORLDS, "-m", "midway_pico_untrained"), "has no flow head"),
         ((*WORLDS, "--set", "noise=1"), "noise"),
         (("--dataset", "sintel/train/clean", "--root", ".", "--set", "noise"), "NAME=VALUE, got 'noise'"),

@@ -220,7 +220,7 @@ def test_probe_rejects_other_classes(net):
 # -- the command -------------------------------------------------------------------------------------------------------
 
 WORLDS = (
-    *("--dataset", "world", "--worlds", "2", "--world-size", "48x64"),
+    *("--dataset", "world", "--scenes", "2", "--scene-size", "48x64"),
     *("--set", "textures.tiles=4", "--set", "textures.tile_size=64"),
 )
 
@@ -274,7 +274,7 @@ def test_command_on_real_camvid(real_data, tmp_path):
     make_net(camvid.names, camvid.palette).save_pretrained(tmp_path / "net")
     code, out, err = command(
         *("--dataset", "folder", "--root", real_data("segmentation/camvid"), "-s", "classes=camvid"),
-        *("-s", "ignore=[11]", "-m", tmp_path / "net", "--scale", "160x120", "--limit", 2, "--pictures", 1),
+        *("-s", "ignore=[11]", "-m", tmp_path / "net", "--scale", "160x120", "--limit", 2, "--previews", 1),
         *("-o", tmp_path / "out"),
     )
     assert code == 0, err

@@ -518,7 +518,7 @@ def test_invalid_evaluation_options_are_rejected(options, message):
 
 # -- commands ----------------------------------------------------------------------------------------------------------
 
-TINY_WORLDS = ("--worlds", "2", "--world-size", "32x48", "--clip-frames", "7", "--clip-points", "6", "-s")
+TINY_WORLDS = ("--scenes", "2", "--scene-size", "32x48", "--clip-frames", "7", "--clip-points", "6", "-s")
 TINY_WORLDS = (*TINY_WORLDS, "textures={tiles: 4, tile_size: 32}")
 
 

@@ -32,14 +32,13 @@ FLOW_DATASETS = (
 def flow(
     dataset: Annotated[str, typer.Option(help=FLOW_DATASETS)],
     model: Models = None,
-    peers: Annotated[str, typer.Option("--baselines", "--peers", help=PEERS)] = "zero",
+    peers: Annotated[str, typer.Option("--baselines", help=PEERS)] = "zero",
     tile: TileText = "default",
     overlap: Overlap = None,
     short_side: Annotated[
         int | None,
         typer.Option(
             "--size",
-            "--short-side",
             help="Resize frames to this short side, and scale the flow back. Default: original size.",
         ),
     ] = None,
@@ -136,7 +135,7 @@ def dynamics(
 
     evaluate dynamics --dataset world:runs/midway/config.yaml -m runs/midway/export
 
-    evaluate dynamics --dataset kitti2015/train --root /data/kitti -m midway_vits_bdd100k --short-side 224 -o results/dy
+    evaluate dynamics --dataset kitti2015/train --root /data/kitti -m midway_vits_bdd100k --size 224 -o results/dy
     """
     from midway_hub.training.evaluation.dynamics import dynamics_tables, evaluate_dynamics
 

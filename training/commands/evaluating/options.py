@@ -30,9 +30,7 @@ Models = Annotated[
     list[str] | None,
     typer.Option("--model", "-m", help="Checkpoint: name, Hub repo, folder or file. Repeat to compare several."),
 ]
-Worlds = Annotated[
-    int, typer.Option("--scenes", "--worlds", help="Number of held-out synthetic scenes, with --dataset world.")
-]
+Worlds = Annotated[int, typer.Option("--scenes", help="Number of held-out synthetic scenes, with --dataset world.")]
 
 
 @dataclass(frozen=True)
@@ -44,7 +42,6 @@ class Scenes:
         str | None,
         typer.Option(
             "--scene-size",
-            "--world-size",
             help="Size of synthetic frames as HEIGHTxWIDTH. Default: the recipe's, or 128x128.",
         ),
     ] = None
@@ -182,9 +179,7 @@ class Results:
     limit: Annotated[
         int | None, typer.Option(help="Evaluate at most this many samples, evenly spaced.", show_default=False)
     ] = None
-    pictures: Annotated[
-        int, typer.Option("--previews", "--pictures", help="Number of samples to save as images, with --out.")
-    ] = 8
+    pictures: Annotated[int, typer.Option("--previews", help="Number of samples to save as images, with --out.")] = 8
     as_json: Json = False
 
     @contextmanager

@@ -71,7 +71,6 @@ def tapvid(
         int | None,
         typer.Option(
             "--size",
-            "--short-side",
             help="Short side in pixels for track, dynamics, features and fit. Default: original size (badja and fit: "
             "224).",
         ),
@@ -82,7 +81,6 @@ def tapvid(
         float | None,
         typer.Option(
             "--occlusion-threshold",
-            "--occluded-beyond",
             help="Largest forward-backward error of a visible point, in patches; default: by confidence.",
         ),
     ] = None,

@@ -120,10 +120,10 @@ def classification(
     model: Annotated[str, typer.Option("--model", "-m", help="Checkpoint: name, Hub repo, folder or file.")],
     features: Annotated[str, typer.Option(help="cls, mean (of the patch tokens) or both.")] = "cls",
     size: Annotated[int, typer.Option(help="Side of the square crop in pixels.")] = 224,
-    neighbors: Annotated[int, typer.Option("--neighbors", "--neighbours", help="Number of neighbours.")] = 20,
+    neighbors: Annotated[int, typer.Option("--neighbors", help="Number of neighbours.")] = 20,
     test_share: Annotated[
         float,
-        typer.Option("--test-fraction", "--test-share", help="Fraction of each class to test on, if there is no val/."),
+        typer.Option("--test-fraction", help="Fraction of each class to test on, if there is no val/."),
     ] = 0.2,
     batch: Annotated[int, typer.Option(help="Batch size.")] = 16,
     out: Annotated[

@@ -110,7 +110,7 @@ def pack(
     videos and the settings, not on the number of processes or on where an earlier run stopped.
 
     Args:
-        videos: Anything that `midway_hub.inference.find_sources` accepts.
+        videos: Anything that `midway_hub.media.sources.find_sources` accepts.
         out: The pack's folder.
         progress: Called after every frame and every video.
 
