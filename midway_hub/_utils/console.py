@@ -39,7 +39,7 @@ from midway_hub._utils.progress import Pace, duration, speed, told, watched_down
 from midway_hub._utils.urls import redact_urls
 
 if TYPE_CHECKING:
-    from midway_hub import inference
+    from midway_hub.inference.jobs import runner
 
 OUT, ERR = Console(), Console(stderr=True)
 MAX_COLUMNS = 100_000
@@ -320,12 +320,12 @@ def step_bars(*, enabled: bool = True) -> Iterator[Callable[..., None]]:
 
 
 @contextmanager
-def extraction_bars(*, enabled: bool = True) -> Iterator[Callable[[inference.Progress], None]]:
+def extraction_bars(*, enabled: bool = True) -> Iterator[Callable[[runner.Progress], None]]:
     """Show how many files are done, and the progress of the current one, as `step_bars` does."""
     with _bars(enabled) as bars, step_bars(enabled=enabled and bars is None) as tell:
         tasks = [bars.add_task("files", total=None), bars.add_task("", total=None)] if bars else []
 
-        def update(event: inference.Progress) -> None:
+        def update(event: runner.Progress) -> None:
             name, files = Path(event.source.name).name, event.file - (event.state == "working")
             if bars:
                 _advance(bars, tasks[0], "files", files, event.files)
