@@ -3,11 +3,22 @@
 import contextlib
 import os
 import re
+import uuid
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from huggingface_hub import HfApi, constants, errors, hf_hub_download, try_to_load_from_cache
+from huggingface_hub import (
+    HfApi,
+    constants,
+    errors,
+    get_hf_file_metadata,
+    hf_hub_download,
+    hf_hub_url,
+    try_to_load_from_cache,
+)
+from huggingface_hub.file_download import http_get, repo_folder_name
+from huggingface_hub.utils import WeakFileLock, build_hf_headers
 
 from midway_hub._utils.caches import writable_cache
 from midway_hub._utils.version import __version__
@@ -91,13 +102,14 @@ class Repository:
         with plain_errors(self.repo_id, filename, self.revision, self.hub_cache, offline=self.offline):
             if not self.offline and not isinstance(self._cached(filename), str):
                 self.connectivity.need(self.repo_id, filename, self.revision, self.token)
+            is_fresh = self.prefetch(filename)
             downloaded = hf_hub_download(
                 self.repo_id,
                 filename,
                 revision=self.revision,
                 cache_dir=self.hub_cache,
                 local_files_only=bool(self.offline),
-                force_download=self.force_download and not self.offline,
+                force_download=self.force_download and not self.offline and not is_fresh,
                 token=self.token,
                 library_name="midway_hub",
                 library_version=__version__,
@@ -111,6 +123,55 @@ class Repository:
                 f"pins: sha256 {actual}, expected {sha256}. Update midway_hub, or choose a revision with revision=."
             )
         return path
+
+    def prefetch(self, filename: str) -> bool:
+        """Download weights by plain HTTP, if huggingface_hub would get them from Xet, whose host firewalls may block.
+
+        The file becomes a blob of the cache, which the next `hf_hub_download` of any library finds and links.
+
+        Returns:
+            Whether the cache now has such a blob.
+
+        Raises:
+            WeightsError: The download failed.
+        """
+        cached = self._cached(filename)
+        is_wanted = self.force_download or not isinstance(cached, str)
+        if self.offline or constants.HF_HUB_DISABLE_XET or filename.endswith(".json") or not is_wanted:
+            return False
+
+        url = hf_hub_url(self.repo_id, filename, revision=self.revision)
+        try:
+            with limited_waits(0):
+                metadata = get_hf_file_metadata(url, token=self.token, timeout=constants.HF_HUB_ETAG_TIMEOUT)
+        except (OSError, errors.HTTPError):
+            return False  # the download that follows waits for a busy Hub, or reports the cause
+        if metadata.xet_file_data is None or not _DIGEST.fullmatch(metadata.etag or ""):
+            return False
+
+        folder = repo_folder_name(repo_id=self.repo_id, repo_type="model")
+        blob = self.hub_cache / folder / "blobs" / str(metadata.etag)
+        lock = self.hub_cache / ".locks" / folder / f"{metadata.etag}.lock"
+        with plain_errors(self.repo_id, filename, self.revision, self.hub_cache, offline=""):
+            lock.parent.mkdir(parents=True, exist_ok=True)
+            with WeakFileLock(lock):
+                if self.force_download or not blob.exists():
+                    self._download_blob(url, blob, filename, metadata.size)
+            if isinstance(cached, str):  # without symbolic links, it is a copy of the earlier blob
+                Path(cached).unlink(missing_ok=True)
+        return True
+
+    def _download_blob(self, url: str, blob: Path, filename: str, size: int | None) -> None:
+        headers = build_hf_headers(token=self.token, library_name="midway_hub", library_version=__version__)
+        partial = blob.with_name(f"{blob.name}.{uuid.uuid4().hex[:8]}.incomplete")
+        blob.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            with partial.open("wb") as file:
+                options = progress_options(filename)
+                http_get(url, file, headers=headers, expected_size=size, displayed_filename=filename, **options)
+            partial.replace(blob)
+        finally:
+            partial.unlink(missing_ok=True)
 
     def fetch_if_published(self, filename: str) -> Path | None:
         """Like `fetch`, but return None if the repository does not contain the file."""

@@ -26,6 +26,7 @@ class Faults:
     drop_once: dict[str, int] = field(default_factory=dict)  # bytes after which the connection is dropped, one time
     flip: set[str] = field(default_factory=set)  # bodies whose last byte is inverted
     status: dict[str, tuple[int, dict[str, str]]] = field(default_factory=dict)  # repo id -> HTTP status and headers
+    xet: bool = False  # weights are offered through Xet, which then refuses them
 
 
 @dataclass
@@ -126,6 +127,7 @@ class _Handler(BaseHTTPRequestHandler):
             ),
             ("POST", r"/api/(?:models|datasets)/(?P<repo>[^/]+/[^/]+)/paths-info/(?P<rev>.+)", self._tree),
             ("GET", r"/api/whoami-v2", lambda: self._may_write() and self._json({"name": USER, "type": "user"})),
+            ("GET", r".*/xet-read-token.*", lambda: self._error(403, "")),
             ("POST", r"/api/repos/create", self._create),
             ("POST", r"/api/validate-yaml", lambda: self._json({"errors": [], "warnings": []})),
             ("POST", r"/api/(?:models|datasets)/(?P<repo>[^/]+/[^/]+)/branch/(?P<branch>.+)", self._branch),
@@ -193,6 +195,9 @@ class _Handler(BaseHTTPRequestHandler):
         if name.endswith(LARGE):
             headers["X-Linked-Etag"] = f'"{hashlib.sha256(data).hexdigest()}"'
             headers["X-Linked-Size"] = str(len(data))
+            if faults.xet:
+                headers["X-Xet-Hash"] = "ab" * 32
+                headers["X-Xet-Refresh-Route"] = f"{self.hub.url}/xet-read-token"
         if self.command == "HEAD":
             return self._reply(200, b"", headers, length=len(data))
         if name in faults.flip:

@@ -85,6 +85,8 @@ def load_external(
         access["force_download"] = True
     elif force_download and not alone and repository is not None:
         repository.discard_cached()
+    if repository is not None:
+        replace(repository, token=token).prefetch(WEIGHTS)
 
     # Libraries do not compare downloads with their checksums, and fail on damaged ones in many ways, or not at all.
     try:
