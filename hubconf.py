@@ -1,5 +1,5 @@
 """Entry points for torch.hub, such as
-`torch.hub.load("org/midway", "midway_vits")`.
+`torch.hub.load("org/midway", "midway_vits", trust_repo=True)`.
 
 Entries import the package when they are called, and need only its base dependencies.
 """
@@ -23,14 +23,14 @@ _DOC = """{summary}
     Args:
         pretrained: Load weights; if False, initialise them randomly.
         **kwargs: For `MidwayNetwork.from_pretrained` (device, dtype, heads, revision, cache_dir, local_files_only), or,
-            when not pretrained, hyperparameters of `MidwayConfig`.
+            when not pretrained, device, dtype and hyperparameters of `MidwayConfig`.
 
     Returns:
         A `MidwayNetwork`, in eval mode if pretrained. It takes normalised frames (B, 3, H, W) whose sides are multiples
         of the patch size; `midway_processor` prepares them.
 
     Examples:
-        >>> net = torch.hub.load("org/midway", "{name}")
+        >>> net = torch.hub.load("org/midway", "{name}", trust_repo=True)
         >>> net.encode(frame).last
         >>> net.infer_motion(frame, next_frame).latents[0]
     """
@@ -56,6 +56,14 @@ def _naming_old_dependencies():
         ) from error
 
 
+def _check_pretrained(pretrained):
+    if pretrained not in (True, False, None):
+        raise TypeError(
+            f"pretrained must be True or False, got {pretrained!r}; load other weights with "
+            "midway_hub.MidwayNetwork.from_pretrained(FOLDER)"
+        )
+
+
 def _entry(name, summary, checkpoint=None):
     """Make the entry of a registered checkpoint."""
 
@@ -65,9 +73,10 @@ def _entry(name, summary, checkpoint=None):
         from midway_hub.models.untrained import untrained_network
         from midway_hub.registry import RegisteredName, get_entry
 
+        _check_pretrained(pretrained)
         if pretrained:
             return MidwayNetwork.from_pretrained(RegisteredName(checkpoint or name), **kwargs)
-        return untrained_network(get_entry(checkpoint or name), kwargs)
+        return untrained_network(get_entry(checkpoint or name), **kwargs)
 
     entry.__name__ = entry.__qualname__ = name
     entry.__doc__ = _DOC.format(name=name, summary=summary)
@@ -81,17 +90,19 @@ def _completed_entry(base, *, plugins=""):
 
     @_naming_old_dependencies()
     def entry(pretrained=True, **kwargs):
-        from midway_hub import MidwayConfig, MidwayNetwork, list_models
+        from midway_hub import MidwayNetwork, list_models
         from midway_hub.checkpoints import resolve
         from midway_hub.models.network import MissingHeadError
+        from midway_hub.models.untrained import untrained_network
         from midway_hub.registry import RegisteredName, UnknownModelError
 
+        _check_pretrained(pretrained)
         if registered := list_models(plugins, task="segmentation"):
             return _entry(name, summary, registered[0])(pretrained, **kwargs)
         try:
             if pretrained:
                 return MidwayNetwork.from_pretrained(RegisteredName(name), **kwargs)
-            return MidwayNetwork(MidwayConfig.from_pretrained(resolve(RegisteredName(name)).directory, **kwargs))
+            return untrained_network(resolve(RegisteredName(name)).directory, **kwargs)
         except UnknownModelError as error:
             raise MissingHeadError(str(error)) from error
 
@@ -149,7 +160,7 @@ def midway_processor(checkpoint=None, **kwargs):
 
     Examples:
         >>> repository = "org/midway"
-        >>> processor = torch.hub.load(repository, "midway_processor", "midway_vits_bdd100k")
+        >>> processor = torch.hub.load(repository, "midway_processor", "midway_vits_bdd100k", trust_repo=True)
         >>> net.encode(processor(["frame.jpg"])["pixel_values"])
     """
     from midway_hub import MidwayImageProcessor

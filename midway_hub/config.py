@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from numbers import Integral
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Self, cast
 
 from transformers import PreTrainedConfig
 from transformers.backbone_utils import BackboneConfigMixin
@@ -30,6 +30,7 @@ LARGEST = {
 LARGEST_RATIO = 64
 MOST_LABELS = 65_536
 DEFAULT_LABELS = ("LABEL_0", "LABEL_1")  # those of transformers
+LABEL_KEYWORDS = ("num_labels", "id2label", "label2id")
 PRECISIONS = ("float32", "float16", "bfloat16", "float64")
 
 
@@ -245,6 +246,15 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         if entry.bundled and entry.base is None and not entry.head_only:
             return super().get_config_dict(registry.bundled_folder(entry), **kwargs)
         return registry.config_of(entry), kwargs
+
+    @classmethod
+    def from_dict(cls, config_dict: dict[str, Any], **kwargs: Any) -> Any:
+        """Make a configuration as transformers does. `LABEL_KEYWORDS` count as unused, since a model needs them too."""
+        labels = {name: kwargs[name] for name in LABEL_KEYWORDS if name in kwargs}
+        if not kwargs.get("return_unused_kwargs"):
+            return super().from_dict(config_dict, **kwargs)
+        config, unused = cast(Any, super().from_dict(config_dict, **kwargs))
+        return config, {**unused, **labels}
 
     @property
     def grid_size(self) -> int:

@@ -26,11 +26,11 @@ from midway_hub.models.head_hint import default_head_hint, default_head_name, he
 from midway_hub.models.heads.base import TASKS, Head, head_class
 from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
 from midway_hub.models.heads.flow import FlowHead
-from midway_hub.models.heads.segmentation import SegmentationHead
+from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
 from midway_hub.models.pair_decoder import PairDecoder
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.states import complete_encoders, omitted_encoder
-from midway_hub.models.weight_checks import is_being_loaded
+from midway_hub.models.weight_checks import is_being_loaded, stored_shape
 from midway_hub.processing.validation import check_size
 
 
@@ -69,6 +69,7 @@ class MidwayBase(MidwayPreTrainedModel):
             self.pair_decoder = PairDecoder(PairDecoderConfig.of(config.pair_decoder), config)
         for task, head in config.head_configs.items():
             self.add_module(f"{task}_head", head_class(task, head)(head, config.feature_info))
+        self._add_stored_classifiers()
 
         self.post_init()
         if self.device.type != "meta":  # where weights are about to be loaded
@@ -156,10 +157,13 @@ class MidwayBase(MidwayPreTrainedModel):
     def _select_classes(self, classes: ClassSelection) -> None:
         """Make some classes the default of `segment`, and so those of exports and of transformers' pipeline."""
         self.require_segmentation_head()
-        head = self.segmentation_head
-        head.config = replace(head.config, selection=checked_selection(classes))
+        self._reconfigure_segmentation(replace(self.segmentation_head.config, selection=checked_selection(classes)))
+
+    def _reconfigure_segmentation(self, config: SegmentationHeadConfig) -> None:
+        """Change settings of the segmentation head that its weights do not depend on."""
+        self.segmentation_head.config = config
         normalisation = self.config.head_normalisation
-        self.config = self.config.with_head("segmentation", head.config)
+        self.config = self.config.with_head("segmentation", config)
         self.config.head_normalisation = normalisation
 
     # Encoders
@@ -266,6 +270,7 @@ class MidwayBase(MidwayPreTrainedModel):
         config.target_network = "shared"
         if config.encoder is None:
             shared = type(self)(config)
+            shared.student.head = copy.deepcopy(self.encoder(network).head)
         else:
             shared = self._build_with_encoder(config, copy.deepcopy(self.student))
             shared._warn_if_encoder_frozen()
@@ -323,6 +328,13 @@ class MidwayBase(MidwayPreTrainedModel):
         compile_blocks(self, **options)
 
     # Helpers
+
+    def _add_stored_classifiers(self) -> None:
+        """Make room for a linear layer that was saved as an encoder's `head`, where timm and DINOv2 keep theirs."""
+        for name, part in self.named_children():
+            if isinstance(part, MidwayEncoder) and (shape := stored_shape(f"{name}.head.weight")):
+                part.num_classes = shape[0]
+                part.head = nn.Linear(part.embed_dim, shape[0], bias=stored_shape(f"{name}.head.bias") is not None)
 
     @classmethod
     def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 import re
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from midway_hub._utils.version import UPGRADE_ADVICE
-from midway_hub.config import MidwayConfig, checked_precision
+from midway_hub.config import LABEL_KEYWORDS, MidwayConfig, checked_precision
 from midway_hub.hub.weight_files import Shape
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.registry import HeadSource
@@ -37,6 +37,12 @@ NEED_STORED_WEIGHTS = (
 )
 """Arguments that do not apply to an external encoder alone, which its own library loads."""
 
+LOADER_KEYWORDS = (
+    *("adapter_kwargs", "attn_implementation", "ignore_mismatched_sizes", "low_cpu_mem_usage", "trust_remote_code"),
+    *("cache_dir", "device_map", "force_download", "local_files_only", "token", "weights_only"),
+)
+"""Arguments of transformers' loaders that are harmless where a network is built without its files."""
+
 
 def check_keywords(kwargs: dict[str, Any]) -> None:
     """Refuse the arguments of transformers that cannot work, and remove those that have no effect."""
@@ -54,6 +60,15 @@ def check_encoder_keywords(source: str, kwargs: Mapping[str, Any]) -> None:
     for name in NEED_STORED_WEIGHTS:
         if kwargs.get(name):
             raise ValueError(f"{name} does not apply to the external encoder {source}; omit it")
+    check_config_keywords([name for name in kwargs if name not in NEED_STORED_WEIGHTS], source)
+
+
+def check_config_keywords(names: Iterable[str], subject: str) -> None:
+    """Refuse keywords that are no values of `MidwayConfig`, which would store them without any effect."""
+    defaults = MidwayConfig()
+    for name in names:
+        if not (hasattr(defaults, name) or name in LOADER_KEYWORDS or name.startswith("_")):
+            raise TypeError(f"{subject} takes no argument {name!r}; see MidwayConfig for the values that can be set")
 
 
 def device_of_map(device_map: Any) -> torch.device | None:
@@ -78,6 +93,11 @@ def renamed(shapes: Mapping[str, Shape], key_mapping: Mapping[str, str] | None) 
 
 def head_sources(heads: Any) -> list[HeadSource]:
     """Read the `heads` argument of `from_pretrained`; a single head needs no list."""
+    if heads == []:
+        raise ValueError(
+            "heads=[] would keep the checkpoint's heads, since `heads` names those to add. Omit it, and remove a head "
+            'with net.remove_head("flow") or net.remove_head("segmentation")'
+        )
     heads = [heads] if isinstance(heads, str | os.PathLike | HeadSource) else heads or ()
     if not isinstance(heads, Sequence):
         raise TypeError(f"heads must be a list of names, folders or HeadSource, got {type(heads).__name__}")
@@ -88,15 +108,20 @@ def read_configuration(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayC
     """Read the configuration as transformers would, changed by what the caller says, and give what is left of that."""
     given = kwargs.pop("config", None)
     if isinstance(given, MidwayConfig):
-        return given, kwargs
+        return given, _without_labels(kwargs)
     place = directory if given is None else given
     try:
-        return MidwayConfig.from_pretrained(place, return_unused_kwargs=True, **kwargs)
+        config, unused = MidwayConfig.from_pretrained(place, return_unused_kwargs=True, **kwargs)
+        return config, _without_labels(unused)
     except (AttributeError, TypeError, ValueError, RecursionError) as error:  # ours, or transformers' own
         raise ValueError(
             f"the configuration in {place} is invalid: {error}. {UPGRADE_ADVICE} Otherwise correct config.json, or "
             "download it again"
         ) from error
+
+
+def _without_labels(kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in kwargs.items() if name not in LABEL_KEYWORDS}
 
 
 def requested_precision(dtype: torch.dtype | str | None, torch_dtype: torch.dtype | str | None) -> str:

@@ -16,6 +16,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from midway_hub import hub, registry
+from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.credits import Origin, merged, origins_of, write_credits
 from midway_hub.hub.weight_files import PREPROCESSOR, replacing_checkpoint, weight_names
 from midway_hub.media.files import some_of
@@ -23,11 +24,13 @@ from midway_hub.models import load_options
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.published import PRECISIONS
+from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.global_state import quiet_loading, without_bars
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.layers.sampling import sample_weights
 from midway_hub.models.load_report import LoadReport
 from midway_hub.models.module import MidwayModule, default_processor
+from midway_hub.models.own_classes import requested_classes, set_classes
 from midway_hub.models.parts import Trunk, attach, read_heads, write_head
 from midway_hub.models.precision import best_precision, explain_precision
 from midway_hub.models.states import stored_form
@@ -128,6 +131,8 @@ class MidwayPreTrainedModel(MidwayModule):
             *model_args: Passed on to transformers.
             **kwargs: As in transformers (`token`, `subfolder`, `variant`, `force_download`, `ignore_mismatched_sizes`,
                 `output_loading_info`, `attn_implementation`, `device_map`, values of the configuration, ...).
+                `num_labels`, `id2label` and `label2id` build an untrained segmentation head for these classes. A head
+                that has exactly as many keeps its weights, and takes the names.
 
         Returns:
             The network; `load_report` says where it came from. With `output_loading_info`, the network and a dict.
@@ -147,6 +152,7 @@ class MidwayPreTrainedModel(MidwayModule):
         started = time.perf_counter()
         load_options.check_keywords(kwargs)
         sources = load_options.head_sources(heads)
+        own_classes = requested_classes(kwargs)
         device = None if device is None else checked_device(device)
         precision = load_options.requested_precision(dtype, torch_dtype)
         target_device = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
@@ -213,6 +219,8 @@ class MidwayPreTrainedModel(MidwayModule):
         )
         if cache_dir is not None or local_files_only:
             model._download_options = {"cache_dir": cache_dir, "local_files_only": local_files_only}
+        if own_classes is not None:
+            set_classes(model._with_heads(), own_classes)
         model._prepare_segmentation(classes)
         return cast("Self", (model, info)) if output_loading_info else model
 
@@ -393,6 +401,7 @@ class MidwayPreTrainedModel(MidwayModule):
             ValueError: `include_encoder` is set for an external encoder other than DINOv2-small and DINO ViT-S/16.
         """
         directory = Path(save_directory).expanduser()
+        self._warn_of_unloadable_classifiers()
         pushing = {name: kwargs.pop(name) for name in UPLOAD_OPTIONS if name in kwargs}
         config, tensors = stored_form(self, state_dict)
         if include_encoder:
@@ -419,6 +428,17 @@ class MidwayPreTrainedModel(MidwayModule):
         if push_to_hub:
             repo_id = pushing.pop("repo_id", None) or directory.resolve().name
             upload.push_saved(self, directory, repo_id, token=token, variant=variant, **pushing)
+
+    def _warn_of_unloadable_classifiers(self) -> None:
+        """Warn of an encoder's `head` that loading cannot rebuild from the shapes of its weights."""
+        for name, part in self.named_children():
+            head = getattr(part, "head", None) if isinstance(part, AnyEncoder) else None
+            is_loadable = isinstance(part, MidwayEncoder) and type(head) is torch.nn.Linear
+            if head is not None and head.state_dict() and not is_loadable:
+                warn_user(
+                    f"from_pretrained cannot rebuild {name}.head, a {type(head).__name__}. Keep your classifier beside "
+                    "the network instead, or save both with torch.save(net.state_dict(), FILE)."
+                )
 
     def push_to_hub(self, repo_id: str, **kwargs: Any) -> str:
         """Upload weights, configuration, processor and a model card that credits `origins`, in one commit.

@@ -6,15 +6,19 @@ import torch.nn.functional as F
 from torch import Tensor
 from transformers.modeling_outputs import SemanticSegmenterOutput
 
+from midway_hub.config import DEFAULT_LABELS
 from midway_hub.models.base import MissingHeadError
 from midway_hub.models.default_heads import attach_default_head
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.own_classes import requested_classes, set_classes
 
 
 class MidwayForSemanticSegmentation(MidwayNetwork):
     """A `MidwayNetwork` whose `forward` segments, for `AutoModelForSemanticSegmentation` and the pipeline.
+
+    `from_pretrained(NAME, id2label=...)` gives it a new head for your own classes, which `Trainer` can train.
 
     Examples:
         >>> segmenter = transformers.pipeline("image-segmentation", model="midway_dinov2_v3")
@@ -22,7 +26,10 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
     """
 
     def _prepare_segmentation(self, classes: ClassSelection) -> None:
-        """Attach the default head, since the pipeline reads the classes from `config.id2label`."""
+        """Give the network the head that `config.id2label` names, or the default one, whose names a pipeline reads."""
+        names = None if self.has_segmentation_head else requested_classes({"id2label": self.config.id2label})
+        if names is not None and names != DEFAULT_LABELS:
+            set_classes(self, names)
         with suppress(MissingHeadError):  # `forward` reports it, unless another head is attached by then
             attach_default_head(self, "segmentation")
         super()._prepare_segmentation(classes)
@@ -51,7 +58,7 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
 
         Raises:
             MissingHeadError: The checkpoint has no segmentation head.
-            ValueError: The images are invalid, or the labels have another size.
+            ValueError: The images are invalid, or the labels have another size or an id without a class.
         """
         self.require_segmentation_head()  # `config.id2label` does not name the classes of a default head
         blocks = self._hidden_blocks(output_hidden_states, output_attentions)
@@ -67,6 +74,12 @@ def _cross_entropy(logits: Tensor, labels: Tensor) -> Tensor:
     if labels.shape != logits[:, 0].shape:
         raise ValueError(
             f"labels must have the shape {tuple(logits[:, 0].shape)} of the images, got {tuple(labels.shape)}"
+        )
+    unknown = labels[(labels != IGNORE) & ((labels < 0) | (labels >= logits.shape[1]))]
+    if len(unknown):
+        raise ValueError(
+            f"labels contain the id {int(unknown[0])}, but the head has the classes 0 to {logits.shape[1] - 1}. Set "
+            f"pixels to ignore to {IGNORE}, or name all classes in from_pretrained(..., id2label=...)"
         )
     total = F.cross_entropy(logits, labels.long(), ignore_index=IGNORE, reduction="sum")
     return total / (labels != IGNORE).sum().clamp(min=1)

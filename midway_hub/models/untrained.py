@@ -3,26 +3,57 @@
 import logging
 from collections.abc import Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
 
-from midway_hub.config import MidwayConfig
+from midway_hub.config import MidwayConfig, checked_precision
+from midway_hub.models.devices import checked_device
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import load_published
 from midway_hub.models.encoders.importing import is_importable, published_weights, with_builtin_encoder
+from midway_hub.models.load_options import check_config_keywords, device_of_map
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.own_classes import requested_classes, set_classes
 from midway_hub.models.states import below
 from midway_hub.registry import RegistryEntry, config_of, head_configs
 
 logger = logging.getLogger("midway_hub")
 
 
-def untrained_network(entry: RegistryEntry, overrides: Mapping[str, Any]) -> MidwayNetwork:
-    """Build a registered checkpoint without downloading anything; `overrides` are keywords of `MidwayConfig`.
+def untrained_network(
+    checkpoint: RegistryEntry | Path,
+    *,
+    dtype: torch.dtype | str | None = None,
+    torch_dtype: torch.dtype | str | None = None,
+    device: torch.device | str | None = None,
+    **keywords: Any,
+) -> MidwayNetwork:
+    """Build a registered or saved checkpoint without downloading it; `keywords` are values of `MidwayConfig`.
 
     It can load the `state_dict` of the trained network, and one without heads, as earlier releases built it.
+
+    Raises:
+        TypeError: A keyword is unknown, or only applies to stored weights.
+        ValueError: A value is invalid.
     """
+    check_config_keywords(keywords, "pretrained=False")
+    device = device_of_map(keywords.pop("device_map", None)) if device is None else checked_device(device)
+    dtype = dtype or torch_dtype
+    names = requested_classes(keywords)
+
+    if isinstance(checkpoint, Path):
+        net = MidwayNetwork(MidwayConfig.from_pretrained(checkpoint, **keywords))
+    else:
+        net = _build(checkpoint, keywords)
+    if names is not None:
+        set_classes(net, names)
+    return net.to(device=device, dtype=None if dtype is None else getattr(torch, checked_precision(dtype)))
+
+
+def _build(entry: RegistryEntry, overrides: Mapping[str, Any]) -> MidwayNetwork:
     stored = config_of(entry)
     keywords = {**entry.architecture, **head_configs(entry)}
     if stored.get("encoder"):

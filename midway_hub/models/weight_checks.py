@@ -87,6 +87,12 @@ def is_being_loaded() -> bool:
     return _loading.get() is not None
 
 
+def stored_shape(key: str) -> Shape | None:
+    """Return the shape of a tensor among the weights that are being loaded; None if there is none."""
+    weights = _loading.get()
+    return None if weights is None else weights.shapes.get(key)
+
+
 def check_against_stored(model: PreTrainedModel) -> None:
     """Check a network against the weights that are being loaded into it, if there are any."""
     if (weights := _loading.get()) is not None:

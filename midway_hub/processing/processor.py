@@ -30,6 +30,7 @@ from midway_hub.processing.geometry import (
     place,
     to_model,
 )
+from midway_hub.processing.label_maps import fit_label_maps
 from midway_hub.processing.normalisation import IMAGENET, Normalisation
 from midway_hub.processing.validation import FLOATS, check_dense_tensor
 from midway_hub.registry import DEFAULT_SIDE, IMAGENET_MEAN, IMAGENET_STD
@@ -37,6 +38,11 @@ from midway_hub.registry import DEFAULT_SIDE, IMAGENET_MEAN, IMAGENET_STD
 RESAMPLES = ("bicubic", "bilinear")
 LEAST_STD = 1e-3  # a quarter of a grey level: anything below is a slip, and overflows half precision
 _WRITTEN_BY_TRANSFORMERS = ("image_processor_type", "feature_extractor_type", "processor_class", "auto_map")
+_PASSED_BY_TRANSFORMERS = (  # the arguments of its loaders, which some of its versions hand on to `from_dict`
+    *("cache_dir", "force_download", "local_files_only", "proxies", "revision", "subfolder", "token"),
+    *("backend", "code_revision", "config", "name_or_path", "return_unused_kwargs", "trust_remote_code", "use_fast"),
+)
+_NO_GEOMETRY = Geometry((), (0, 0))  # of a batch that `Trainer` has rebuilt from its items
 
 
 class MidwayInputs(BatchFeature):
@@ -44,11 +50,12 @@ class MidwayInputs(BatchFeature):
 
     Attributes:
         pixel_values: (B, 3, H, W) for images, (B, T, 3, H, W) for clips; float32, normalised.
+        labels: (B, H, W) int64, with 255 where the input is padded; only for `segmentation_maps`.
         geometry: What `MidwayImageProcessor.undo` needs. It is not a model input, so `**inputs` leaves it out; `.to()`,
             copies and pickles keep it.
     """
 
-    def __init__(self, data: dict[str, Any], *, geometry: Geometry) -> None:
+    def __init__(self, data: dict[str, Any], *, geometry: Geometry = _NO_GEOMETRY) -> None:
         super().__init__(data)
         self.geometry = geometry
 
@@ -115,7 +122,7 @@ class MidwayImageProcessor(BaseImageProcessor):
         resample: str = "bicubic",
         **kwargs: Any,
     ) -> None:
-        _refuse_unknown(kwargs, MidwayProcessorSettings.__annotations__)
+        _refuse_unknown(kwargs)
         super().__init__()
         self.fit = _choice("fit", fit, FITS)
         self.size = _target_size(size, fit)
@@ -156,6 +163,7 @@ class MidwayImageProcessor(BaseImageProcessor):
 
         Raises:
             OSError: The checkpoint does not exist or cannot be fetched.
+            TypeError: A keyword is unknown, such as `do_normalize` or `crop_size` of other processors.
             ValueError: Its `preprocessor_config.json` is invalid or belongs to another processor.
         """
         from midway_hub.hub.preprocessing import resolve_preprocessor
@@ -174,6 +182,11 @@ class MidwayImageProcessor(BaseImageProcessor):
     @classmethod
     def from_dict(cls, image_processor_dict: dict[str, Any], **kwargs: Any) -> Any:
         """Make a processor from its settings. For transformers' feature pipeline, it resizes as the tasks do."""
+        # A pipeline passes the model's keywords too, and a caller who asks for the unused ones checks them.
+        if "_from_pipeline" not in kwargs and not kwargs.get("return_unused_kwargs"):
+            settings = [name for name in kwargs if name not in _PASSED_BY_TRANSFORMERS and not name.startswith("_")]
+            _refuse_unknown(settings)
+
         is_for_features = kwargs.get("_from_pipeline") == "image-feature-extraction"
         if is_for_features and image_processor_dict.get("fit", "pad") == "pad":
             image_processor_dict = {**image_processor_dict, "fit": "patches", "size": DEFAULT_SIDE}
@@ -210,7 +223,9 @@ class MidwayImageProcessor(BaseImageProcessor):
             resample=self.resample,
         )
 
-    def __call__(self, images: Any = None, *, clips: Any = None, return_tensors: str = "pt") -> MidwayInputs:
+    def __call__(
+        self, images: Any = None, segmentation_maps: Any = None, *, clips: Any = None, return_tensors: str = "pt"
+    ) -> MidwayInputs:
         """Turn images or clips into one batch of model input.
 
         A frame is a path, an http(s) URL, a PIL image, a numpy array (H, W, C) or a torch tensor (C, H, W); the
@@ -223,6 +238,8 @@ class MidwayImageProcessor(BaseImageProcessor):
 
         Args:
             images: Frames, nested as above.
+            segmentation_maps: For training, the class ids (H, W) of each image, with 255 for pixels to ignore: paths,
+                PIL images, arrays or tensors. They are fitted as the images are, and returned as `labels`.
             clips: Instead of `images`: a list of frames that is one clip, or a batch of clips.
             return_tensors: Only "pt".
 
@@ -232,14 +249,25 @@ class MidwayImageProcessor(BaseImageProcessor):
         Raises:
             OSError: A file or URL cannot be read.
             TypeError: A frame is of an unsupported type.
-            ValueError: A frame is damaged or has an unsupported shape or range, or the frames cannot form one batch.
+            ValueError: A frame is damaged or has an unsupported shape or range, the frames cannot form one batch, or
+                the label maps do not match them.
         """
-        return self.preprocess(images, clips=clips, return_tensors=return_tensors)
+        return self.preprocess(images, segmentation_maps, clips=clips, return_tensors=return_tensors)
 
-    def preprocess(self, images: Any = None, *, clips: Any = None, return_tensors: str = "pt") -> MidwayInputs:
+    def preprocess(
+        self, images: Any = None, segmentation_maps: Any = None, *, clips: Any = None, return_tensors: str = "pt"
+    ) -> MidwayInputs:
         """The same as calling the processor."""
         if return_tensors != "pt":
             raise ValueError(f"return_tensors must be 'pt' (torch tensors), got {return_tensors!r}")
+        inputs = self._preprocess_frames(images, clips)
+        if segmentation_maps is not None:
+            if inputs["pixel_values"].ndim != 4:
+                raise ValueError("segmentation_maps go with images, not with clips; pass the frames as a flat list")
+            inputs["labels"] = fit_label_maps(segmentation_maps, inputs.geometry).to(inputs["pixel_values"].device)
+        return inputs
+
+    def _preprocess_frames(self, images: Any, clips: Any) -> MidwayInputs:
         if (images is None) == (clips is None):
             raise ValueError(f"pass either images or clips, got {'neither' if images is None else 'both'}")
         if isinstance(images, Tensor) and nesting(images, "images") == 1:
@@ -510,10 +538,11 @@ def _same_numbers(values: Mapping[str, Any]) -> str:
 # Checks: each error says what was seen, what was wanted, what to do
 
 
-def _refuse_unknown(extra: Iterable[str], known: Iterable[str]) -> None:
-    for name in extra:
-        if name not in _WRITTEN_BY_TRANSFORMERS:
-            close = difflib.get_close_matches(name, known, n=1)
+def _refuse_unknown(keywords: Iterable[str]) -> None:
+    known = list(MidwayProcessorSettings.__annotations__)
+    for name in keywords:
+        if name not in (*known, *_WRITTEN_BY_TRANSFORMERS):
+            close = difflib.get_close_matches(name, known, n=1, cutoff=0.75)
             advice = f"did you mean {close[0]}?" if close else f"it takes {', '.join(known)}"
             raise TypeError(f"MidwayImageProcessor takes no argument {name!r}; {advice}")
 

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import torch
 
-from midway_hub.models.heads.guided import GuidedHead, GuidedHeadConfig
+from midway_hub.models.heads.guided import GuidedHead, small_head_config
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.parts import check_head_folder
 from midway_hub.segmentation.crops import LabelledFeatures, crop_loss, encode_labelled, label_weights, reduce_labels
@@ -22,9 +22,6 @@ STEPS = 300
 BATCH_SIZE = 16  # crops
 LEARNING_RATE = 4e-3
 WEIGHT_DECAY = 1.0
-DROPOUT = 0.3
-HIDDEN_DIM = 64
-DILATIONS = (2, 1, 1)  # little smoothing, which keeps thin objects
 ABSENT_LOGIT = -1e4  # of classes without examples; finite in float16
 MIRROR_UP_TO = 10  # with at most so many examples, their mirror images are used as well
 
@@ -69,16 +66,7 @@ def fit_examples(
     if verbose:
         print(labelled.summary(), file=sys.stderr, flush=True)  # noqa: T201
 
-    depth = network.config.depth
-    config = GuidedHeadConfig(
-        classes=labelled.classes,
-        palette=labelled.palette,
-        layers=tuple(sorted({max(3 * depth // 4 - 1, 0), depth - 1})),  # the earlier block locates boundaries better
-        hidden_dim=HIDDEN_DIM,
-        dropout=DROPOUT,
-        dilations=DILATIONS,
-    )
-
+    config = small_head_config(labelled.classes, labelled.palette, depth=network.config.depth)
     with torch.inference_mode(False), torch.random.fork_rng(devices=()):
         head = GuidedHead(config, network.config.feature_info)
         fitted = copy.deepcopy(network).eval()

@@ -160,7 +160,7 @@ def test_card_calls_its_model(name, folder):
 
     (block,) = (block for block in blocks_of(ROOT / f"model_cards/{name}.md") if block.heading == "Usage")
     entry = registry.get_entry(name)
-    net = MidwayNetwork.from_pretrained(name) if entry.bundled or entry.base else untrained_network(entry, {}).eval()
+    net = MidwayNetwork.from_pretrained(name) if entry.bundled or entry.base else untrained_network(entry).eval()
     code, calls = re.subn(r"(?m)^(net\..+?) +# (\(.+?\)).*", r"assert \1.shape == \2", block.code)
     assert calls
     with torch.no_grad():

@@ -97,6 +97,9 @@ def write_example_datasets(folder: Path) -> None:
             shutil.copy(folder / "mask.png", folder / f"labels/{split}/labels/{number}.png")
         for number in range(4):
             write_flow(folder / f"flow/{split}/flow/{number}.flo", np.full((HEIGHT, WIDTH, 2), (SHIFT, 0), np.float32))
+    for name, file in {"images": "street.jpg", "labels": "mask.png"}.items():
+        (folder / "camvid/train" / name).mkdir(parents=True)
+        shutil.copy(folder / file, folder / "camvid/train" / name / f"0{Path(file).suffix}")
     for name, pixels in {"upright": image, "flipped": image[::-1]}.items():
         (folder / "classes" / name).mkdir(parents=True)
         for number in range(5):

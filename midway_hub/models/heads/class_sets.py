@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import colorsys
 import difflib
 import math
 from collections.abc import Callable, Sequence
@@ -24,6 +25,13 @@ COCO_OFFICIAL = "coco_official"  # all classes, with the ids of COCO's annotatio
 WHOLE_SETS = (ALL, COCO_OFFICIAL)
 OTHER = "other"  # the class of everything that a list does not name
 LEAST_SHARE = 1e-30  # of a merged class's probability; keeps its logit finite in float32
+GOLDEN_RATIO = 0.618034  # hues this far apart stay distinct
+
+
+def distinct_colour(index: int) -> Colour:
+    """Return the colour of a class that has none."""
+    red, green, blue = colorsys.hsv_to_rgb((0.6 + index * GOLDEN_RATIO) % 1, 0.8, 0.95 - 0.25 * (index // 5 % 2))
+    return round(255 * red), round(255 * green), round(255 * blue)
 
 
 class UnknownClassError(ValueError):

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import register_head
-from midway_hub.models.heads.class_sets import ClassSet
+from midway_hub.models.heads.class_sets import ClassSet, Colour
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, several
@@ -35,6 +35,18 @@ class GuidedHeadConfig(SegmentationHeadConfig):
         "dilations": several(None, between(1, 64)),
         "max_patches": between(1, LARGEST**2),
     }
+
+
+def small_head_config(classes: tuple[str, ...], palette: tuple[Colour, ...], *, depth: int) -> GuidedHeadConfig:
+    """Return a head that learns a user's classes from few images, on an encoder with `depth` blocks."""
+    return GuidedHeadConfig(
+        classes=classes,
+        palette=palette,
+        layers=tuple(sorted({max(3 * depth // 4 - 1, 0), depth - 1})),  # the earlier block locates boundaries better
+        hidden_dim=64,
+        dropout=0.3,
+        dilations=(2, 1, 1),  # little smoothing, which keeps thin objects
+    )
 
 
 @register_head("segmentation", "guided")

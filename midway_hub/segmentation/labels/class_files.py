@@ -1,6 +1,5 @@
 """Class files: `classes.txt`, and the lists of CVAT, labelme, Label Studio, Roboflow and YOLO."""
 
-import colorsys
 import re
 from collections.abc import Sequence, Set
 from dataclasses import dataclass, replace
@@ -27,7 +26,6 @@ UNLABELLED = "_unlabelled_"  # stands for the pixels that nobody painted: 0, bla
 IGNORED = "__ignore__"  # labelme's name for regions that are no class
 BACKGROUND = "background"
 VOID_NAMES = ("void", "unlabelled", "unlabeled", "ignore")  # of values that training and scoring leave out
-GOLDEN_RATIO = 0.618034  # hues this far apart stay distinct
 
 _COMMENT = re.compile(r"#(\s|$|label:)")
 _COLOUR_LINES = (
@@ -169,12 +167,6 @@ def is_class(name: str) -> bool:
 def is_background(name: str) -> bool:
     """Return whether a name is `background` in some spelling, such as labelme's `_background_`."""
     return name.strip("_").lower() == BACKGROUND
-
-
-def distinct_colour(index: int) -> Colour:
-    """Return the colour of a class that has none."""
-    red, green, blue = colorsys.hsv_to_rgb((0.6 + index * GOLDEN_RATIO) % 1, 0.8, 0.95 - 0.25 * (index // 5 % 2))
-    return round(255 * red), round(255 * green), round(255 * blue)
 
 
 def _parse_list(path: Path, lines: dict[int, str]) -> list[LabelClass]:

@@ -12,6 +12,7 @@ import numpy as np
 from midway_hub.media.files import some_of
 from midway_hub.media.picture_files import read_picture
 from midway_hub.models.heads import IGNORE
+from midway_hub.models.heads.class_sets import distinct_colour
 from midway_hub.segmentation.labels.class_files import (
     BACKGROUND,
     CLASS_FILE,
@@ -19,7 +20,6 @@ from midway_hub.segmentation.labels.class_files import (
     UNLABELLED,
     ClassFile,
     LabelClass,
-    distinct_colour,
     is_background,
     is_class,
 )

@@ -14,12 +14,12 @@ from PIL import Image, ImageDraw
 from midway_hub.media.files import shown, some_of
 from midway_hub.media.picture_files import read_picture
 from midway_hub.models.heads import IGNORE
+from midway_hub.models.heads.class_sets import distinct_colour
 from midway_hub.segmentation.labels.class_files import (
     BACKGROUND,
     CLASS_FILE,
     UNLABELLED,
     ClassFile,
-    distinct_colour,
     is_background,
     is_class,
 )

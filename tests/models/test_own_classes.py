@@ -1,0 +1,119 @@
+"""`num_labels`, `id2label` and `label2id`, as tutorials of transformers use them."""
+
+import numpy as np
+import pytest
+import torch
+from commands import invoke
+from PIL import Image
+from transformers import AutoConfig, AutoModel, Trainer, TrainingArguments, pipeline
+from transformers import AutoModelForSemanticSegmentation as AutoSegmenter
+
+import midway_hub as mh
+from midway_hub.cli import app
+
+NAMES = ["concrete", "crack", "rust"]
+ID2LABEL = dict(enumerate(NAMES))
+LABEL2ID = {name: index for index, name in ID2LABEL.items()}
+PIXELS = torch.linspace(-1, 1, 3 * 32 * 32).view(1, 3, 32, 32)
+
+
+def assert_classes(model, names):
+    assert model.config.id2label == dict(enumerate(names))
+    assert model.config.label2id == {name: index for index, name in enumerate(names)}
+    assert model.segment(PIXELS).logits.shape == (1, len(names), 32, 32)
+
+
+@pytest.mark.parametrize(
+    "keywords",
+    [
+        {"id2label": ID2LABEL, "label2id": LABEL2ID, "num_labels": 3, "ignore_mismatched_sizes": True},
+        {"id2label": {"2": "rust", "0": "concrete", "1": "crack"}},
+        {"label2id": LABEL2ID},
+    ],
+)
+def test_new_head_on_pretrained_encoder(keywords, tmp_path):
+    model = AutoSegmenter.from_pretrained("midway_pico", **keywords)
+    assert_classes(model, NAMES)
+    assert all(parameter.requires_grad for parameter in model.segmentation_head.parameters())
+    assert torch.equal(model.encode(PIXELS).last, AutoModel.from_pretrained("midway_pico").encode(PIXELS).last)
+
+    model.save_pretrained(tmp_path)
+    loaded = AutoSegmenter.from_pretrained(tmp_path)
+    assert_classes(loaded, NAMES)
+    torch.testing.assert_close(loaded(PIXELS).logits, model(PIXELS).logits)
+
+
+@pytest.mark.parametrize("loader", [AutoSegmenter, AutoModel, mh.MidwayNetwork])
+def test_num_labels_without_a_head(loader, tiny_net, tmp_path):
+    tiny_net.save_pretrained(tmp_path)
+    assert_classes(loader.from_pretrained(tmp_path, num_labels=2), ["LABEL_0", "LABEL_1"])
+
+
+@pytest.mark.parametrize("name", ["midway_pico", "midway_pico_fast"])
+def test_labels_of_a_given_config(name):
+    config = AutoConfig.from_pretrained(name, id2label=ID2LABEL)
+    assert_classes(AutoSegmenter.from_pretrained(name, config=config), NAMES)
+
+
+def test_same_count_keeps_weights(tmp_path):
+    model = AutoSegmenter.from_pretrained("midway_pico", num_labels=3)
+    model.save_pretrained(tmp_path)
+    renamed = AutoSegmenter.from_pretrained(tmp_path, id2label=ID2LABEL)
+    assert_classes(renamed, NAMES)
+    torch.testing.assert_close(renamed(PIXELS).logits, model(PIXELS).logits)
+
+    renamed.save_pretrained(tmp_path / "renamed")
+    assert_classes(AutoSegmenter.from_pretrained(tmp_path / "renamed", num_labels=3), NAMES)
+
+
+@pytest.mark.parametrize(
+    ("keywords", "offending"),
+    [
+        ({"num_labels": 1}, "num_labels.*1"),
+        ({"num_labels": 4, "id2label": ID2LABEL}, "4.*3"),
+        ({"id2label": {1: "a", 2: "b"}}, "id2label"),
+        ({"id2label": {0: "a", 1: "a"}}, "id2label"),
+        ({"id2label": NAMES}, "id2label"),
+        ({"id2label": {0: "a", 1: "b"}, "label2id": {"a": 1, "b": 0}}, "label2id"),
+    ],
+)
+def test_invalid_labels(keywords, offending):
+    with pytest.raises(ValueError, match=offending):
+        AutoSegmenter.from_pretrained("midway_pico", **keywords)
+
+
+def test_label_without_a_class():
+    model = AutoSegmenter.from_pretrained("midway_pico", num_labels=3)
+    with pytest.raises(ValueError, match="11"):
+        model(PIXELS, labels=torch.full((1, 32, 32), 11))
+
+
+@pytest.mark.whole
+def test_trained_folder_has_the_names(tmp_path):
+    labels = np.zeros((60, 60), np.uint8)
+    labels[:, 32:] = 2
+    image = Image.fromarray(np.array([[30, 30, 200], [0, 0, 0], [220, 120, 20]], np.uint8)[labels])
+    image.save(tmp_path / "wall.png")
+
+    model = AutoSegmenter.from_pretrained("midway_pico", id2label=ID2LABEL)
+    processor = model.image_processor
+    arguments = TrainingArguments(tmp_path / "run", max_steps=30, learning_rate=1e-2, use_cpu=True, report_to="none")
+    trainer = Trainer(
+        model,
+        arguments,
+        data_collator=lambda rows: processor(*map(list, zip(*rows, strict=True))),
+        train_dataset=[(image, labels)],
+        processing_class=processor,
+    )
+    trainer.train()
+    folder = str(tmp_path / "model")
+    trainer.save_model(folder)
+
+    result = mh.segment(image, model=folder)
+    assert result.names == ID2LABEL
+    assert (result.labels == labels).mean() > 0.9
+    segments = pipeline("image-segmentation", folder, device="cpu")(image)
+    assert {segment["label"] for segment in segments} == {"concrete", "rust"}
+    ran = invoke(app, "segment", str(tmp_path / "wall.png"), "--model", folder, "-o", str(tmp_path / "out.png"))
+    assert ran.exit_code == 0, ran.output
+    assert "rust" in ran.output
