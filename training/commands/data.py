@@ -260,17 +260,19 @@ def check_labels(
 ) -> None:
     """Check segmentation labels for off-by-one values, unused classes and empty maps.
 
-    Exits with 1 if there is a problem. For a folder without -s classes=..., every value except 255 counts as a class.
+    Exits with 1 if there is a problem. A folder is read as in training, with the classes of its classes.txt.
 
     Example: check-labels folder --root mine -s "classes=['road','sky']" -s encoding=zero_is_ignored
     """
     from midway_hub.training.data.segmentation import build_segmentation_dataset, label_histogram
     from midway_hub.training.data.segmentation.datasets import FolderLayout, is_export
+    from midway_hub.training.data.segmentation.folder_options import folder_options
 
-    chosen = parsed_options(options, FolderLayout)
+    chosen = folder_options(dataset, root, parsed_options(options, FolderLayout))
     found = build_segmentation_dataset(dataset, root, **chosen)
-    unnamed = dataset == "folder" and not {"classes", "palette", "encoding"} & set(chosen)
-    unnamed = unnamed and not is_export(dataset, root, chosen)
+    is_default = dataset == "folder" and not {"classes", "palette", "encoding"} & set(chosen)
+    has_numbers = found.classes == tuple(f"class {value}" for value in range(len(found.classes)))
+    unnamed = has_numbers or (is_default and not is_export(dataset, root, chosen))
     with console.step_bars() as bars:
         report = label_histogram(
             found, limit, by_number=unnamed, progress=lambda done, total: bars("label maps", done, total)

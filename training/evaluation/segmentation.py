@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Unpack
@@ -32,6 +31,7 @@ from midway_hub.training.evaluation.loop import (
     part,
     shown,
 )
+from midway_hub.training.migrations import scored_classes
 from midway_hub.visualization.names import drawable_names
 
 if TYPE_CHECKING:
@@ -44,8 +44,6 @@ NUM_DRIVING_CLASSES = 19  # of BDD100K and Cityscapes, to which the groups apply
 METHOD_NAME = "network"  # of the only method in the output folder
 
 Slide = tuple[int, int] | Literal["default"] | None
-
-logger = logging.getLogger("midway_hub")
 
 
 # -- metrics -----------------------------------------------------------------------------------------------------------
@@ -175,7 +173,7 @@ def check_classes(head: Sequence[str], dataset: Sequence[str], *, name: str) -> 
         name: Name of the dataset in messages.
 
     Returns:
-        One message per index at which the names differ. This is not an error, because they may be synonyms.
+        One message per index at which the names differ. Case and underscores are not compared.
 
     Raises:
         ClassMismatchError: The numbers of classes differ, or the same classes are in a different order.
@@ -192,7 +190,7 @@ def check_classes(head: Sequence[str], dataset: Sequence[str], *, name: str) -> 
     differences = [
         f"{index} is {head_class!r} in the head but {dataset_class!r} in {name}"
         for index, (head_class, dataset_class) in enumerate(zip(head, dataset, strict=True))
-        if head_class != dataset_class
+        if _comparable(head_class) != _comparable(dataset_class)
     ]
     if differences and set(head) == set(dataset):
         raise ClassMismatchError(
@@ -200,6 +198,10 @@ def check_classes(head: Sequence[str], dataset: Sequence[str], *, name: str) -> 
             "wrong; list the dataset's classes in the head's order"
         )
     return differences
+
+
+def _comparable(name: str) -> str:
+    return name.replace("_", " ").strip().casefold()
 
 
 def _format_list(names: Sequence[str]) -> str:
@@ -248,8 +250,11 @@ def evaluate_segmentation(
     classes = dataset.classes
     window = head.slide if slide == "default" else slide
     differing_names = check_classes(head.class_set(_selection(network, dataset)).names, classes, name=dataset.name)
-    if differing_names:
-        logger.warning("these class names differ and are assumed to mean the same: %s", "; ".join(differing_names))
+    if differing_names and not scored_classes(options.get("out"), classes):
+        raise ClassMismatchError(
+            f"the class names differ: {_format_list(differing_names)}. If they mean the same, give the dataset the "
+            "head's names, in classes.txt or with -s classes=[...]"
+        )
     settings = {
         "head": head.name,
         "features": head.features,

@@ -2,6 +2,7 @@
 
 import dataclasses
 import logging
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
@@ -18,6 +19,7 @@ from midway_hub.models.storage.resolving import resolve
 from midway_hub.processing import read_processor
 from midway_hub.registry import is_encoder
 from midway_hub.training.data.segmentation.cached import CachedExamples
+from midway_hub.training.data.segmentation.histogram import check_class_pixels
 from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.checkpoint import read_last_network
 from midway_hub.training.engine.processes import processes_wanted
@@ -40,7 +42,7 @@ from midway_hub.training.tasks.config import (
     make_task_plan,
 )
 from midway_hub.training.tasks.flow import FlowTask
-from midway_hub.training.tasks.folder_classes import warn_of_other_classes, with_folder_classes
+from midway_hub.training.tasks.folder_classes import with_folder_classes, with_stored_classes
 from midway_hub.training.tasks.segmentation import SegmentationTask, head_config
 
 _log = logging.getLogger("midway_hub")
@@ -76,6 +78,8 @@ class Finetuning(TrainingRun[AnyConfig]):
         config = self.config
         fabric = self.fabric
         self.examples = config.data.examples()
+        if not self.resumes:
+            self.check_labels()
         self.plan = make_task_plan(config, items=len(self.examples), world_size=fabric.world_size)
 
         # Build the task; a resumed run does not load its initial weights again
@@ -96,6 +100,10 @@ class Finetuning(TrainingRun[AnyConfig]):
             synchronise_batch_norm(task.network, fabric.device)
         self.probes = evaluation_probes(self, self._make_evaluator, self._score())
         self.keep = config.evaluation.best_by()
+
+    @abstractmethod
+    def check_labels(self) -> None:
+        """Raise a ValueError if nothing can be learned from the labels of a new run's `examples`."""
 
     def _score(self) -> Score:
         if isinstance(self.config, FlowConfig):
@@ -180,6 +188,9 @@ class FlowFinetuning(Finetuning):
     kind = "flow"
     settings = FlowConfig
 
+    def check_labels(self) -> None:
+        pass
+
 
 class SegmentationFinetuning(Finetuning):
     """A run of kind `segmentation`."""
@@ -190,10 +201,14 @@ class SegmentationFinetuning(Finetuning):
     def __init__(self, config: SegmentationConfig, directory: Path, *, longer: bool = False) -> None:
         super().__init__(config, directory, longer=longer)
         config = cast(SegmentationConfig, self.config)
-        if not isinstance(self.stored, SegmentationConfig) or self.stored.data.options != config.data.options:
+        if isinstance(self.stored, SegmentationConfig):
+            self.config = with_stored_classes(config, self.stored)
+        else:
             self.config = with_folder_classes(config)
-        elif "data.options.classes" not in config.typed_keys:  # a run keeps the classes that it began with
-            warn_of_other_classes(config, "a run keeps its classes, so choose another --run-dir for those")
+
+    def check_labels(self) -> None:
+        if cast(SegmentationConfig, self.config).data.dataset == "folder":
+            check_class_pixels(cast(Any, self.examples).dataset)
 
     @classmethod
     def forecast(cls, config: AnyConfig) -> Plan:

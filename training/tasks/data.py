@@ -454,7 +454,7 @@ class SegmentationData(TaskData):
         options = self.options
         if root != self.root and is_export(name, root, options):
             classes, palette = self.classes()  # an export for evaluation may lack classes, or order them differently
-            options = options | {"classes": classes, "palette": palette}
+            options = options | {"classes": classes, "palette": palette, "classes_from": self.root}
         return build_segmentation_dataset(name, root, **options)
 
 

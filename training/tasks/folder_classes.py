@@ -6,89 +6,90 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub.media.files import some_of
-from midway_hub.media.finding import files_in
-from midway_hub.media.splits import SPLITS
-from midway_hub.segmentation.labels.class_files import CLASS_FILE, VOID_NAMES, ClassFile, is_class, read_classes
-from midway_hub.segmentation.labels.folder import CLASS_FILES
+from midway_hub.segmentation.labels.class_files import CLASS_FILE
+from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.segmentation.datasets import AUTO, is_export
+from midway_hub.training.data.segmentation.folder_options import folder_options, listed_names
 from midway_hub.training.tasks.config import SegmentationConfig
 
 logger = logging.getLogger("midway_hub")
 
-_OPTION_PREFIX = "data.options."
-
 
 def with_folder_classes(config: SegmentationConfig) -> SegmentationConfig:
-    """Return the configuration of a new run, with the classes that its `folder` dataset names.
+    """Return the configuration of a new run, with the options that read its `folder` dataset.
 
     Options that the user has set always stay. So do the classes of a recipe that merges labels or mixes datasets.
+
+    Raises:
+        ConfigError: The folder's classes are unknown, or are not those that the recipe needs.
+        ValueError: The folder's class file is malformed.
     """
     data = config.data
-    if data.dataset != "folder" or data.root is None:
+    root = data.root
+    if data.dataset != "folder" or root is None or not root.is_dir():
         return config
-    typed = {key: value for key, value in data.options.items() if _OPTION_PREFIX + key in config.typed_keys}
+    typed = _typed_options(config)
 
-    # The value that is void in the recipe's dataset may be one of the user's classes
     if "classes" in typed:
+        options = folder_options("folder", root, typed)
+        if options != typed:
+            return _with_options(config, options)
         if "ignore" in typed or "ignore" not in data.options:
             return config
+        # The value that is void in the recipe's dataset may be one of the user's classes
         ignore = tuple(value for value in data.options["ignore"] if value >= len(data.classes()[0]))
         return _with_options(config, data.options | {"ignore": ignore})
 
-    is_fixed = "encoding" in data.options or (data.cache is not None and data.cache.partial is not None)
-    options = None if is_fixed else _folder_options(config, data.root, typed)
-    if options is None:
-        warn_of_other_classes(config, "set data.options.classes and data.options.encoding to describe its labels")
+    if "classes" in data.options and _keeps_recipe_classes(config, root):
         return config
-    return _with_own_evaluation(_with_options(config, options), data.root)
+
+    options = folder_options("folder", root, typed)
+    is_named = "classes" in options or options.get("encoding") in (AUTO, "cityscapes_label_ids", "colours")
+    if not is_named and not is_export("folder", root, options):
+        raise ConfigError(f"the classes of {root} are unknown; list them in {CLASS_FILE}, or set data.options.classes")
+    if "classes" in data.options:
+        config = _with_own_evaluation(config, root)
+    return _with_options(config, options)
 
 
-def warn_of_other_classes(config: SegmentationConfig, remedy: str) -> None:
-    """Warn if the class file of a run's `folder` dataset lists other classes than those that the run learns."""
+def with_stored_classes(config: SegmentationConfig, stored: SegmentationConfig) -> SegmentationConfig:
+    """Return the configuration of an existing run, which reads its folder as it did when it began."""
+    root = config.data.root
+    requested = config.to_dict()["data"]["options"]
+    recorded = stored.to_dict()["data"]["options"]
+    if config.data.dataset != "folder" or root is None:
+        return config
+    changed = {key: value for key, value in _typed_options(config).items() if requested[key] != recorded.get(key)}
+    if changed.keys() - {"images", "labels"}:  # these two may be moved
+        return with_folder_classes(config)
+
+    if "classes" in config.data.options and requested["classes"] != recorded.get("classes"):
+        config = _with_own_evaluation(config, root)
+    return _with_options(config, stored.data.options | changed)
+
+
+def _typed_options(config: SegmentationConfig) -> dict[str, Any]:
+    return {key: value for key, value in config.data.options.items() if f"data.options.{key}" in config.typed_keys}
+
+
+def _keeps_recipe_classes(config: SegmentationConfig, root: Path) -> bool:
+    """Return whether a folder is the dataset whose classes the recipe names."""
     data = config.data
-    if data.dataset != "folder" or data.root is None or is_export(data.dataset, data.root, data.options):
-        return
-    listed = _read_class_file(data.root)
+    is_fixed = "encoding" in data.options or (data.cache is not None and data.cache.partial is not None)
+    is_fixed = is_fixed and "encoding" not in _typed_options(config)
+    if not is_fixed and is_export("folder", root, _typed_options(config)):
+        return False
+
+    names = listed_names(root)
     classes, _ = data.classes()
-    if listed.classes and _names(listed) != classes:
-        logger.warning(
-            "%s of %s lists %s, but this run learns %s; %s",
-            *(listed.source, data.root, some_of(_names(listed)), some_of(classes), remedy),
+    if not names:  # the datasets with a named class list, such as COCO, come without a class file
+        return is_fixed or isinstance(data.options["classes"], str) or "data.root" not in config.typed_keys
+    if is_fixed and names != classes:
+        raise ConfigError(
+            f"the class file of {root} lists {some_of(names)}, but {config.recipe} learns {some_of(classes)}; use the "
+            "recipe segmentation_finetune, or set data.options.classes and data.options.encoding"
         )
-
-
-def _folder_options(config: SegmentationConfig, root: Path, typed: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return the `data.options` that read a folder with its own classes; None if the recipe's have to stay."""
-    if is_export("folder", root, typed):
-        return None if config.data.options == typed else dict(typed)
-
-    listed = _read_class_file(root)
-    classes, _ = config.data.classes()
-    if not listed.classes and "data.root" in config.typed_keys and root.is_dir():
-        logger.warning("%s has no %s, so its labels are read as %s", root, CLASS_FILE, some_of(classes))
-    if not listed.classes or _names(listed) == classes:
-        return None
-    logger.info("learning the classes of %s: %s", listed.source, some_of(_names(listed)))
-
-    # `auto` reads any kind of mask, but needs a class file in each folder, and finds the files itself
-    evaluation_root = config.evaluation.root if "evaluation.root" in config.typed_keys else None
-    can_detect = _class_files(root) and not typed.keys() - {"palette"}
-    numbered = _numbered_options(listed)
-    names_void = any(each.name.lower() in VOID_NAMES for each in listed.classes)  # which `auto` would learn
-    can_detect_all = evaluation_root is None or _class_files(evaluation_root)
-    if can_detect and (numbered is None or (can_detect_all and not names_void)):
-        return {**typed, "encoding": AUTO}
-    return None if numbered is None else numbered | dict(typed)
-
-
-def _numbered_options(listed: ClassFile) -> dict[str, Any] | None:
-    """Return the options for label maps whose classes are numbered from 0 or from 1; None for any other class file."""
-    values = [each.value for each in listed.classes if _is_learned(each.name)]
-    ignore = tuple(each.value for each in listed.classes if not _is_learned(each.name))
-    for first, encoding in enumerate(("train_ids", "zero_is_ignored")):
-        if values == list(range(first, first + len(values))):
-            return {"classes": _names(listed), "encoding": encoding, "ignore": ignore}
-    return None
+    return names == classes
 
 
 def _with_options(config: SegmentationConfig, options: Mapping[str, Any]) -> SegmentationConfig:
@@ -105,30 +106,3 @@ def _with_own_evaluation(config: SegmentationConfig, root: Path) -> Segmentation
         "not evaluating on %s, the recipe's dataset; set evaluation.root to images of yours", evaluation.root
     )
     return config.model_copy(update={"evaluation": evaluation.model_copy(update={"every_steps": 0})})
-
-
-def _read_class_file(root: Path) -> ClassFile:
-    """Read the class file of a folder or, for a split such as `train`, the one that it shares with the others."""
-    files = _class_files(root)
-    if not files and root.name.lower() in SPLITS:
-        files = _class_files(root.absolute().parent)
-    try:
-        return read_classes(files, CLASS_FILES)
-    except ValueError as error:
-        logger.warning("ignoring the class file of %s: %s", root, error)
-        return ClassFile()
-
-
-def _class_files(root: Path) -> list[Path]:
-    for folder in (root, root / "labels"):
-        if files := [path for path in files_in(folder, (".txt", ".csv")) if path.name.lower() in CLASS_FILES]:
-            return files
-    return []
-
-
-def _names(listed: ClassFile) -> tuple[str, ...]:
-    return tuple(each.name for each in listed.classes if _is_learned(each.name))
-
-
-def _is_learned(name: str) -> bool:
-    return is_class(name) and name.lower() not in VOID_NAMES

@@ -14,7 +14,13 @@ from midway_hub.media.natural_order import natural_key
 from midway_hub.media.splits import SPLITS
 from midway_hub.segmentation.labels import coco, label_studio, labelme
 from midway_hub.segmentation.labels.cityscapes import cityscapes_classes
-from midway_hub.segmentation.labels.class_files import CLASS_FILE, TOOL_CLASS_FILES, YOLO_CLASS_FILES, read_classes
+from midway_hub.segmentation.labels.class_files import (
+    CLASS_FILE,
+    TOOL_CLASS_FILES,
+    YOLO_CLASS_FILES,
+    ClassFile,
+    read_classes,
+)
 from midway_hub.segmentation.labels.mask_classes import open_masks
 from midway_hub.segmentation.labels.pairing import (
     LABEL_STUDIO_LAYER,
@@ -49,12 +55,13 @@ class _Annotations:
     classes: list[str] = field(default_factory=list)
 
 
-def open_label_folder(root: Path, *, warn_of_splits: bool = True) -> LabelFolder:
+def open_label_folder(root: Path, *, warn_of_splits: bool = True, classes_from: Path | None = None) -> LabelFolder:
     """Find the labelled images in a folder, and decide what their labels mean. All label files are read once.
 
     Args:
         root: A folder with images, and with masks or the JSON of COCO, labelme or Label Studio, or YOLO's text files.
         warn_of_splits: Warn if it contains several splits, such as `train` and `val`.
+        classes_from: Another folder of the dataset, whose class file applies to masks that have none.
 
     Returns:
         The images that have labels. The others are left out, with a warning.
@@ -81,6 +88,9 @@ def open_label_folder(root: Path, *, warn_of_splits: bool = True) -> LabelFolder
     names = (*CLASS_FILES, *YOLO_CLASS_FILES) if kind == YOLO else CLASS_FILES
     listed = read_classes(_class_file_candidates(root, files, names), names)
     if kind == MASKS:
+        for other in (root, classes_from):
+            if other is not None and not listed.classes and not listed.sparse:
+                listed = folder_class_file(other)
         if not listed.classes:
             listed = cityscapes_classes(masks[0].name) or listed
         folder = open_masks(_pair_masks(images, masks), listed)
@@ -94,6 +104,20 @@ def open_label_folder(root: Path, *, warn_of_splits: bool = True) -> LabelFolder
     _warn_of_selection(images, [sample.image for sample in folder.samples], warn_of_splits)
     samples = sorted(folder.samples, key=lambda sample: natural_key(sample.image.relative_to(root).as_posix()))
     return replace(folder, samples=tuple(samples))
+
+
+def folder_class_file(root: Path) -> ClassFile:
+    """Read the class file of a folder of masks. A split such as `val` may share that of its parent, or of `train`.
+
+    Raises:
+        ValueError: The file is malformed.
+    """
+    parent = root.absolute().parent
+    shared = (parent, parent / "train") if root.name.lower() in SPLITS else ()
+    for folder in (root, root / "labels", *shared):
+        if files := [path for path in files_in(folder, (".txt", ".csv")) if path.name.lower() in CLASS_FILES]:
+            return read_classes(files, CLASS_FILES)
+    return ClassFile()
 
 
 def _list_files(root: Path) -> list[Path]:

@@ -1,7 +1,6 @@
 """Tests of segmentation evaluation: the protocol, class checks, output, the probe and the command."""
 
 import json
-import logging
 
 import numpy as np
 import pytest
@@ -150,11 +149,9 @@ def test_different_class_order_raises():
         check_classes(("sky", "tree"), ("tree", "sky"), name="x")
 
 
-def test_different_class_names_warn(net, caplog):
-    with caplog.at_level(logging.WARNING, logger="midway_hub"):
-        result = evaluate_segmentation(net, pictures(1, classes=("sky", "plant", "house")))
-    assert result.differing_names == ["1 is 'tree' in the head but 'plant' in in/memory"]
-    assert "'tree' in the head but 'plant' in in/memory" in caplog.text
+def test_different_class_names_raise(net):
+    with pytest.raises(ClassMismatchError, match=r"'tree'.*'plant'"):
+        evaluate_segmentation(net, pictures(1, classes=("sky", "plant", "house")))
 
 
 def test_missing_segmentation_head_raises(tiny_net):
@@ -267,6 +264,23 @@ def test_command_on_labelled_folder(checkpoint, tmp_path):
     )
     assert code == 0, err
     assert json.loads(out)["pictures"] == 2
+
+
+@pytest.mark.parametrize("options", [(), ("-s", "ignore=[200]")])
+def test_command_reads_class_file(checkpoint, tmp_path, options):
+    from PIL import Image
+
+    for part in ("images", "labels"):
+        (tmp_path / part).mkdir()
+    for sample in labelled_pictures(1, classes=len(WORLD_CLASSES)):
+        Image.fromarray(sample.image).save(tmp_path / "images" / f"{sample.name}.png")
+        Image.fromarray(sample.labels).save(tmp_path / "labels" / f"{sample.name}.png")
+    (tmp_path / "classes.txt").write_text("\n".join(WORLD_CLASSES))
+    for _ in range(2):  # the second call resumes
+        arguments = ("--dataset", "folder", "--root", tmp_path, "-m", checkpoint, "-o", tmp_path.with_suffix(".out"))
+        code, out, err = command(*arguments, *options, "--json")
+        assert code == 0, err
+        assert tuple(json.loads(out)["numbers"]["iou"]) == tuple(WORLD_CLASSES)
 
 
 def test_command_on_real_camvid(real_data, tmp_path):

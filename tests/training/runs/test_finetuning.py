@@ -216,20 +216,20 @@ def test_check_labels_detects_off_by_one(tmp_path):
 
 
 def test_check_labels_counts_unnamed_classes(tmp_path):
-    for name, array in (("images", np.zeros((8, 8, 3), np.uint8)), ("labels", np.full((8, 8), 26, np.uint8))):
+    for name, array in (("images", np.zeros((8, 8, 3), np.uint8)), ("labels", np.full((8, 8), 13, np.uint8))):
         (tmp_path / name).mkdir()
         array[:4] = 3
         array[0, 0] = 255
         Image.fromarray(array).save(tmp_path / name / "a.png")
     options = ("check-labels", "folder", "--root", tmp_path)
     code, out, err = command(*options)
-    assert (code, "class 26" in out, "classes=[...]" in out + err) == (0, True, True)
+    assert (code, "class 13" in out, "classes=[...]" in out + err) == (0, True, True)
     for cityscapes in ("road", "sidewalk"):
         assert cityscapes not in out + err
     found = json.loads(command(*options, "--json")[1])
     assert [(row["value"], row["name"], row["pixels"]) for row in found["values"]] == [
         ("3", "class 3", 31),
-        ("26", "class 26", 32),
+        ("13", "class 13", 32),
         ("255", "(ignored)", 1),
     ]
     assert found["warnings"] == []

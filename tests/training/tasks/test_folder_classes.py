@@ -12,6 +12,7 @@ from training_runs import last_weights
 from midway_hub import MidwayNetwork
 from midway_hub.training.configuration.text import dump_yaml
 from midway_hub.training.data.manifests.nano import CAMVID_CLASSES
+from midway_hub.training.data.segmentation.histogram import check_class_pixels
 from midway_hub.training.runs.finetuning import SegmentationFinetuning
 
 ROOTS = ("data.root=mine/train", "evaluation.root=mine/val")
@@ -81,16 +82,51 @@ def test_camvid_does_not_score_other_classes(caplog):
     assert "evaluation.root" in caplog.text
 
 
-@pytest.mark.parametrize("has_begun", [True, False])
-def test_ignored_class_file_is_named(caplog, has_begun):
+@pytest.mark.parametrize("overrides", [(), ("data.options.classes=[table,brick]",)])
+def test_white_is_a_class(overrides):
+    write_folder([0, 255], ["table", "brick"], [] if overrides else ["."])
+    data = open_run(*ROOTS, *overrides).config.data
+    assert data.classes()[0] == ("table", "brick")
+    assert data.held_out("folder", Path("mine/val"), 1)[0].labels[0, ::16].tolist() == [0, 1]
+
+
+def test_unnamed_classes_get_neutral_names():
+    write_folder([0, 1], [], [])
+    assert open_run(*ROOTS).config.data.classes()[0] == ("class 0", "class 1")
+
+
+def test_malformed_class_file_is_refused():
+    write_folder([0, 1], ["table", "table"])
+    with pytest.raises(ValueError, match="'table'"):
+        open_run(*ROOTS)
+
+
+def test_recipe_with_fixed_classes_refuses_others():
     write_folder([0, 1], ["table", "brick"])
-    recipe = "nano/segmentation" if has_begun else "segmentation_frozen"
-    config = SegmentationFinetuning.load(recipe, ROOTS)
-    if has_begun:
-        Path("run").mkdir()
-        Path("run/config.yaml").write_text(dump_yaml(config.to_dict()))
-    assert open_run(*ROOTS, recipe=recipe).config == config
-    assert "classes.txt" in caplog.text
+    with pytest.raises(ValueError, match="brick"):
+        open_run(*ROOTS, recipe="segmentation_frozen")
+
+
+@pytest.mark.parametrize("options", [None, {"classes": ["table", "brick"], "encoding": "train_ids", "ignore": []}])
+def test_stored_run_keeps_its_reading(options):
+    write_folder([0, 1], ["table", "brick"])
+    stored = SegmentationFinetuning.load("nano/segmentation", ROOTS).to_dict()
+    stored["data"]["options"] = options or stored["data"]["options"]
+    Path("run").mkdir()
+    Path("run/config.yaml").write_text(dump_yaml(stored))
+    assert open_run(*ROOTS).config.to_dict() == stored
+
+
+def test_run_needs_two_classes():
+    write_folder([0], ["table", "brick"])
+    with pytest.raises(ValueError, match="brick"):
+        open_run(*ROOTS).run()
+
+
+def test_absent_classes_are_named(caplog):
+    write_folder([0, 1], ["table", "brick", "cup"])
+    check_class_pixels(open_run(*ROOTS).config.data.examples().dataset)
+    assert "cup" in caplog.text
 
 
 @pytest.mark.whole

@@ -81,17 +81,23 @@ class Data(Scenes):
             return WorldFlow(*self.scenes(name))
         return build_flow_dataset(name, self.needed_root(name), **parsed_options(self.options))
 
-    def labelled(self, name: str) -> SegmentationDataset:
-        """Open images with a class per pixel."""
+    def labelled(self, name: str, out: Path | None) -> SegmentationDataset:
+        """Open images with a class per pixel, for an evaluation into the folder `out`."""
         from midway_hub.training.data.segmentation.datasets import (
             FolderLayout,
             WorldSegmentation,
             build_segmentation_dataset,
         )
+        from midway_hub.training.data.segmentation.folder_options import folder_options
+        from midway_hub.training.migrations import ignored_class_file
 
         if is_world(name):
             return WorldSegmentation(*self.scenes(name))
-        return build_segmentation_dataset(name, self.needed_root(name), **parsed_options(self.options, FolderLayout))
+        root = self.needed_root(name)
+        options = parsed_options(self.options, FolderLayout)
+        if not ignored_class_file(out, options):
+            options = folder_options(name, root, options)
+        return build_segmentation_dataset(name, root, **options)
 
     def needed_root(self, name: str, *, takes_options: bool = True) -> Path:
         """Return the folder of a dataset in files."""

@@ -44,7 +44,7 @@ def segmentation(
     from midway_hub.training.data.segmentation.pipeline import SegmentationPipeline
     from midway_hub.training.evaluation.segmentation import evaluate_segmentation, segmentation_tables
 
-    pictures, network = data.labelled(dataset), place.network(model)
+    pictures, network = data.labelled(dataset, results.out), place.network(model)
     sides = None if scale is None else size_of(scale, "--scale must be LONGxSHORT in pixels, such as 2048x1024")
     pipeline = None if sides is None else SegmentationPipeline(scale=sides)
     with results.measuring() as options:

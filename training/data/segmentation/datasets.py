@@ -18,7 +18,8 @@ from midway_hub.media.picture_files import read_picture
 from midway_hub.media.splits import split_folder, warn_of_splits
 from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import LabelFolder, open_label_folder
-from midway_hub.segmentation.labels.class_files import is_background
+from midway_hub.segmentation.labels.class_files import BACKGROUND, VOID_NAMES, is_background
+from midway_hub.segmentation.labels.folder import folder_class_file
 from midway_hub.training.configuration.settings import Settings, did_you_mean
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.classes import ENCODINGS, ClassList, Encoding, LabelError, class_list
@@ -214,7 +215,7 @@ class ExportedFolder:
     """A `SegmentationDataset` of a folder in any format that `fit_examples` reads.
 
     The folder's classes are matched to `classes` by name, so folders that number their classes differently can be
-    combined. Classes that are not in `classes` are ignored.
+    combined. Classes that are not in `classes` are ignored. Two classes name the black and the white of unnamed masks.
 
     Raises:
         ValueError: None of the folder's classes is in `classes`.
@@ -228,13 +229,15 @@ class ExportedFolder:
         self.palette = classes.palette
 
         ids = {_class_key(name): label for label, name in enumerate(classes.names)}
+        if folder.classes == (BACKGROUND, "object") and len(ids) == 2 and "object" not in ids:
+            ids = {BACKGROUND: 0, "object": 1}
         unlisted = [name for name in folder.classes if _class_key(name) not in ids]
         if len(unlisted) == len(folder.classes):
             raise ValueError(
                 f"{root} has the classes {some_of(folder.classes)}, and none of {some_of(classes.names)}; name them "
                 "in classes.txt, or remove the option classes"
             )
-        if unlisted:
+        if unlisted := [name for name in unlisted if name.lower() not in VOID_NAMES]:
             logger.warning("%s: ignoring classes that are not among those to learn: %s", root, some_of(unlisted))
 
         # Lookup table from the folder's labels to the indices of `classes`
@@ -436,12 +439,15 @@ SEGMENTATION_DATASETS: dict[str, FolderLayout] = {
 }
 
 
-def build_segmentation_dataset(name: str, root: str | Path, **options: Any) -> LabelledFolder | ExportedFolder:
+def build_segmentation_dataset(
+    name: str, root: str | Path, *, classes_from: Path | None = None, **options: Any
+) -> LabelledFolder | ExportedFolder:
     """Find the files of a segmentation dataset below `root`.
 
     Args:
         name: A key of `SEGMENTATION_DATASETS`. `folder` reads custom data, which may also be the export of an
             annotation tool with its own classes; see `is_export`.
+        classes_from: As for `open_label_folder`.
         **options: Overrides of the dataset's `FolderLayout`. For example, Cityscapes' train ids are read with
             `encoding="train_ids"` and `label_suffix="_gtFine_labelTrainIds.png"`.
 
@@ -461,7 +467,7 @@ def build_segmentation_dataset(name: str, root: str | Path, **options: Any) -> L
     layout = FolderLayout(**{**SEGMENTATION_DATASETS[name].model_dump(), **options})
     root = Path(root)
     if is_export(name, root, options):
-        return _open_export(name, root, layout, options)
+        return _open_export(name, root, layout, options, classes_from)
 
     classes = class_list(layout.classes, layout.palette)
     encoding = ENCODINGS[layout.encoding](classes, layout.ignore)
@@ -487,26 +493,28 @@ def is_export(name: str, root: Path, options: Mapping[str, Any]) -> bool:
     return not _find_by_name(root / "labels", [".png"])
 
 
-def _open_export(name: str, root: Path, layout: FolderLayout, options: Mapping[str, Any]) -> ExportedFolder:
+def _open_export(
+    name: str, root: Path, layout: FolderLayout, options: Mapping[str, Any], classes_from: Path | None
+) -> ExportedFolder:
     keys = ("images", "labels", "image_suffixes", "label_suffix", "ignore")
     conflicting = [key for key in keys if key in options and getattr(layout, key) != getattr(FolderLayout(), key)]
     if conflicting:
         raise ValueError(f"encoding={AUTO} finds the files and their meaning itself; remove {', '.join(conflicting)}")
 
     files = tuple((path, path.stat().st_mtime_ns) for path in files_below(root))
-    folder = _open_label_folder(root, files)
+    folder = _open_label_folder(root, classes_from, files, folder_class_file(classes_from or root))
     if "classes" in options:
         return ExportedFolder(name, root, folder, class_list(layout.classes, layout.palette))
     return ExportedFolder(name, root, folder, class_list(folder.classes, layout.palette or folder.palette))
 
 
 @lru_cache(maxsize=2)
-def _open_label_folder(root: Path, files: tuple[tuple[Path, int], ...]) -> LabelFolder:
+def _open_label_folder(root: Path, classes_from: Path | None, *contents: object) -> LabelFolder:
     """Open a folder of labels. This reads all of them, and a run asks for its classes often, so the result is cached.
 
-    `files`, the paths with their modification times, only serves as the cache key.
+    `contents`, such as the paths with their modification times, only serve as the cache key.
     """
-    folder = open_label_folder(root)
+    folder = open_label_folder(root, classes_from=classes_from)
     logger.info("%s: reading %s", root, folder.description)
     return folder
 

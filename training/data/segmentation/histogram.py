@@ -1,5 +1,6 @@
 """Count the values in a dataset's label maps, to detect a wrong encoding before training."""
 
+import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -17,6 +18,9 @@ from midway_hub.training.data.segmentation.datasets import LabelledFolder, Segme
 IGNORED = "(ignored)"  # shown instead of a class name
 UNKNOWN = "(no class)"
 MAX_IGNORED_FRACTION = 0.5  # of all pixels; more than this gives a warning
+MAX_SEARCHED = 500  # label maps in which a run looks for its rare classes
+
+logger = logging.getLogger("midway_hub")
 
 
 @dataclass(frozen=True)
@@ -146,6 +150,34 @@ def label_histogram(
         unreadable=tuple(unreadable),
         warnings=tuple(warnings),
     )
+
+
+def check_class_pixels(dataset: SegmentationDataset) -> None:
+    """Check that there is something to learn from a dataset, and warn of the classes that have no pixels.
+
+    Raises:
+        ValueError: Fewer than two classes have pixels.
+        SampleError: A file is damaged, or contains invalid labels.
+    """
+    absent = dict(enumerate(dataset.classes))
+    searched = 0
+    for index in np.random.default_rng(0).permutation(len(dataset)).tolist():
+        for label in np.unique(dataset[index].labels).tolist():
+            absent.pop(label, None)
+        searched += 1
+        if not absent or (searched >= MAX_SEARCHED and len(dataset.classes) - len(absent) >= 2):
+            break
+
+    names = some_of([*absent.values()], 8)
+    present = [name for label, name in enumerate(dataset.classes) if label not in absent]
+    if len(present) < 2:
+        raise ValueError(
+            f"training needs pixels of at least two classes, but the labels contain only {present}"
+            + (f" and none of {names}" if absent else "")
+            + f". In label maps, {IGNORE} is unlabelled; `check-labels` counts their values"
+        )
+    if absent:
+        logger.warning("these classes have no pixels (%d of %d label maps checked): %s", searched, len(dataset), names)
 
 
 def _diagnose_encoding(encoding: Encoding, pixels: Mapping[int, int], classes: Sequence[str]) -> list[str]:
