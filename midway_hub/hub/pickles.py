@@ -160,6 +160,8 @@ class _ObjectUnpickler(Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("torch.storage", "_load_from_bytes"):  # a tensor outside of `torch.save`
             return lambda content: torch.load(io.BytesIO(content), "cpu", _OBJECT_MODULE, weights_only=False)
+        if (module, name) == ("torch._tensor", "_rebuild_from_type_v2"):  # a tensor with attributes
+            return lambda rebuild, kind, arguments, state: rebuild(*arguments)
         return super().find_class(module, name)
 
 

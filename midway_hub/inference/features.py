@@ -20,7 +20,6 @@ from midway_hub.media.clip import Clip, Frame, size_of
 from midway_hub.models.frames import Frames
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.processing import MidwayImageProcessor
-from midway_hub.processing.validation import need_finite
 
 Rows = Mapping[str, np.ndarray]
 """Named arrays with equally many rows. The first is the main one, which a `.npy` file stores alone."""
@@ -174,11 +173,3 @@ def _single_rows(tensors: Mapping[str, Tensor]) -> list[Rows]:
     """Copy batches to the host, and split them into rows that keep a first axis of length 1."""
     columns = [download(tensor.float()[:, None]) for tensor in tensors.values()]
     return [dict(zip(tensors, row, strict=True)) for row in zip(*columns, strict=True)]
-
-
-def main_rows(batches: Iterable[Rows], name: str) -> Iterator[np.ndarray]:
-    """Yield the rows of the main array one by one; a ValueError that calls them `name` refuses NaN and infinity."""
-    for rows in batches:
-        values = next(iter(rows.values()))
-        need_finite(values, name)
-        yield from values.copy()  # a view would keep all tokens of the batch in memory

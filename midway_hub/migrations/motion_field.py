@@ -5,18 +5,56 @@ Points are (x, y, depth), with x and y from -1 to 1 across the frame and depth f
 depth axis.
 """
 
+import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from midway_hub._utils.deletion import delete_files
+from midway_hub.media.backups import Backup
+from midway_hub.media.files import write_json
+
+logger = logging.getLogger("midway_hub")
+
 DEPTH = 2.0  # length of a ray
 MAX_LOG_SCALE = 8.0  # bound of a coupling layer's log scale
 OCCLUSION_MARGIN = 1.1  # minimum distance of an occluder in front of a point, in depth bins
+
+# The folder of such a fit
+RECORD = "fit.json"
+STATE = "state.pt"
+PREVIEW = "preview.mp4"
+MAX_GAP = 200  # frames, of its cached flow
+
+
+def has_volume(record: dict[str, Any]) -> bool:
+    """Return whether the record of a fit describes a canonical volume."""
+    return isinstance(record.get("field"), dict) and "couplings" in record["field"]
+
+
+def restart_fit(folder: Path, stored: dict[str, Any], record: dict[str, Any]) -> None:
+    """Move an unfinished fit aside, where its release can finish it, and give the folder a new record."""
+    gaps = range(1, min(stored["settings"]["reach"] or MAX_GAP, len(stored["frames"]) - 1) + 1)
+    cache = folder / "flow"
+    flows = [cache / f"{gap:04d}_{kind}.npy" for gap in gaps for kind in ("flow", "trusted")]
+
+    backup = Backup(folder)
+    for file in (folder / STATE, folder / PREVIEW, *flows):
+        backup.move(file)
+    (folder / STATE).unlink(missing_ok=True)  # an empty file is not moved
+    delete_files(cache, [])
+    old_record = backup.move(folder / RECORD)  # last, so that an interruption leaves no state without its record
+    write_json(folder / RECORD, record)
+    logger.warning(
+        "moved an unfinished fit of an earlier release to %s; starting again with the faster method",
+        old_record and old_record.parent,
+    )
 
 
 @dataclass(frozen=True)

@@ -7,8 +7,7 @@ from torch import Tensor
 
 from midway_hub.models.base import MidwayBase
 from midway_hub.models.flow_inference import check_options, estimate_pair, prepare_frame, shares_frames
-from midway_hub.models.frames import EncodedFrame, Tokens
-from midway_hub.models.heads.base import HeadInput, patch_map
+from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.flow import FlowSequence
 from midway_hub.models.segmentation_inference import head_features, head_logits
 from midway_hub.outputs import Motion
@@ -104,31 +103,3 @@ class TrainingInterface(MidwayBase):
         """
         self.require_segmentation_head()
         return head_features(self._frame(images, "images"))
-
-    # Methods of earlier releases. The package itself does not use them, and the API reference leaves them out.
-
-    @property
-    def flow_reads_decoder(self) -> bool:
-        return "decoder" in self.flow_head.config.requires
-
-    def predict_flow_and_motion(self, source: Tensor, target: Tensor) -> tuple[Tensor, Motion | None, Tokens]:
-        sequence, motion, tokens = self.flow_sequence(source, target)
-        return sequence.fine[-1], motion, {} if motion is None else tokens
-
-    def pair_features(self, source: Tensor, target: Tensor) -> list[Tensor]:
-        if self.config.pair_decoder is None:
-            raise ValueError("this checkpoint has no pair decoder; pretrain one with the croco method")
-        last = self.config.depth - 1
-        frame = EncodedFrame(self, source)
-        first = frame.tokens("student", (last,))[last]
-        second = EncodedFrame(self, target).tokens("teacher", (last,))[last]
-        return [patch_map(first, frame.grid), *self.pair_decoder.feature_maps(first, second, frame.grid)]
-
-    def flow_of_tokens(self, source: Tokens, target: Tokens, grid: tuple[int, int]) -> tuple[Tensor, Motion]:
-        dynamics = self._require_dynamics()
-        head = self.flow_head
-        if head.reads_pixels or not head.needs_motion:
-            raise ValueError("this flow head cannot run on the dynamics' tokens alone; call flow() or flow_sequence()")
-        motion = dynamics(source, target, grid)
-        states = [head.prepare(HeadInput(torch.empty(0), tokens, grid)) for tokens in (source, target)]
-        return head(*states, motion=motion, proj=dynamics.motion_proj).fine[-1], motion

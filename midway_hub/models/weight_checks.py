@@ -9,7 +9,6 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any
 
-import torch
 from transformers import PreTrainedModel
 
 from midway_hub._utils.version import UPGRADE_ADVICE
@@ -97,20 +96,6 @@ def check_against_stored(model: PreTrainedModel) -> None:
     """Check a network against the weights that are being loaded into it, if there are any."""
     if (weights := _loading.get()) is not None:
         weights.check(model)
-
-
-def contradictions(
-    config: MidwayConfig, shapes: Mapping[str, Shape], *, encoder_alone: bool = False, strict: bool = True
-) -> list[str]:
-    """Say how a configuration contradicts the shapes of weights, by name, without taking memory for either."""
-    from transformers import AutoBackbone, AutoModel  # they know the subclasses, which import this module
-
-    try:
-        with torch.device("meta"), StoredWeights(shapes, "the file", strict).expected(config):
-            (AutoBackbone if encoder_alone else AutoModel).from_config(config)
-    except WeightsMismatchError as error:
-        return str(error).splitlines()
-    return []
 
 
 def check_keys(info: Mapping[str, Any], *, source: str, strict: bool) -> None:

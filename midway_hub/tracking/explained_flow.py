@@ -10,7 +10,6 @@ from torch import Tensor
 
 RIDGE = 1e-10  # ridge term of the normal equations, per pixel, so that empty masks have a solution: zero motion
 TERMS = 6
-LEAST = 0.05  # error of good flow estimates in squared pixels; smaller residuals are not distinguished
 
 
 def _exact_dtype(device: torch.device | str) -> torch.dtype:
@@ -63,27 +62,6 @@ def unexplained(flow: Tensor, masks: Tensor, known: Tensor | None = None, *, rid
     known = check_masks(flow, masks, known)
     difference = torch.where(known[:, None], explained_flow(flow, masks, known, ridge=ridge) - flow, 0.0)
     return difference.square().sum(dim=(1, 2, 3)) / (flow.shape[1] * known.sum(dim=(1, 2)).clamp(min=1))
-
-
-def left_of_flow(
-    flow: Tensor,
-    masks: Tensor,
-    known: Tensor | None = None,
-    *,
-    largest: float | None = None,
-    ridge: float = RIDGE,
-    least: float = LEAST,
-) -> tuple[Tensor, Tensor]:
-    """Return the residual of the masks, and that of a single motion of the whole frame, (B,) each.
-
-    Flow is clamped to `largest` pixels along either axis, and the second residual to at least `least` squared pixels,
-    so that frames that move as one, or not at all, count little.
-    """
-    if largest is not None:
-        flow = flow.clamp(-largest, largest)
-    with torch.no_grad():
-        whole = unexplained(flow, torch.ones_like(masks[:, :1]), known, ridge=ridge)
-    return unexplained(flow, masks, known, ridge=ridge), whole.clamp(min=least)
 
 
 def check_masks(flow: Tensor, masks: Tensor, known: Tensor | None) -> Tensor:

@@ -81,8 +81,8 @@ def test_reading_frames_is_not_the_first_estimator_s_time(folder, tmp_path, monk
     write_clip(tmp_path / "clip.mp4", 12)
     iterate = VideoClip.iterate
 
-    def slowly(clip):
-        for frame in iterate(clip):
+    def slowly(clip, *arguments):
+        for frame in iterate(clip, *arguments):
             time.sleep(0.1)
             yield frame
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from midway_hub.tracking.explained_flow import explained_flow, left_of_flow, quadratic_terms, unexplained
+from midway_hub.tracking.explained_flow import explained_flow, quadratic_terms, unexplained
 
 HEIGHT, WIDTH = 24, 36
 
@@ -66,16 +66,6 @@ def test_gradients_are_those_of_finite_differences():
     masks = torch.rand(1, 2, 5, 6, dtype=torch.float64, generator=generator).requires_grad_()
     flow = torch.randn(1, 2, 5, 6, dtype=torch.float64, generator=generator)
     assert torch.autograd.gradcheck(lambda m: unexplained(flow, m), masks)
-
-
-def test_what_is_left_is_told_beside_that_of_one_motion():
-    masks = parts()
-    flow = quadratic_flow(masks)
-    left, whole = left_of_flow(flow, masks)
-    assert left.item() < 1e-9 < whole.item()
-    cut, _ = left_of_flow(flow, masks, largest=1.0)  # what is cut off is no polynomial any more
-    assert cut.item() > 1e-3
-    assert left_of_flow(torch.zeros_like(flow), masks)[1].item() > 0
 
 
 def test_masks_of_another_size_are_refused():

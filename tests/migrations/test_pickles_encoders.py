@@ -107,7 +107,9 @@ def test_adapter_loads(stored):
 def test_optimizer_of_the_network_resumes(stored):
     folder, _ = stored
     old = read(folder / "trained.pt")
-    net = converted(folder / "trained_network.pt").requires_grad_(True)
+    net = converted(folder / "trained_network.pt")
+    for parameter in net.parameters():
+        parameter.requires_grad = True
     optimizer = torch.optim.SGD(net.parameters(), lr=1)
     optimizer.load_state_dict(migrate_optimizer_state(old["optimizer"], optimizer, net))
     step(net, optimizer)

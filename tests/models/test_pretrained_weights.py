@@ -1,6 +1,7 @@
 """Saved weights come back as they were, in the requested precision, and those that do not fit are refused."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -8,13 +9,13 @@ import torch
 from locations import ROOT
 from safetensors.torch import load_file, save_file
 from tiny_networks import MINIMAL, TINY, make_deep_net, make_minimal_net
-from transformers import AutoModel
+from transformers import AutoBackbone, AutoModel
 from transformers.utils import logging as hf_logging
 
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork
 from midway_hub._utils.installation import examine
 from midway_hub.models import devices, precision
-from midway_hub.models.weight_checks import contradictions
+from midway_hub.models.weight_checks import StoredWeights, WeightsMismatchError
 
 
 @pytest.mark.parametrize("target_network", ["ema", "shared"])
@@ -130,10 +131,16 @@ def test_a_configuration_that_contradicts_its_weights_is_refused_before_it_takes
 
 def test_a_configuration_is_compared_with_shapes_alone(minimal_net):
     shapes = {name: tuple(value.shape) for name, value in minimal_net.state_dict().items()}
-    assert contradictions(minimal_net.config, shapes) == []
-    assert contradictions(minimal_net.config, shapes, encoder_alone=True) == []
-    other = MidwayConfig(**{**TINY, **MINIMAL, "motion_dim": 48})
-    assert "dynamics.motion_tokens: file (1, 10, 24), network (1, 10, 48)" in "\n".join(contradictions(other, shapes))
+
+    def build(auto_class, config):
+        with torch.device("meta"), StoredWeights(shapes, "the file", True).expected(config):
+            auto_class.from_config(config)
+
+    build(AutoModel, minimal_net.config)
+    build(AutoBackbone, minimal_net.config)
+    mismatch = re.escape("dynamics.motion_tokens: file (1, 10, 24), network (1, 10, 48)")
+    with pytest.raises(WeightsMismatchError, match=mismatch):
+        build(AutoModel, MidwayConfig(**{**TINY, **MINIMAL, "motion_dim": 48}))
 
 
 @pytest.mark.parametrize("door", [MidwayNetwork, MidwayBackbone, AutoModel])

@@ -21,7 +21,7 @@ from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.files import damaged, read_json
 from midway_hub.media.outputs import check_places
 from midway_hub.media.video import VideoError, as_uint8
-from midway_hub.migrations.motion_field import FieldConfig, MotionField
+from midway_hub.migrations.motion_field import FieldConfig, MotionField, has_volume
 from midway_hub.tracking.points import checked_points, checked_query_frames, grid_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
 from midway_hub.visualization.tracks import DEFAULT_LOOK, TrackStyle
@@ -35,11 +35,6 @@ PREVIEW = "preview.mp4"
 MIN_VISIBILITY = 0.5  # a point is lost unless its visibility is above this
 BATCH_POSITIONS = 2**15  # points times frames that are looked up at once
 DEFAULT_GRID = 8  # points per row
-
-
-def has_volume(record: dict[str, Any]) -> bool:
-    """Return whether the record of a fit describes the canonical volume of earlier releases."""
-    return isinstance(record.get("field"), dict) and "couplings" in record["field"]
 
 
 class FittedVideo:

@@ -15,7 +15,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from midway_hub._utils.deletion import delete_files, delete_tree
+from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, cached, claim, network_identity, settings_changes
 from midway_hub.experimental.fitting.field import TrackField, cue_maps
@@ -25,16 +25,15 @@ from midway_hub.experimental.fitting.fitted import (
     WEIGHTS,
     FittedVideo,
     draw_tracks,
-    has_volume,
     preview_tracks,
 )
 from midway_hub.experimental.fitting.optimization import DEFAULT_SETTINGS, REFIT_ADVICE, Fit, FitSettings
 from midway_hub.experimental.fitting.supervision import choose_points, estimate_flows, track_one_way
-from midway_hub.media.backups import Backup
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
-from midway_hub.media.files import need_folder, need_keys, read_json, whole_file, write_json
+from midway_hub.media.files import need_folder, need_keys, read_json, whole_file
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.media.video.writer import SQUARE, write_video
+from midway_hub.migrations.motion_field import has_volume, restart_fit
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.network import MidwayNetwork
@@ -151,7 +150,7 @@ def fit_frames(
     pixels = _fitted_pixels(frames, size)
     record = _record(flow, pixels, about, settings) | {"field": {"hidden": settings.hidden}}
     if stored is not None and has_volume(stored):
-        _restart_earlier_fit(folder, stored, record)
+        restart_fit(folder, stored, record)
     _claim(folder, record)
     summary = _summary(folder, record)
     if (folder / WEIGHTS).is_file():
@@ -316,22 +315,3 @@ def _check_earlier_fit(
             settings = replace(settings, **{name: earlier["settings"][name]})
     pixels = _fitted_pixels(frames, min(earlier["seen_at"]) if size == DEFAULT_SIZE else size)
     _claim(folder, _record(flow, pixels, about, settings))
-
-
-def _restart_earlier_fit(folder: Path, earlier: dict[str, Any], record: dict[str, Any]) -> None:
-    """Move an unfinished fit aside, where its release can finish it, and give the folder a new record."""
-    gaps = range(1, min(earlier["settings"]["reach"] or MAX_FRAMES, len(earlier["frames"]) - 1) + 1)
-    cache = folder / "flow"
-    flows = [cache / f"{gap:04d}_{kind}.npy" for gap in gaps for kind in ("flow", "trusted")]
-
-    backup = Backup(folder)
-    for file in (folder / STATE, folder / PREVIEW, *flows):
-        backup.move(file)
-    (folder / STATE).unlink(missing_ok=True)  # an empty file is not moved
-    delete_files(cache, [])
-    old_record = backup.move(folder / RECORD)  # last, so that an interruption leaves no state without its record
-    write_json(folder / RECORD, record)
-    logger.warning(
-        "moved an unfinished fit of an earlier release to %s; starting again with the faster method",
-        old_record and old_record.parent,
-    )

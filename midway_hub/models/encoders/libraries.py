@@ -376,6 +376,3 @@ def _plainly(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> Iterator
                 "access to download its weights"
             )
         raise WeightsError(f"the encoder {config} could not be loaded: {why}.") from error
-
-
-load_foreign = load_external  # the name in earlier releases

@@ -8,6 +8,8 @@ import torch
 from small_methods import LINE, double, encoder, make
 
 from midway_hub import MidwayNetwork
+from midway_hub.models.frames import EncodedFrame
+from midway_hub.models.heads.base import patch_map
 from midway_hub.training.data.views import draw_views
 from midway_hub.training.methods import make_method
 from midway_hub.training.methods.baselines.croco import (
@@ -61,9 +63,18 @@ def test_encoder_sees_only_visible_patches():
     torch.testing.assert_close(ours[1], theirs[1])
 
 
+def pair_features(net, source, target):
+    """Return the encoder's map of the source, and those of the pair decoder."""
+    last = net.config.depth - 1
+    frame = EncodedFrame(net, source)
+    first = frame.tokens("student", (last,))[last]
+    second = EncodedFrame(net, target).tokens("teacher", (last,))[last]
+    return [patch_map(first, frame.grid), *net.pair_decoder.feature_maps(first, second, frame.grid)]
+
+
 def test_pair_feature_shapes_and_rope_requirement():
     method = make("croco", decoder={"dim": 24, "depth": 3, "heads": 2})
-    maps = method.network.model.pair_features(torch.randn(1, 3, 32, 32), torch.randn(1, 3, 32, 32))
+    maps = pair_features(method.network.model, torch.randn(1, 3, 32, 32), torch.randn(1, 3, 32, 32))
     assert [tuple(found.shape) for found in maps] == [(1, 48, 4, 4), (1, 24, 4, 4), (1, 24, 4, 4), (1, 24, 4, 4)]
     with pytest.raises(ValueError, match=r"needs model\.positions=rope, got 'learned'"):
         make("croco", model={"positions": "learned"})
@@ -104,7 +115,7 @@ def test_flow_head_finetunes_from_pretrained_decoder(tmp_path):
     trained = flow.load("small/flow", [*options, "task.head.reads=decoder"])
     flow(trained, tmp_path / "flow").run()
     network = MidwayNetwork.from_pretrained(tmp_path / "flow" / "export")
-    assert network.flow_reads_decoder
+    assert "decoder" in network.flow_head.config.requires
     assert not network.config.dynamics
     frames = torch.randn(3, 1, 3, 48, 72)
     outputs = list(network.flow_of_clip(frames, both=True))
@@ -112,7 +123,7 @@ def test_flow_head_finetunes_from_pretrained_decoder(tmp_path):
     torch.testing.assert_close(outputs[1].flow, network.flow(frames[1], frames[2]).flow)
     pretrained = MidwayNetwork.from_pretrained(tmp_path / "croco" / "export")
     with torch.no_grad():
-        maps = pretrained.pair_features(frames[0], frames[1])
+        maps = pair_features(pretrained, frames[0], frames[1])
     assert [found.shape[1] for found in maps] == [96, 64, 64, 64]
     moved = network.pair_decoder.blocks[0].query.weight - pretrained.pair_decoder.blocks[0].query.weight
     assert moved.abs().max() < 0.05  # it began with the pretrained one
