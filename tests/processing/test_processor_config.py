@@ -350,9 +350,8 @@ def test_a_repository_whose_processor_cannot_be_seen_is_not_taken_for_one_withou
     monkeypatch.setattr(Repository, "fetch", unreachable)
     repository._fetch_if_there("conversion.json")
     assert not caplog.text
-    repository._fetch_if_there(FILE)
-    assert "preprocessing settings of Hub repository 'me/net'" in caplog.text
-    assert "using ImageNet mean" in caplog.text
+    with pytest.raises(WeightsUnavailableError, match="me/net"):
+        repository._fetch_if_there(FILE)
 
 
 # -- what is odd -------------------------------------------------------------------------------------------------------
