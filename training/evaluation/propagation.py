@@ -26,6 +26,7 @@ from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.devices import checked_device
 from midway_hub.models.encoders.conv import ConvNetwork
 from midway_hub.models.encoders.libraries import ANY_SIZE, load_timm
+from midway_hub.models.heads import IGNORE
 from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.processing.processor import normalisation
 from midway_hub.registry import FIRST_RELEASE, Release
@@ -264,28 +265,44 @@ class VideoPropagation:
     folder: Path | None  # for the predictions; None: they are not saved
     panels: list[tuple[str, Image.Image]]  # captions and previews, appended by `add_preview`
 
-    def predict_labels(self, first: np.ndarray) -> Iterator[tuple[int, np.ndarray]]:
-        """Propagate the label map `first` (H, W), and yield the number and predicted label map of every frame."""
+    def predict_labels(
+        self, first: np.ndarray, entries: Mapping[int, Sequence[int]] | None = None
+    ) -> Iterator[tuple[int, np.ndarray]]:
+        """Propagate the label map `first` (H, W), and yield the number and predicted label map of every frame.
+
+        Args:
+            first: The labels of frame 0.
+            entries: The objects that first appear in a later frame, by its number. They are propagated from that
+                frame's labels, and cover the earlier objects.
+        """
         frames = self.item.frames
-        encoder = self.encoder
-        if encoder.tracker is None:
-            predictions = propagate_by_keyframes(
-                encoder.encode,
-                frames,
-                first,
-                self.protocol,
-                interval=encoder.keyframes,
-                device=encoder.device,
-                auxiliary=encoder.auxiliary,
-            )
-        else:
-            results = propagate(frames, ObjectMask(first, "ids"), model=encoder.tracker, stream=True, progress=False)
-            predictions = (np.asarray(result.labels) for result in results)
-        for number, labels in enumerate(predictions):
+        entries = entries or {}
+        later: dict[int, Iterator[np.ndarray]] = {}
+        for number, labels in enumerate(self._propagate(frames, first)):
+            if number in entries:
+                later[number] = self._propagate(frames[number:], self.item.label_map(number))
+            for start, predictions in later.items():
+                predicted = next(predictions)
+                labels = np.where(np.isin(predicted, entries[start]), predicted, labels)
             if self.folder is not None:
                 label_map(labels, object_palette()).save(self.folder / f"{frames[number].stem}.png")
             self.add_preview(number, len(frames), labels, overlay_objects)
             yield number, labels
+
+    def _propagate(self, frames: Sequence[Path], first: np.ndarray) -> Iterator[np.ndarray]:
+        encoder = self.encoder
+        if encoder.tracker is not None:
+            results = propagate(frames, ObjectMask(first, "ids"), model=encoder.tracker, stream=True, progress=False)
+            return (np.asarray(result.labels) for result in results)
+        return propagate_by_keyframes(
+            encoder.encode,
+            frames,
+            first,
+            self.protocol,
+            interval=encoder.keyframes,
+            device=encoder.device,
+            auxiliary=encoder.auxiliary,
+        )
 
     def add_preview(self, number: int, count: int, found: np.ndarray, draw: Callable[..., Image.Image]) -> None:
         """Draw the prediction `found` on its frame, if that is the first, middle or last of `count` frames."""
@@ -294,7 +311,7 @@ class VideoPropagation:
 
 
 def measure_objects(video: VideoPropagation) -> dict[str, Any]:
-    """Score a DAVIS video: J and F of each object in all frames but the first and the last.
+    """Score a DAVIS video: J and F of each object in the frames after its first, except for the video's last.
 
     Raises:
         SampleError: The video has fewer than 3 frames, or its first label map has no valid objects.
@@ -309,16 +326,23 @@ def measure_objects(video: VideoPropagation) -> dict[str, Any]:
     except ValueError as error:
         raise SampleError(sequence.name, str(error), always=True) from error
 
-    # Score frame by frame, then regroup the scores by object
-    frame_scores = [
-        score_frame(labels, sequence.label_map(number), ids)
-        for number, labels in video.predict_labels(first)
-        if 0 < number < len(sequence) - 1
-    ]
-    objects: list[dict[str, Any]] = [
-        {"id": label, "j": [j[index] for j, _ in frame_scores], "f": [f[index] for _, f in frame_scores]}
-        for index, label in enumerate(ids)
-    ]
+    # Objects that appear later are given in their first frame, as in YouTube-VOS. That must leave a frame to score.
+    starts = dict.fromkeys(ids, 0)
+    entries: dict[int, list[int]] = {}
+    for number in range(1, len(sequence) - 2):
+        for label in np.unique(sequence.label_map(number)).tolist():
+            if label not in (0, IGNORE) and label not in starts:
+                starts[label] = number
+                entries.setdefault(number, []).append(label)
+
+    objects: list[dict[str, Any]] = [{"id": label, "j": [], "f": []} for label in starts]
+    for number, labels in video.predict_labels(first, entries):
+        scored = [each for each in objects if starts[each["id"]] < number < len(sequence) - 1]
+        if scored:
+            scores = score_frame(labels, sequence.label_map(number), [each["id"] for each in scored])
+            for each, j, f in zip(scored, *scores, strict=True):
+                each["j"].append(j)
+                each["f"].append(f)
     return {"frames": len(sequence), "jf_mean": davis_scores(objects).jf_mean, "objects": objects}
 
 

@@ -48,6 +48,22 @@ def test_propagation_records_keyframes(root):
     assert result["numbers"]["j"]["mean"] > 70
 
 
+def test_later_object_is_scored(root, monkeypatch):
+    monkeypatch.chdir(root)
+    for number in range(1, 4):
+        path = root / f"Annotations/480p/indexed/{number:05}.png"
+        with Image.open(path) as mask:
+            mask.paste(1, (32, 0, 64, 24))
+            mask.putpalette([0, 0, 0, 128, 0, 0, 0, 128, 0])
+            mask.save(path)
+    result = evaluate("propagation", root, "--dataset folder -m midway_pico -s size=48x64 -o out")
+    assert result["numbers"]["objects"] == 3
+    video = json.loads((root / "out/per_sequence.jsonl").read_text(encoding="utf-8").splitlines()[-1])
+    later = video["objects"][-1]
+    assert (later["id"], len(later["j"])) == (1, 1)
+    assert later["j"][0] > 0.5
+
+
 def test_motion_takes_a_checkpoint(root):
     result = evaluate("segment-motion", root, "--dataset folder -m midway_pico_untrained --size 32")
     assert (result["videos"], result["settings"]["midway_pico_untrained"]["short_side"]) == (1, 32)
