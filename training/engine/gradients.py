@@ -2,9 +2,18 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from midway_hub.media.files import some_of
+
+
+def refuse_own_layers(losses: Mapping[str, Tensor], parameters: Iterable[Tensor]) -> None:
+    """Raise a ValueError if a loss has trainable layers that are not among the optimizer's `parameters`."""
+    trained = set(map(id, parameters))
+    for name, loss in losses.items():
+        own = [leaf for leaf in _graph_leaves(loss) if isinstance(leaf, nn.Parameter) and id(leaf) not in trained]
+        if own:
+            raise ValueError(_describe_untrained(name, own))
 
 
 def check_gradients(losses: Mapping[str, Tensor], parameters: Iterable[Tensor]) -> Iterator[str]:
@@ -19,18 +28,23 @@ def check_gradients(losses: Mapping[str, Tensor], parameters: Iterable[Tensor]) 
     trained = set(map(id, parameters))
     for name, loss in losses.items():
         leaves = list(_graph_leaves(loss))
-        others = [str(tuple(leaf.shape)) for leaf in leaves if id(leaf) not in trained]
+        others = [leaf for leaf in leaves if id(leaf) not in trained]
         if others:
-            yield (
-                f"the loss {name} uses weights that no optimizer updates and no checkpoint saves, of the shapes "
-                f"{some_of(others)}. To train them, make them part of a method's network; if they are meant to be "
-                "fixed, call requires_grad_(False) on them"
-            )
+            yield _describe_untrained(name, others)
         if len(others) == len(leaves):
             yield (
                 f"the loss {name} has no gradient for any trained weight, so it changes nothing. Compute it from the "
                 "outputs of the trained layers, without detach, item, argmax or no_grad"
             )
+
+
+def _describe_untrained(name: str, weights: Iterable[Tensor]) -> str:
+    shapes = some_of([str(tuple(weight.shape)) for weight in weights])
+    return (
+        f"the loss {name} uses weights that no optimizer updates and no checkpoint saves, of the shapes {shapes}. To "
+        "train them, make them part of a method's network; if they are meant to be fixed, call requires_grad_(False) "
+        "on them"
+    )
 
 
 def _graph_leaves(value: Tensor) -> Iterator[Tensor]:

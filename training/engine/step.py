@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from midway_hub.models.layers.products import fast_products
-from midway_hub.training.engine.gradients import check_gradients
+from midway_hub.training.engine.gradients import check_gradients, refuse_own_layers
 from midway_hub.training.engine.protocol import Batch, Batches, Run, StepOutput
 from midway_hub.training.engine.settings import EngineSettings
 
@@ -157,6 +157,8 @@ class OptimizerStep:
             is_accumulating = index + 1 < self.accumulate
             with self.fabric.no_backward_sync(self.forward, enabled=is_accumulating):
                 losses, diagnostics = self.forward(self.batches.finish(micro_batches[-1], self.fabric.device))
+                if step == index == 0:
+                    refuse_own_layers(losses, self.parameters)
                 if check and not index:
                     warnings.extend(check_gradients(losses, self.parameters))
                 loss = sum(losses.values()) / self.accumulate

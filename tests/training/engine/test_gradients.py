@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from midway_hub.training.engine.gradients import check_gradients
+from midway_hub.training.engine.gradients import check_gradients, refuse_own_layers
 
 
 @pytest.mark.parametrize(
@@ -27,3 +27,10 @@ def test_warnings(loss, count):
     warnings = list(check_gradients({"main": outputs.sum(), "my_term": loss(outputs)}, network.parameters()))
     assert len(warnings) == count
     assert all("my_term" in warning for warning in warnings)
+
+
+def test_own_layer_stops_a_new_run():
+    network = nn.Linear(3, 2)
+    loss = nn.Linear(2, 7)(network(torch.ones(4, 3))).mean()
+    with pytest.raises(ValueError, match=r"my_term.*\(7, 2\)"):
+        refuse_own_layers({"my_term": loss}, network.parameters())
