@@ -42,6 +42,7 @@ from midway_hub.training.evaluation.pretraining import run_probes as measure
 from midway_hub.training.evaluation.probe_labels import ProbeLabels, open_probe_labels
 from midway_hub.training.methods import Method, make_method
 from midway_hub.training.methods.extra_losses import check_losses
+from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.page import LEARNING_IMAGES
 from midway_hub.training.runs.cached_videos import (
     CachedVideos,
@@ -52,7 +53,7 @@ from midway_hub.training.runs.cached_videos import (
     with_flow_cache,
 )
 from midway_hub.training.runs.cmp_validation import CmpValidation
-from midway_hub.training.runs.pretraining_config import RunConfig, make_plan, parse_config
+from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
 from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score, ScoreMonitor
 from midway_hub.training.runs.validation import (
@@ -341,7 +342,7 @@ class Pretraining(TrainingRun[RunConfig]):
 
     @classmethod
     def rebuild(cls, values: Mapping[str, Any], directory: Path | None = None) -> Method:
-        config = parse_config(values)
+        config = validate(RunConfig, values, stored=True)
         begun = WarmStart.read(directory) if directory is not None and (directory / START).is_file() else None
         method, _ = make_trainable(config, make_plan(config, items=1, world_size=1), begun=begun)
         return method

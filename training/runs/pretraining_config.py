@@ -209,8 +209,8 @@ def load_config(recipe: str | Path, overrides: Sequence[str] = ()) -> RunConfig:
 
 
 def parse_config(values: Mapping[str, Any]) -> RunConfig:
-    """Validate the stored configuration of a run, which an earlier release may have written."""
-    return validate(RunConfig, values, stored=True)
+    """Validate the configuration of a new run, given as plain values."""
+    return validate(RunConfig, values)
 
 
 def make_plan(config: RunConfig, *, items: int, world_size: int) -> Plan:
