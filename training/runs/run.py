@@ -32,6 +32,7 @@ from midway_hub.training.recipes.configuration import (
 from midway_hub.training.report import write_report
 from midway_hub.training.report.export import checkpoint_steps, export_run, set_export_aside
 from midway_hub.training.report.record import ORIGIN, read_run
+from midway_hub.training.runs.initial_weights import check_initial_weights, record_initial_weights
 from midway_hub.training.runs.scores import ScoreMonitor
 from midway_hub.training.tasks.base import WeightsSettings
 
@@ -273,6 +274,8 @@ class TrainingRun(Run, Generic[C]):
             OSError: The data or the initial weights could not be loaded. A resumed run does not load the latter.
             RunDirectoryNotSharedError: The run resumes, and its nodes do not have the same checkpoints.
         """
+        if self.resumes and "start.weights" in self.config.typed_keys:
+            check_initial_weights(self.directory, self.config.start)  # type: ignore[attr-defined]
         with preserved_numerics():
             self.fabric = make_fabric(self.engine)
             with contextlib.closing(Collectives(self.fabric, self.engine)) as collectives:
@@ -325,6 +328,8 @@ class TrainingRun(Run, Generic[C]):
             set_export_aside(self.directory)
         write_json(self.directory / "derived.json", [dataclasses.asdict(number) for number in self.derived()])
         write_origin(self.directory, self.config.start)  # type: ignore[attr-defined]  # every kind has one
+        if not self.resumes:
+            record_initial_weights(self.directory, self.config.start)  # type: ignore[attr-defined]
         if not (self.directory / "samples").exists():
             (self.directory / "samples").mkdir()
             self.save_samples(self.directory / "samples")
