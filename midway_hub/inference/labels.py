@@ -68,6 +68,9 @@ def segmentation_sizes(net: MidwayNetwork, frame: tuple[int, int], size: Size) -
 
 def _input_side(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> int | None:
     """Return the short side in pixels that a frame is resized to; None if it keeps its size."""
+    scale = net.segmentation_head.config.scale
+    if size is None and scale is not None:
+        return max(1, round(min(min(scale), max(scale) * min(frame) / max(frame))))
     if size is None and caps_size(net) and min(frame) > MAX_DEFAULT_SIDE:
         return MAX_DEFAULT_SIDE
     return short_side(size, default=None)
@@ -113,8 +116,8 @@ def slide_for(net: MidwayNetwork, size: tuple[int, int], options: SegmentOptions
 
 
 def caps_size(net: MidwayNetwork) -> bool:
-    """Return whether the default size of a network's input may be below the original size."""
-    return net.segmentation_head.max_patches is not None
+    """Return whether the default size of a network's input may differ from the original size."""
+    return net.segmentation_head.max_patches is not None or net.segmentation_head.config.scale is not None
 
 
 def restore_labellings(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, Unpack
+from typing import Any, Literal, Unpack
 
 import numpy as np
 import torch
@@ -19,6 +19,7 @@ from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.class_sets import ClassSelection, as_keyword
 from midway_hub.models.network import MissingHeadError
 from midway_hub.training.data.segmentation.datasets import LabelledImage, SegmentationDataset
+from midway_hub.training.data.segmentation.pipeline import SegmentationPipeline, resize_for_test
 from midway_hub.training.evaluation.loop import (
     HeadProbe,
     Lines,
@@ -33,9 +34,6 @@ from midway_hub.training.evaluation.loop import (
 )
 from midway_hub.training.migrations import scored_classes
 from midway_hub.visualization.names import drawable_names
-
-if TYPE_CHECKING:
-    from midway_hub.training.data.segmentation.pipeline import SegmentationPipeline
 
 # PooDLe's class groups (App. H). Small classes cover few pixels of an image, and rare ones occur in few images.
 SMALL_CLASSES = ("pole", "bicycle", "person", "motorcycle", "traffic sign", "rider", "traffic light")
@@ -233,7 +231,7 @@ def evaluate_segmentation(
     Images are resized by the pipeline, but labels are not: the logits are resized to the labels before the argmax.
 
     Args:
-        pipeline: Determines how images are resized; default: they keep their original size.
+        pipeline: Determines how images are resized; default: as in the head's training, if it records a `scale`.
         slide: Size and stride of the sliding window in pixels, None for whole images, or `default` for the head's
             setting.
 
@@ -248,6 +246,7 @@ def evaluate_segmentation(
         )
     head = network.segmentation_head.config
     classes = dataset.classes
+    pipeline = pipeline or _pipeline_of(network)
     window = head.slide if slide == "default" else slide
     differing_names = check_classes(head.class_set(_selection(network, dataset)).names, classes, name=dataset.name)
     if differing_names and not scored_classes(options.get("out"), classes):
@@ -296,7 +295,7 @@ def predict_labels(
     sample: LabelledImage,
     pipeline: SegmentationPipeline | None = None,
     *,
-    slide: tuple[int, int] | None,
+    slide: Slide,
     classes: ClassSelection = None,
 ) -> np.ndarray:
     """Segment one image as `evaluate_segmentation` does.
@@ -306,12 +305,16 @@ def predict_labels(
     """
     image = sample.image
     if pipeline is not None:
-        from midway_hub.training.data.segmentation.pipeline import resize_for_test
-
         image = resize_for_test(image, pipeline)
     logits = network.segment(*inputs_of(network, image), slide=slide, **as_keyword(classes)).logits
     logits = F.interpolate(logits, size=sample.labels.shape, mode="bilinear", align_corners=False)
     return logits[0].argmax(dim=0).cpu().numpy()
+
+
+def _pipeline_of(network: MidwayNetwork) -> SegmentationPipeline | None:
+    """Return the pipeline that resizes images as in the head's training; None if the head has no `scale`."""
+    scale = network.segmentation_head.config.scale
+    return None if scale is None else SegmentationPipeline(scale=scale)
 
 
 def _selection(network: MidwayNetwork, dataset: SegmentationDataset) -> ClassSelection:
@@ -320,7 +323,7 @@ def _selection(network: MidwayNetwork, dataset: SegmentationDataset) -> ClassSel
 
 
 def segmentation_probe(dataset: SegmentationDataset, limit: int | None = None) -> HeadProbe:
-    """Build a function that validates a network's segmentation head during training, at the original image size.
+    """Build a function that validates a network's segmentation head during training, at the head's scale.
 
     Args:
         limit: Use only the first `limit` images; default: all.
@@ -336,7 +339,7 @@ def segmentation_probe(dataset: SegmentationDataset, limit: int | None = None) -
         check_classes(network.segmentation_head.config.class_set(classes).names, dataset.classes, name=dataset.name)
         meter = SegmentationMeter(dataset.classes)
         for sample in map(dataset.__getitem__, indices):
-            labels = network.segment(*inputs_of(network, sample.image), **as_keyword(classes)).labels[0].cpu().numpy()
+            labels = predict_labels(network, sample, _pipeline_of(network), slide="default", classes=classes)
             meter.update(labels, sample.labels, name=sample.name)
         scores = meter.result()
         return {f"segmentation/{name}": getattr(scores, name) for name in ("miou", "accuracy", "class_accuracy")}

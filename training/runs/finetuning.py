@@ -237,7 +237,12 @@ def head_of(config: AnyConfig) -> tuple[base.HeadName, HeadConfig]:
     """Return the attribute name and the configuration of the head that a run trains."""
     if isinstance(config, FlowConfig):
         return "flow_head", FlowHeadConfig.of({**config.task.head, "tile": config.data.example_size()})
-    return "segmentation_head", head_config(config.task, *config.data.classes())
+    head = head_config(config.task, *config.data.classes())
+
+    # Where the encoder's input has its own limit, the head refines its labels at a larger size than that of the cache
+    if config.data.cache is not None and getattr(head, "max_patches", None) is not None:
+        return "segmentation_head", head
+    return "segmentation_head", dataclasses.replace(head, scale=config.data.scale())
 
 
 def explain_initial_weights(config: AnyConfig) -> Iterator[Derived]:

@@ -47,6 +47,7 @@ from midway_hub.training.data.synthetic.source import Mixture, WorldShare
 from midway_hub.training.recipes.configuration import ConfigError
 
 SCENES_PER_EPOCH = 10_000  # synthetic scenes, unless `data.epoch_examples` is set
+MAX_ASPECT_RATIO = 8  # up to which a head from cached features gets the short side of its training
 NUM_PREVIEWS = 3  # examples that a run saves as images
 
 
@@ -426,6 +427,17 @@ class SegmentationData(TaskData):
     def example_size(self) -> tuple[int, int]:
         """Return the height and width of a training example in pixels."""
         return self.world.size if self.source == "world" else self.pipeline.crop
+
+    def scale(self) -> tuple[int, int] | None:
+        """Return the largest long and short side of a typical training image; None if images are not resized."""
+        if self.source != "files":
+            return None
+        if self.cache is not None:
+            short_side = max(self.cache.short_sides)
+            return MAX_ASPECT_RATIO * short_side, short_side
+        low, high = self.pipeline.ratio_range
+        ratio = min(max(1.0, low), high)
+        return max(1, int(ratio * max(self.pipeline.scale))), max(1, int(ratio * min(self.pipeline.scale)))
 
     def held_out(self, name: str, root: Path | None, limit: int) -> SegmentationDataset:
         """Open the evaluation dataset `name`; `limit` is the number of scenes if they are synthetic."""

@@ -23,6 +23,7 @@ from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 
 # Keys that `task.head` must not set, each with the explanation for the error
 DATASET_KEYS = dict.fromkeys(("classes", "palette", *OPTIONAL_KEYS), "the classes come from the dataset")
+DATASET_KEYS["scale"] = "it comes from data.pipeline.scale"
 
 
 def _check_head(**keywords: Any) -> None:

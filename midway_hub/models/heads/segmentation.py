@@ -32,7 +32,7 @@ from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, is_number, on
 
 MOST_SCALES = 64  # of UperNet's pyramid pooling
 SHOWN_CLASSES = 8  # class names in a summary
-OPTIONAL_KEYS = ("fine_classes", "fine_palette", "fine_groups", "selection")  # stored only where they are set
+OPTIONAL_KEYS = ("fine_classes", "fine_palette", "fine_groups", "selection", "scale")  # stored only where they are set
 
 
 def _are_class_names(value: Any) -> bool:
@@ -63,6 +63,8 @@ class SegmentationHeadConfig(HeadConfig):
     fine_palette: tuple[tuple[int, int, int], ...] = field(default=(), kw_only=True)  # their colours
     fine_groups: tuple[int, ...] = field(default=(), kw_only=True)  # for each, the index of its group in `classes`
     selection: str | tuple[str, ...] | None = field(default=None, kw_only=True)  # the default of `classes=`
+    # Largest long and short side in pixels of the images in training. By default, frames are resized to fit them.
+    scale: tuple[int, int] | None = field(default=None, kw_only=True)
 
     rules: ClassVar[Mapping[str, Rule]] = {
         "classes": (f"2 to {IGNORE} distinct names", _are_class_names),
@@ -85,6 +87,10 @@ class SegmentationHeadConfig(HeadConfig):
         "channels": WIDTH,
         "pool_scales": several(None, WIDTH),
         "neck": one_of("pyramid", "lateral", "spatial_prior", "none"),
+        "scale": (
+            "(long side, short side) in pixels, or None",
+            lambda value: value is None or several(2, between(1, LARGEST**2))[1](value),
+        ),
         "slide": (
             "(window size, step) in pixels with step <= window size, or None",
             lambda value: value is None or (several(2, WIDTH)[1](value) and value[1] <= value[0]),

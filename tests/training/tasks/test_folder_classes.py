@@ -10,10 +10,11 @@ from tiny_networks import make_minimal_net
 from training_runs import last_weights
 
 from midway_hub import MidwayNetwork
+from midway_hub.inference.labels import segmentation_sizes
 from midway_hub.training.configuration.text import dump_yaml
 from midway_hub.training.data.manifests.nano import CAMVID_CLASSES
 from midway_hub.training.data.segmentation.histogram import check_class_pixels
-from midway_hub.training.runs.finetuning import SegmentationFinetuning
+from midway_hub.training.runs.finetuning import SegmentationFinetuning, build_task
 
 ROOTS = ("data.root=mine/train", "evaluation.root=mine/val")
 MANY = tuple(f"class{number}" for number in range(13))
@@ -127,6 +128,35 @@ def test_absent_classes_are_named(caplog):
     write_folder([0, 1], ["table", "brick", "cup"])
     check_class_pixels(open_run(*ROOTS).config.data.examples().dataset)
     assert "cup" in caplog.text
+
+
+def test_head_runs_at_the_scale_of_its_training():
+    write_folder([0, 1], ["table", "brick"])
+    make_minimal_net().save_pretrained("net")
+    overrides = (*ROOTS, "start.weights=./net", "start.unfreeze_encoder=1", "data.pipeline.scale=[96,64]")
+    run = open_run(*overrides, recipe="segmentation_finetune")
+    build_task(run.config, run.forecast(run.config).run_length).network.model.save_pretrained("export")
+
+    net = MidwayNetwork.from_pretrained("./export")
+    assert segmentation_sizes(net, (32, 40), None)[1] == (64, 80)
+    assert segmentation_sizes(net, (100, 300), None)[1] == (32, 96)
+    assert segmentation_sizes(net, (32, 40), "original")[1] == (32, 40)
+
+
+@pytest.mark.whole
+def test_other_initial_weights_are_refused():
+    write_folder([0, 1], ["table", "brick"])
+    net = make_minimal_net().requires_grad_(False)
+    net.save_pretrained("net")
+    overrides = (*ROOTS, "start.weights=./net", "steps=1", "data.batch_size=2", "task.head.layers=[0]")
+    for _ in range(2):
+        open_run(*overrides).run()
+
+    next(net.parameters()).add_(1)
+    net.save_pretrained("net")
+    with pytest.raises(ValueError, match=r"start\.weights=.*net"):
+        open_run(*overrides).run()
+    SegmentationFinetuning(SegmentationFinetuning.load_stored(Path("run")), Path("run")).run()
 
 
 @pytest.mark.whole
