@@ -24,7 +24,8 @@ def migrate_optimizer_state(
     Args:
         state: The stored result of `optimizer.state_dict()`.
         optimizer: A new optimizer, created as the old one was.
-        model: The network, or the model that contains it.
+        model: The network, or the model that contains it. Load it by its original name and then load the trained
+            weights into it, so that it knows its encoder's library.
 
     Returns:
         The state for `optimizer.load_state_dict`.

@@ -105,9 +105,10 @@ def test_adapter_loads(stored):
 
 
 def test_optimizer_of_the_network_resumes(stored):
-    folder, _ = stored
+    folder, today = stored
     old = read(folder / "trained.pt")
-    net = converted(folder / "trained_network.pt")
+    net = copy.deepcopy(today)
+    net.load_state_dict(converted(folder / "trained_network.pt").state_dict())
     for parameter in net.parameters():
         parameter.requires_grad = True
     optimizer = torch.optim.SGD(net.parameters(), lr=1)
