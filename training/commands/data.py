@@ -161,11 +161,7 @@ def prepare_data(
     if not inputs:
         console.say(f"{name} lists no data to prepare.")
 
-    paths = list(inputs.values())
-    if chain.replaces is not None:  # programs read the folders that earlier releases prepared for this name
-        console.say(f"This also gets the data of {chain.replaces}, which {name} does not train on.")
-        paths += [each.prepared for each in read_chain(chain.replaces).inputs.values() if each.prepared is not None]
-    failed = prepare_manifests([path.parts[0] for path in paths], out, coco)
+    failed = prepare_manifests([path.parts[0] for path in inputs.values()], out, coco)
 
     scale = "cpu" if "cpu" in chain.scales() else None
     arguments = [f"{key}={out / path}" for key, path in inputs.items()]
@@ -303,11 +299,12 @@ def check_flow(
 ) -> None:
     """Count the pairs of flow datasets and check for missing files.
 
-    Opens no files. Exits with 1 if any are missing.
+    For a folder of your own, also checks that the flow matches the frames. Exits with 1 if there is a problem.
 
     Example: check-flow sintel/subtrain/clean sintel/subtrain/final --root /data/sintel
     """
     from midway_hub.training.data.flow import build_flow_dataset, check_flow_datasets
+    from midway_hub.training.data.flow.conventions import check_flow_convention
 
     found = [build_flow_dataset(name, root, **parsed_options(options)) for name in dataset]
     checks = check_flow_datasets(found, allowed=float("inf"))
@@ -320,3 +317,5 @@ def check_flow(
         console.table("Flow datasets", ["name", "pairs found", "pairs expected", "missing files"], rows)
     if any(check.missing for check in checks):
         raise typer.Exit(1)
+    for each in found:
+        check_flow_convention(each)

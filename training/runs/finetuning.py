@@ -18,6 +18,8 @@ from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.processing import read_processor
 from midway_hub.registry import is_encoder
+from midway_hub.training.data.flow import FlowMixSettings, build_flow_mix
+from midway_hub.training.data.flow.conventions import check_flow_convention
 from midway_hub.training.data.segmentation.cached import CachedExamples
 from midway_hub.training.data.segmentation.histogram import check_class_pixels
 from midway_hub.training.engine.batch_norm import synchronise_batch_norm
@@ -189,7 +191,11 @@ class FlowFinetuning(Finetuning):
     settings = FlowConfig
 
     def check_labels(self) -> None:
-        pass
+        config = cast(FlowConfig, self.config)
+        if config.task.supervision == "labels" and any(part.name.startswith("folder") for part in config.data.parts):
+            mixture = build_flow_mix(FlowMixSettings(parts=config.data.parts, roots=config.data.roots))
+            for dataset, _ in mixture.parts:
+                check_flow_convention(dataset)
 
 
 class SegmentationFinetuning(Finetuning):

@@ -121,11 +121,14 @@ def test_folder_of_the_earlier_chain_finishes_as_it_began(monkeypatch):
     assert not Path("data/coco133").exists()
 
 
+def test_only_current_data_are_prepared():
+    assert command("prepare-data", "complete", "--coco", "coco")[0] == 0
+    assert {folder.name[:7] for folder in Path("data").iterdir()} == {"coco133"}
+
+
 def test_data_of_an_earlier_release_serve_without_a_network(monkeypatch, closed):
     make_minimal_net().save_pretrained("mine")
-    assert command("prepare-data", "complete", "--coco", "coco")[0] == 0
-    for folder in Path("data").glob("coco133*"):
-        shutil.rmtree(folder)
+    assert command("prepare-data", "complete_groups", "--coco", "coco")[0] == 0
 
     monkeypatch.setitem(manifests.SOURCES, "coco", (f"{closed}/{{name}}.jpg",))
     monkeypatch.setattr("midway_hub.training.commands.running.MAX_MISSING_IMAGES", 0)

@@ -18,6 +18,8 @@ from midway_hub.media.flow.formats import array_of
 from midway_hub.media.picture_files import opened_picture, read_picture, upright_pixels
 from midway_hub.training.data.clip import SampleError
 
+MIN_INTERPOLATED = 0.75  # flow is sparse if interpolation would keep less than this fraction of its valid pixels
+
 
 @dataclass(frozen=True)
 class FlowSample:
@@ -97,12 +99,14 @@ class FileForm:
         flow_scale: As in `FlowSample`.
         largest: Flow that exceeds this many pixels along either axis is invalid.
         occluded: Reads an occlusion file, given its path and the flow's validity mask. None if the file is a mask.
+        may_be_sparse: Whether each pair is searched for signs of sparse flow.
     """
 
     sparse: bool = False
     flow_scale: int = 1
     largest: float = math.inf
     occluded: Callable[[Path, np.ndarray], np.ndarray] | None = None
+    may_be_sparse: bool = False
 
 
 @dataclass(frozen=True)
@@ -211,7 +215,7 @@ class PairList:
             sequence=files.sequence,
             occluded=occluded,
             flow_scale=form.flow_scale,
-            sparse=form.sparse,
+            sparse=form.sparse or (form.may_be_sparse and _is_scattered(valid)),
         )
 
     def item_files(self, index: int) -> list[Path]:
@@ -252,6 +256,12 @@ class PairList:
 
     def _error(self, file: str, reason: str) -> SampleError:
         return SampleError(str(self.root / file), reason, always=True)
+
+
+def _is_scattered(valid: np.ndarray) -> bool:
+    """Return whether the valid pixels (H, W) are too far apart to interpolate between them."""
+    blocks = valid[:-1, :-1] & valid[1:, :-1] & valid[:-1, 1:] & valid[1:, 1:]
+    return bool(blocks.sum() < MIN_INTERPOLATED * valid[:-1, :-1].sum())
 
 
 def _format_size(array: np.ndarray) -> str:

@@ -20,7 +20,7 @@ _SETS: dict[str, FlowSet] = {
             form=form,
         )
         for name, coverage, form in (
-            ("folder", "all", FileForm()),
+            ("folder", "any", FileForm(may_be_sparse=True)),
             ("folder/sparse", "scattered", FileForm(sparse=True)),
         )
     },

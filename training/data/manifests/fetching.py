@@ -21,11 +21,15 @@ FIRST_WAIT = 15.0  # seconds, if a rate-limited server names none; it doubles wi
 MAX_WAIT = 7200.0  # seconds per file; some limits are reset only once an hour
 
 
+class ServerError(ValueError):
+    """A file could not be downloaded because its server keeps failing."""
+
+
 def download_row(row: Row, get: Callable[[str], T]) -> T:
     """Return the file of a row from the first of its URLs that has it.
 
     Raises:
-        ValueError: None has it.
+        ValueError: None has it; a `ServerError` if one of them may have it later.
         UnreachableError, RateLimitError: The server would not send any further file either.
     """
     errors = []
@@ -35,8 +39,11 @@ def download_row(row: Row, get: Callable[[str], T]) -> T:
         except (UnreachableError, RateLimitError):
             raise
         except FetchError as error:
-            errors.append(str(error))
-    raise ValueError("; ".join(errors))
+            errors.append(error)
+    message = "; ".join(map(str, errors))
+    if any(isinstance(error, TransientError) for error in errors):
+        raise ServerError(message)
+    raise ValueError(message)
 
 
 def _retried(request: Callable[[], T]) -> T:

@@ -16,12 +16,12 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from midway_hub.media.download import cached_download, download_file, fetch, reused_connections
+from midway_hub.media.download import FetchError, cached_download, download_file, fetch, reused_connections
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.manifests import Row, read_manifest, urls_of
-from midway_hub.training.data.manifests.fetching import download_row, write_file
+from midway_hub.training.data.manifests.fetching import ServerError, download_row, write_file
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint, check_timeline
 from midway_hub.training.data.manifests.nano import write_camvid_frame, write_street_clip
 from midway_hub.training.data.segmentation.coco_panoptic import CLASSES
@@ -34,6 +34,7 @@ LABEL_MAPS_TIMEOUT = 7200.0  # seconds
 SPLITS = ("train2017", "val2017")
 FIRST_STUFF = 91  # smaller values of a COCO-Stuff label map are things
 UNLABELLED = 255
+MAX_SERVER_ERRORS = 3  # files in a row, after which the server counts as down
 MAX_MISSING_SECONDS = 0.5  # of a clip; the lengths in the manifest are rounded, and GIFs have no exact frame rate
 
 
@@ -59,7 +60,7 @@ def prepare_manifest(
     Raises:
         ValueError: There is no such manifest.
         FileNotFoundError: `coco` contains no part of COCO 2017.
-        FetchError: A source does not answer, or the label maps cannot be downloaded.
+        FetchError: A source does not answer or keeps failing, or the label maps cannot be downloaded.
     """
     rows = read_manifest(name)
     dataset = CocoFiles(coco, downloads=out)
@@ -67,6 +68,7 @@ def prepare_manifest(
     values = _label_values(name)
 
     failures = {}
+    server_errors = 0
     for done, row in enumerate(rows, start=1):
         try:
             if row["source"] == "coco":
@@ -81,6 +83,13 @@ def prepare_manifest(
                 _write_photograph(row, folder)
         except (ValueError, VideoError) as error:  # this file is missing or damaged; the others may be fine
             failures[row["name"]] = str(error)
+            server_errors += isinstance(error, ServerError)
+            if server_errors == MAX_SERVER_ERRORS:
+                raise FetchError(
+                    f"the server failed for {server_errors} files in a row: {error}. Run again later to resume"
+                ) from error
+        else:
+            server_errors = 0
         progress(done, len(rows))
     return failures
 

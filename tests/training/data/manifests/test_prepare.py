@@ -346,6 +346,16 @@ def test_server_errors_are_retried(nano_server, monkeypatch):
     assert "503" in prepare_manifest("camvid", Path("data"))["val/a"]
 
 
+def test_outage_stops_the_preparation(nano_server, monkeypatch):
+    monkeypatch.setattr(fetching, "time", SimpleNamespace(sleep=lambda seconds: None))
+    rows = 20 * [*manifests.read_manifest("camvid")]
+    monkeypatch.setattr("midway_hub.training.data.manifests.prepare.read_manifest", lambda name: rows)
+    nano_server.errors = [503] * 100
+    with pytest.raises(FetchError, match="503"):
+        prepare_manifest("camvid", Path("data"))
+    assert len(nano_server.errors) == 85
+
+
 def test_file_in_git_lfs_comes_from_the_next_url(nano_server, monkeypatch):
     (url,) = manifests.SOURCES["github"]
     monkeypatch.setitem(manifests.SOURCES, "github", (url.replace("{path}", "pointers/{path}"), url))
