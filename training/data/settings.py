@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, PlainSerializer, field_validator, model_validator
 
+from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.training.configuration.settings import STORED, Settings
 from midway_hub.training.data.flow_provider import FlowProviderSettings
 from midway_hub.training.data.shards.addresses import is_url, redacted
@@ -129,7 +130,7 @@ class DataSettings(Settings):
     gap: GapSettings = GapSettings(frames=(15, 30))
     """Gap between the two frames of a pair, or between consecutive frames of a window."""
 
-    frame_rate: float = Field(default=30.0, gt=0, allow_inf_nan=False)
+    frame_rate: float = Field(default=FOLDER_FPS, gt=0, allow_inf_nan=False, json_schema_extra={"before": 30.0})
     """For `frames`: the frame rate, unless the file names are timestamps."""
 
     frame_times: TimeUnit | None = None

@@ -21,6 +21,8 @@ from midway_hub.training.data.footage import choose_held_out
 from midway_hub.training.data.loader import ClipBatches, ReplayedBatches, part_of, replay_seed
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.sources import build_source
+from midway_hub.training.data.sources.continuity import check_continuity
+from midway_hub.training.data.sources.frames import FrameSource
 from midway_hub.training.data.sources.videos import VideoSource, find_videos
 from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
 from midway_hub.training.data.views import contact_sheet, draw_views
@@ -94,6 +96,8 @@ class Pretraining(TrainingRun[RunConfig]):
         fabric = self.fabric
         check_losses(getattr(config.method, "extra_losses", ()))
         labels = _open_labels(config, resumes=self.resumes)  # before the videos are decoded, which takes a while
+        if config.data.source == "frames":
+            self._check_frames()
 
         # A resumed run reads the record of its warm start instead of loading the initial weights again
         begun = WarmStart.read(self.directory) if config.start.weights is not None and self.resumes else None
@@ -136,6 +140,15 @@ class Pretraining(TrainingRun[RunConfig]):
         self.alike = config.compat.same_seed_on_every_rank
         self.probes = [*self._make_probes(labels)]
         self.monitor = self._make_monitor(parts)
+
+    def _check_frames(self) -> None:
+        """Say which frame rate is assumed for folders of images, and refuse photographs where motion is needed."""
+        config = self.config
+        data = config.data
+        if data.frame_times is None and "data.frame_rate" not in config.typed_keys and self.fabric.is_global_zero:
+            _log.info("assuming %g frames per second; set data.frame_rate if that is wrong", data.frame_rate)
+        if not self.resumes and config.needs.frames.count > 1 and data.gap.range[1] > 0:
+            check_continuity(cast(FrameSource, open_source(config)))
 
     def _make_probes(self, labels: ProbeLabels | None) -> Iterator["ScoreMonitor | PretrainingProbe"]:
         config = self.config

@@ -274,6 +274,8 @@ def _explain_plan(config: RunConfig, plan: Plan, items: int, world_size: int) ->
     # Batch size
     yield Derived("processes", world_size, "as launched")
     yield Derived("items in the data", items, f"data.source={data.source}")
+    if data.source == "frames" and data.frame_times is None:
+        yield Derived("frames per second", data.frame_rate, "data.frame_rate")
     divisor = f"({world_size} processes x {config.engine.accumulate} micro-batches)"
     reason = f"{visits} videos per step (data.visits_per_step) / {divisor}"
     yield Derived("visits per micro-batch", plan.visits_per_micro_batch, reason)

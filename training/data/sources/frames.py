@@ -13,6 +13,7 @@ from midway_hub.media.files import some_of
 from midway_hub.media.finding import count_endings
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.series import Series, series_of
+from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.training.data.clip import (
     TIME_TOLERANCE,
     Clip,
@@ -210,7 +211,7 @@ class Clock:
     """Measures gaps between images: by the timestamps in their names if `frame_times` is set, else by `frame_rate`."""
 
     gap: GapSettings
-    frame_rate: float = 30.0
+    frame_rate: float = FOLDER_FPS
     frame_times: TimeUnit | None = None
 
     @property
@@ -325,7 +326,7 @@ class FrameSource:
         gap: GapSettings,
         *,
         pattern: str = "*",
-        frame_rate: float = 30.0,
+        frame_rate: float = FOLDER_FPS,
         frame_times: TimeUnit | None = None,
         every_pair: bool = False,
         skip_label_maps: bool = True,

@@ -1,0 +1,42 @@
+"""Folders of images as footage."""
+
+import logging
+
+import numpy as np
+import pytest
+from PIL import Image
+
+from midway_hub.media.video.images import FOLDER_FPS
+from midway_hub.training.data.sources.continuity import check_continuity
+from midway_hub.training.recipes.configuration import as_begun
+from midway_hub.training.runs.pretraining import open_source, pretrain
+from midway_hub.training.runs.pretraining_config import load_config
+
+
+def scene(seed):
+    coarse = np.random.default_rng(seed).integers(0, 256, (48, 64, 3), np.uint8)
+    return np.asarray(Image.fromarray(coarse).resize((96, 72)))
+
+
+def configure(folder, images, *overrides):
+    for number, image in enumerate(images):
+        Image.fromarray(image).save(folder / f"{number}.png")
+    return load_config("nano", ["data.source=frames", f"data.path={folder.as_posix()}", "steps=1", *overrides])
+
+
+def test_photographs_are_refused(tmp_path, caplog):
+    with caplog.at_level(logging.INFO, "midway_hub"), pytest.raises(ValueError, match=r"photographs.*\.png"):
+        pretrain(configure(tmp_path, map(scene, range(12))), tmp_path / "run")
+    assert "data.frame_rate" in caplog.text
+
+
+@pytest.mark.parametrize("step", [0, 1, 12])
+def test_pans_pass(tmp_path, step):
+    frames = [np.roll(scene(0), step * number, axis=1) for number in range(12)]
+    check_continuity(open_source(configure(tmp_path, frames)))
+
+
+def test_frame_rate_is_that_of_the_tasks(tmp_path):
+    config = configure(tmp_path, [])
+    assert config.data.frame_rate == FOLDER_FPS
+    assert as_begun(config, configure(tmp_path, [], "data.frame_rate=30")).data.frame_rate == 30

@@ -1,0 +1,60 @@
+"""Telling the frames of videos from folders of unrelated photographs."""
+
+import numpy as np
+from PIL import Image
+
+from midway_hub.training.data.clip import SampleError
+from midway_hub.training.data.sources.frames import FrameSource, read_frame
+
+CHECKED_PAIRS = 24
+MIN_PAIRS = 8  # fewer say too little
+MIN_RELATED = 0.25  # fraction of the pairs
+SIZE = (64, 48)  # width and height at which images are compared
+MIN_CORRELATION = 0.7  # of the colours of two images of one scene, if the camera moves little
+MIN_PEAK = 0.13  # of their phase correlation, if it pans; that of unrelated images is about 0.07
+
+
+def check_continuity(source: FrameSource) -> None:
+    """Refuse folders in which consecutive images rarely show the same scene.
+
+    Raises:
+        ValueError: It names two such images.
+    """
+    ends = np.cumsum([len(video.names) - 1 for video in source.folders])
+    positions = np.random.default_rng(0).choice(ends[-1], min(CHECKED_PAIRS, ends[-1]), replace=False)
+
+    checked = 0
+    unrelated = []
+    for position in positions.tolist():
+        index = int(np.searchsorted(ends, position, side="right"))
+        video = source.folders[index]
+        first = position - ends[index] + len(video.names) - 1
+        paths = [source.path / video.folder / name for name in video.names[first : first + 2]]
+        try:
+            images = [read_frame(path, str(path)) for path in paths]
+        except SampleError:  # training reports it
+            continue
+        checked += 1
+        if not are_related(*images):
+            unrelated.append(paths)
+
+    if checked >= MIN_PAIRS and checked - len(unrelated) < MIN_RELATED * checked:
+        raise ValueError(
+            f"{source.path} seems to contain unrelated photographs: {len(unrelated)} of {checked} consecutive images "
+            f"checked show different scenes, such as {unrelated[0][0]} and {unrelated[0][1].name}. This method learns "
+            "from motion, so it needs videos, or folders of their frames"
+        )
+
+
+def are_related(first: np.ndarray, second: np.ndarray) -> bool:
+    """Return whether two images (H, W, 3) uint8 may show the same scene. A blank image may show any."""
+    small = [Image.fromarray(image).resize(SIZE, Image.Resampling.BOX) for image in (first, second)]
+    before, after = (np.asarray(image, np.float32) - np.mean(image, axis=(0, 1)) for image in small)
+    if np.vdot(before, after) >= MIN_CORRELATION * np.linalg.norm(before) * np.linalg.norm(after):
+        return True
+
+    # The window keeps the borders of the images from matching each other
+    window = np.outer(np.hanning(SIZE[1]), np.hanning(SIZE[0]))
+    spectra = [np.fft.rfft2(window * image.mean(axis=2)) for image in (before, after)]
+    cross_power = spectra[0] * spectra[1].conj()
+    return bool(np.fft.irfft2(cross_power / (np.abs(cross_power) + 1e-6)).max() > MIN_PEAK)
