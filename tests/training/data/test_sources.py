@@ -324,7 +324,7 @@ def test_missing_frame_leaves_a_hole(tmp_path, caplog, numbers, gap, missing, pa
     assert {(number_of(pair.first), number_of(pair.second)) for pair in drawn} == pairs
     step = numbers[1] - numbers[0]
     assert all(
-        pair.seconds * 30 == pytest.approx((number_of(pair.second) - number_of(pair.first)) / step) for pair in drawn
+        pair.seconds * 24 == pytest.approx((number_of(pair.second) - number_of(pair.first)) / step) for pair in drawn
     )
 
 

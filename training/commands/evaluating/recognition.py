@@ -23,7 +23,7 @@ def segmentation(
     model: Annotated[str, typer.Option("--model", "-m", help="Checkpoint with a segmentation head.")],
     scale: Annotated[
         str | None,
-        typer.Option(help="Resize images to fit within LONGxSHORT pixels, such as 2048x1024; default: no resizing."),
+        typer.Option(help="Resize images to fit within LONGxSHORT pixels, such as 2048x1024; default: the head's."),
     ] = None,
     slide: SlideText = "default",
     *,
