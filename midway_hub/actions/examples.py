@@ -33,6 +33,8 @@ LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
 
 logger = logging.getLogger("midway_hub")
 
+DECODING = 1  # part of the key of cached embeddings; it goes up when the same file gives other pixels
+
 
 def read_examples(source: Any) -> ClipCollection:
     """List labelled clips, from a folder of classes or from anything that `read_collection` takes.
@@ -173,6 +175,7 @@ def embed_examples(
     net = encoder.net
     settings = [
         DESCRIPTOR,
+        DECODING,
         network_request(net),
         net.image_processor.normalisation.to_dict(),
         str(encoder.size),

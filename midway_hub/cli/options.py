@@ -209,7 +209,7 @@ class Runtime:
         """Do as `estimator`; a checkpoint without a flow head gets its default one."""
         return with_flow_head(self.estimator(name))
 
-    def model_for(self, name: str | None, stored: StoredModel | None = None, **defaults: str) -> tuple[str, Any]:
+    def model_for(self, name: str | None, stored: StoredModel | None = None, **defaults: Any) -> tuple[str, Any]:
         """Return the name and the network that `loading.model_for` chooses, given its `default` and `fallback`."""
         if name is not None:
             return name, self.load(name)

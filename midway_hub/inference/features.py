@@ -64,7 +64,7 @@ def feature_processor(
             return recorded
     if size is None and net.image_processor.fit != "pad":
         return net.image_processor
-    return net.image_processor.with_short_side(short_side(size, default))
+    return net.image_processor.with_short_side(short_side(size, default), pad=net.image_processor.fit == "shortest")
 
 
 def model_inputs(

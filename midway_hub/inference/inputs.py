@@ -44,7 +44,7 @@ from midway_hub.media.video.depth import RANGE_SAMPLES, Range, default_range, ev
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
 from midway_hub.media.video.reader import FrameValueError
 from midway_hub.media.video.timing import IMAGE_TIMING, Timing, decord_timing, read_opencv_capture
-from midway_hub.processing.arrays import colour_values, is_grey_stack, pixels_from_array
+from midway_hub.processing.arrays import colour_values, is_grey_stack, is_uint16, pixels_from_array
 from midway_hub.processing.frames import decode_frame
 
 STACK_AXES = 4  # of an array of frames: (T, H, W, C) or (T, C, H, W)
@@ -65,7 +65,12 @@ class ImageClip(Clip):
         images: The selected images, by their numbers.
         reading: How they are read. With `stretch`, all share one range of values.
         timing: When they are shown.
+
+    Attributes:
+        are_unrelated: Each image is scaled by its own values, unless `stretch` is asked for.
     """
+
+    are_unrelated = False
 
     _timing = IMAGE_TIMING  # for pickles that have none
 
@@ -114,9 +119,9 @@ class ImageClip(Clip):
         stretch = None
         if self._reading.stretch:
             stretch = self._measure_range(colour_values(pixels, name))
-        elif not is_array or pixels.dtype in ("<u2", ">u2", torch.uint16):
+        elif not is_array or is_uint16(pixels):
             colours = colour_values(pixels, name)
-            stretch = default_range(colours, partial(self._measure_range, colours))
+            stretch = default_range(colours, None if self.are_unrelated else partial(self._measure_range, colours))
 
         # Files and stretched arrays may contain any type of number
         if not is_array or (stretch and colour_values(pixels, name).dtype.kind == "i"):
@@ -238,7 +243,9 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
         raise ValueError(f"there is no frame {reading.start}: the {type(source).__name__} ends before it")
     if not images:
         raise ValueError(f"expected at least one frame, got an empty {type(source).__name__}")
-    return ImageClip(images, reading, timing)
+    clip = ImageClip(images, reading, timing)
+    clip.are_unrelated = collection and bool(clip.files)
+    return clip
 
 
 def open_frame_folder(folder: Path, reading: Reading) -> Clip:
@@ -394,16 +401,20 @@ def _open_path(path: Path, reading: Reading, *, collection: bool) -> Clip:
             if not collection:
                 raise
         _warn_of_unused(path, set(path.iterdir()) - set(images))
-        return open_clip(images, reading)
+        return open_clip(images, reading, collection=collection)
 
     if not path.exists() and (matches := _matching_files(path)):
-        return open_clip(matches[0] if len(matches) == 1 and kind_of(matches[0]) == "video" else matches, reading)
+        return open_clip(
+            matches[0] if len(matches) == 1 and kind_of(matches[0]) == "video" else matches,
+            reading,
+            collection=collection,
+        )
     sources = find_sources(path).items
     if len(sources) == 1 and sources[0].kind == "video":
         return VideoClip.open(sources[0].paths[0], reading)
     if kind_of(path) == "image":
         return SingleImage(path, reading)
-    return open_clip([each.paths[0] for each in sources], reading)  # a .txt list
+    return open_clip([each.paths[0] for each in sources], reading, collection=collection)  # a .txt list
 
 
 def _matching_files(pattern: Path) -> list[Path]:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub.media.clip import Clip, FrameOrigin, Pixels, Reading, VideoClip
-from midway_hub.media.finding import files_in
+from midway_hub.media.finding import VIDEO_SUFFIXES, files_in
 from midway_hub.media.sources import find_motion_sources
 from midway_hub.media.video import VideoError
 
@@ -50,11 +50,14 @@ class JoinedClips(Clip):
 
 
 def is_video_folder(source: Any) -> bool:
-    """Return whether a source is a folder that has no images of its own, and so is not one clip."""
+    """Return whether a source is a folder of videos. Its images may be their thumbnails, unless they are more."""
     if not isinstance(source, str | os.PathLike):
         return False
     folder = Path(source).expanduser()
-    return os.path.isdir(folder) and not files_in(folder)  # noqa: PTH112  # is_dir raises for a long URL
+    if not os.path.isdir(folder):  # noqa: PTH112  # is_dir raises for a long URL
+        return False
+    images = files_in(folder)
+    return len({*files_in(folder, VIDEO_SUFFIXES)} - {*images}) >= len(images)
 
 
 def open_videos(folder: str | os.PathLike[str], reading: Reading) -> list[Clip]:

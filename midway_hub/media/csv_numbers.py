@@ -73,12 +73,12 @@ def read_table(path: str | Path, required: Sequence[str]) -> Table:
         OSError: The file cannot be read.
     """
     path = Path(path)
-    lines = [unicodedata.normalize("NFKC", line) for line in read_lines(path)]
-    candidates = {delimiter: split_rows(lines[:HEADER_LINES], delimiter, path) for delimiter in DELIMITERS}
+    lines = read_lines(path, any_encoding=True)  # only numbers and headers count
+    candidates = {delimiter: _plain_rows(lines[:HEADER_LINES], delimiter, path) for delimiter in DELIMITERS}
     delimiter, header_line, header = _find_header(candidates, required, path)
 
     rows = []
-    for line, cells in split_rows(lines, delimiter, path):
+    for line, cells in _plain_rows(lines, delimiter, path):
         if line <= header_line or cells[0].startswith("#"):
             continue
         if any(cells[len(header) :]):
@@ -121,6 +121,12 @@ def _find_header(
         f"{path} needs a header row with the columns {', '.join(required)}, each exactly once; the file starts with "
         f"{shown(first)}"
     )
+
+
+def _plain_rows(lines: Sequence[str], delimiter: str, path: Path) -> list[Row]:
+    """Do as `split_rows`, with full-width digits and the like as plain ones."""
+    rows = split_rows(lines, delimiter, path)
+    return [(line, [unicodedata.normalize("NFKC", cell).strip() for cell in cells]) for line, cells in rows]
 
 
 def split_rows(lines: Sequence[str], delimiter: str, path: Path) -> list[Row]:

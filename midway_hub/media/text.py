@@ -9,14 +9,17 @@ from charset_normalizer import from_bytes
 from midway_hub.media.files import refuse_irregular
 
 ENCODINGS = ["utf_8", "utf_16", "cp1252"]
+MAX_ACCENTS = 3  # that may outnumber the plain letters of a very short text
 
 
-def read_lines(path: Path) -> list[str]:
+def read_lines(path: Path, *, any_encoding: bool = False) -> list[str]:
     """Return the lines of a file in UTF-8, UTF-16 or Windows-1252, without their endings.
+
+    With `any_encoding`, other encodings are read too, and only their ASCII characters are right.
 
     Raises:
         OSError: The file cannot be read.
-        ValueError: It is not text.
+        ValueError: It is not text in one of these encodings.
     """
     refuse_irregular(path)
 
@@ -26,11 +29,21 @@ def read_lines(path: Path) -> list[str]:
     # Paths and numbers are not prose, so the library's ranking by language would garble some valid UTF-8
     matches = from_bytes(data, cp_isolation=encodings, threshold=math.inf, preemptive_behaviour=False)
     match = min(matches, key=lambda match: match.encoding == "cp1252", default=None)
-    if match is None:
-        raise ValueError(f"{path} is not a text file; save it as UTF-8")
+    if match is not None and not (match.encoding == "cp1252" and _is_other_script(str(match))):
+        text = str(match)
+    elif any_encoding:
+        text = data.decode("ascii", errors="replace")
+    else:
+        raise ValueError(f"{path} is not a text file in UTF-8, UTF-16 or Windows-1252; save it as UTF-8")
 
-    lines = re.split(r"\r\n|\n|\r", str(match).rstrip("\x1a"))  # without the end-of-file mark of DOS
+    lines = re.split(r"\r\n|\n|\r", text.rstrip("\x1a"))  # without the end-of-file mark of DOS
     for number, line in enumerate(lines, start=1):
         if "\0" in line:
             raise ValueError(f"{path} is not a text file: line {number} has a NUL character; save it as UTF-8")
     return lines
+
+
+def _is_other_script(text: str) -> bool:
+    """Return whether most letters are outside ASCII, as when Cyrillic or Chinese is taken for Windows-1252."""
+    others = sum(not each.isascii() for each in text)
+    return others > max(MAX_ACCENTS, sum(each.isascii() and each.isalpha() for each in text))

@@ -9,8 +9,9 @@ usual axis has another length and the other candidate has length 3, that one is 
 (480, 640, 3) is read as (H, W, C), an array (3, 480, 640) as (C, H, W).
 
 Values: uint8 is 0..255, and floats are in [0, 1] already. uint16 is scaled to the bit depth that its values use, or
-stretched if they use a narrow range. Grey is repeated to RGB. An image with alpha is composited over mid-grey. A fourth
-channel that is constant, or mostly neither 0 nor opaque, such as near infrared, is ignored.
+stretched if they use a narrow range; a list or a stack shares one scale.
+Grey is repeated to RGB. An image with alpha is composited over mid-grey. A fourth channel that is constant, or has a
+texture as near infrared does, is ignored.
 """
 
 from importlib import import_module

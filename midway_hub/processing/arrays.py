@@ -66,6 +66,11 @@ def colour_values(array: np.ndarray | Tensor, name: str) -> np.ndarray:
     return (array.float() if array.is_floating_point() else array).numpy(force=True)  # NumPy has no bfloat16
 
 
+def is_uint16(array: np.ndarray | Tensor) -> bool:
+    """Return whether an array has unsigned 16-bit values, in either byte order."""
+    return array.dtype in ("<u2", ">u2", torch.uint16)
+
+
 def is_grey_stack(array: np.ndarray | Tensor) -> bool:
     """Return whether an array is (T, H, W), because it cannot be read as one image with a channel axis."""
     if array.ndim != 3 or min(array.shape[1:]) < MIN_STACK_SIDE:

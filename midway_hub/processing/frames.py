@@ -9,7 +9,8 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub.media.picture_files import opened_picture, upright_pixels
-from midway_hub.processing.arrays import layout, pixels_from_array
+from midway_hub.media.video.depth import default_range
+from midway_hub.processing.arrays import colour_values, is_uint16, layout, pixels_from_array
 from midway_hub.processing.validation import check_dense_tensor
 
 ACCEPTED = "a path, an http(s) URL, a PIL image, a numpy array (H, W, 3), a torch tensor (3, H, W), or lists of them"
@@ -61,9 +62,14 @@ def load_frames(source: Any, *, name: str = "frames") -> list[Tensor]:
         return [load_frame(source, name=name)]
     if depth > 1:
         raise ValueError(f"{name} contains clips (lists of frames); expected single frames")
-    if isinstance(source, (list, tuple)):
-        return [load_frame(_flat(item, f"{name}[{i}]"), name=f"{name}[{i}]") for i, item in enumerate(source)]
-    return list(pixels_from_array(source, name).unbind(0))
+    if not isinstance(source, (list, tuple)):
+        return list(pixels_from_array(source, name).unbind(0))
+
+    # As in a stack, all frames of 16 bits get one scale, so that unchanged pixels stay unchanged
+    decoded = [decode_frame(_flat(item, f"{name}[{i}]"), f"{name}[{i}]") for i, item in enumerate(source)]
+    deep = [colour_values(pixels, title).ravel() for pixels, title in decoded if is_uint16(pixels)]
+    scale = default_range(np.concatenate(deep)) if deep else None
+    return [pixels_from_array(pixels, title, scale if is_uint16(pixels) else None) for pixels, title in decoded]
 
 
 def load_clips(source: Any, *, name: str = "clips") -> list[Tensor]:

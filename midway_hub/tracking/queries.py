@@ -71,14 +71,23 @@ def read_queries(path: str | Path, *, default_frame: int = 0) -> tuple[np.ndarra
     return queries_from_table(read_table(path, ("x", "y")), default_frame=default_frame)
 
 
+def _refuse_summaries(table: Table, points: np.ndarray) -> None:
+    """Refuse a row that is labelled as a summary of the rows above. A point may be called `median`, as on a road."""
+    for row, (line, cells) in enumerate(table.rows):
+        label = next(filter(SUMMARY_LABEL.fullmatch, cells), None)
+        if label is None or row == 0:
+            continue
+        if "median" not in label.lower() or np.abs(points[row] - np.median(points[:row], axis=0)).max() < 1:
+            raise ValueError(
+                f"{table.path}, line {line}: {label!r} sums up other rows, and is not a point; delete the row"
+            )
+
+
 def queries_from_table(table: Table, *, default_frame: int = 0) -> tuple[np.ndarray, np.ndarray]:
     """Do as `read_queries` for a table with the columns `x` and `y`."""
     path = table.path
-    for line, cells in table.rows:
-        if summary := next(filter(SUMMARY_LABEL.fullmatch, cells), None):
-            raise ValueError(f"{path}, line {line}: {summary!r} sums up other rows, and is not a point; delete the row")
-
     points = table.numbers(("x", "y"))
+    _refuse_summaries(table, points)
     column = table.find(FRAME_COLUMNS)
     if column is None:
         if table.header[0] == "coords":

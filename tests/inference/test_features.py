@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from commands import run_cli
 from extraction import decode, make_video
+from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
@@ -56,7 +57,8 @@ def test_assigned_processor_gives_padded_features():
     net.image_processor = net.image_processor.with_short_side(32, pad=True)
     image = np.random.default_rng(0).integers(0, 256, (32, 40, 3), dtype=np.uint8)
     padded = np.pad(image, ((0, 0), (0, 8), (0, 0)), "edge")
-    assert_close(mh.features(image, model=net).features, mh.features(padded, model=net).features)
+    for size in (None, 32, "original"):
+        assert_close(mh.features(image, model=net, size=size).features, mh.features(padded, model=net).features)
 
 
 @pytest.mark.parametrize(("every", "gap"), [(1, 1), (1, 3), (3, 1), (4, 2), (2, 3), (3, None)])
@@ -127,6 +129,7 @@ def test_folder_pairs_frames_within_each_video(net, videos, tmp_path):
 
 def test_folder_names_a_broken_video(net, tmp_path, caplog):
     make_video(tmp_path / "a.mp4", frames=3)
+    Image.new("RGB", (32, 32)).save(tmp_path / "cover.jpg")
     (tmp_path / "broken.mp4").write_bytes(b"no video")
     with pytest.raises(VideoError, match=r"broken\.mp4"):
         mh.motion(tmp_path, model=net, **SMALL)

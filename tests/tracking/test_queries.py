@@ -124,6 +124,7 @@ def test_two_columns_need_no_header_and_get_the_default_frame(tmp_path, text):
         ("frame,t,x,y\n1,1,2,3\n", "frame and t"),
         ("time,x,y\n0.5,2,3\n", "time"),
         ("name,x,y\na,1,2\nb,3,4\nTotal,4,6\n", "line 4: 'Total'"),
+        ("name,x,y\na,1,2\nb,3,4\nMedian,2,3\n", "line 4: 'Median'"),
         ("PK\0\0", "not a text file"),
     ],
 )
@@ -165,3 +166,16 @@ def test_tracks_come_back_from_csv(tmp_path, net):
     (tmp_path / "tracks.csv").write_text("\n".join(lines[:-1]))
     with pytest.raises(ValueError, match="5 frames and 2 points"):
         Tracks.load(tmp_path / "tracks.csv")
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"),
+    [
+        ("name,x,y\nkerb,10,20\nmedian,30,40\n", "utf-8"),
+        ("note,x,y,z\n点1，2,10,20\n左，上,30,40\n", "utf-8"),
+        ("name,x,y\n道路、,10,20\n車,30,40\n", "shift_jis"),
+    ],
+)
+def test_names_do_not_change_points(tmp_path, text, encoding):
+    (tmp_path / "points.csv").write_text(text, encoding=encoding)
+    assert read_queries(tmp_path / "points.csv")[0].tolist() == [[10, 20], [30, 40]]

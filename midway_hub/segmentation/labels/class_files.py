@@ -82,8 +82,8 @@ class ClassFile:
             if rows != known and (is_as_good or is_better) and len(set(other.values)) == len(other.values):
                 raise ValueError(
                     f"The labels contain {some_of([*map(str, sorted(present))], 8)}, which may be {chosen.source} or "
-                    f"{other.source} of {self.source}. Write one line per value of the labels, such as '1, road', "
-                    f"or give their column the header 'pixel value'. If 0 is unlabelled, list it as {UNLABELLED}."
+                    f"{other.source} of {self.source}. List every value of the labels, as in '1, road', and 0 as "
+                    f"'0, {UNLABELLED}' if it is no class. In a table, give their column the header 'pixel value'."
                 )
 
 

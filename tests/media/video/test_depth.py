@@ -7,6 +7,7 @@ import pytest
 import torch
 from PIL import Image
 
+import midway_hub as mh
 from midway_hub.inference.inputs import open_clip
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import open_video
@@ -75,3 +76,19 @@ def test_infrared_is_ignored(tmp_path, suffix, bits):
     for source in (path, bands, torch.from_numpy(bands).permute(2, 0, 1)):
         np.testing.assert_array_equal(read(source)[0], IMAGE)
     np.testing.assert_array_equal(read_picture(path), IMAGE)
+
+
+def test_processor_scales_a_clip_alike():
+    ramp = np.linspace(0, 1, 32 * 32).reshape(32, 32)
+    frames = [(white * ramp).astype(np.uint16) for white in (1000, 4000, 16000)]
+    processor = mh.MidwayImageProcessor(image_mean=(0, 0, 0), image_std=(1, 1, 1))
+    brightest = processor(clips=frames)["pixel_values"][0].flatten(1).amax(1)
+    np.testing.assert_allclose(brightest, np.array([1000, 4000, 16000]) / 16383, rtol=1e-4)
+
+
+def test_separate_images_have_their_own_depth(minimal_net, tmp_path):
+    ramp = np.linspace(0, 1, 32 * 32).reshape(32, 32)
+    for bits in (10, 16):
+        Image.fromarray(((2**bits - 1) * ramp).astype(np.uint16)).save(tmp_path / f"{bits}.png")
+    first, second = np.asarray(mh.embed(tmp_path, model=minimal_net, size=32))
+    np.testing.assert_allclose(first, second, atol=0.02)
