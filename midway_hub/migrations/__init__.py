@@ -1,1 +1,1 @@
-"""What earlier releases stored, and how it is read today. Each module is imported only when it is needed."""
+"""What earlier releases stored, and how it is read today."""

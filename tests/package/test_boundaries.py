@@ -10,7 +10,7 @@ from releases import public_names
 from source_trees import imports_in, tree_of
 
 PACKAGE = ROOT / "midway_hub"
-SET_APART = {"experimental", "migrations", "baselines"}
+SET_APART = {"experimental", "baselines"}
 PUBLIC_API = ROOT / "docs" / "public_api.txt"
 
 EVERYDAY_USE = """
