@@ -15,6 +15,7 @@ from collage_files import write_materials
 from commands import run_cli, run_training
 from doc_pages import HEIGHT, WIDTH, write_example_datasets, write_example_files
 from huggingface_hub import constants
+from panning_scenes import write_scene
 from PIL import Image
 from pyarrow import parquet
 from safetensors.numpy import save_file
@@ -89,8 +90,8 @@ WRITERS = {
     "train reproduce-tracker": ("--photographs photographs --things things -o OUT", "--photographs things/images"),
     "train resume": ("OUT steps=3", "steps=4"),
     "train segment-motion": (
-        "guess_what_moves start.weights=midway_pico data.path=videos data.size=[64,96] data.max_frames=10 steps=2 "
-        "engine.checkpoint_every_steps=1 engine.keep_last=1 -o OUT",
+        "guess_what_moves start.weights=midway_pico data.source=frames data.path=moving_scenes data.size=[64,96] "
+        "data.max_frames=10 steps=2 engine.checkpoint_every_steps=1 engine.keep_last=1 -o OUT",
         "seed=1",
     ),
     "train segmentation": (f"segmentation_synthetic_small {FINETUNING}", "seed=1"),
@@ -125,6 +126,7 @@ def run(line):
 
 
 def write_benchmarks():
+    write_scene(Path("moving_scenes/first"), 20)
     for split in ("train", "test"):
         shutil.copytree("actions", f"splits/{split}")
     Path("objects/walk").mkdir(parents=True)
