@@ -48,8 +48,8 @@ def check_continuity(source: FrameSource) -> None:
 
 def are_related(first: np.ndarray, second: np.ndarray) -> bool:
     """Return whether two images (H, W, 3) uint8 may show the same scene. A blank image may show any."""
-    small = [Image.fromarray(image).resize(SIZE, Image.Resampling.BOX) for image in (first, second)]
-    before, after = (np.asarray(image, np.float32) - np.mean(image, axis=(0, 1)) for image in small)
+    small = [np.asarray(Image.fromarray(image).resize(SIZE, Image.Resampling.BOX)) for image in (first, second)]
+    before, after = (image - image.mean(axis=(0, 1)) for image in small)
     if np.vdot(before, after) >= MIN_CORRELATION * np.linalg.norm(before) * np.linalg.norm(after):
         return True
 
