@@ -12,6 +12,7 @@ from typing import Any, Self
 
 import numpy as np
 
+from midway_hub._utils.scales import short_side_at
 from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub.export.resizing import Size, resize, resize_labels
 
@@ -37,6 +38,7 @@ class About:
     origins: tuple[dict[str, Any], ...] = ()  # whose weights it derives from, as in a checkpoint's credits.json
     patch_size: int | None = None  # of the encoder, in pixels; None: `multiple`
     resample: str = "bicubic"  # how the tasks resize frames for this checkpoint
+    scale: tuple[int, int] | None = None  # of a segmentation head; a file of a fixed size resizes to it by itself
 
     def to_json(self) -> str:
         """Serialise the metadata as JSON."""
@@ -95,7 +97,7 @@ class ExportedPart:
             *frames: (H, W, 3) or batches (B, H, W, 3), uint8 RGB: one for `encoder` and `segmentation`, source and
                 target for `motion` and `flow`.
             size: Resize the frames to this short side first, as the tasks' `size` does. With 224, `cls` is the result
-                of `midway_hub.embed`. Default: the original size.
+                of `midway_hub.embed`. Default: the original size, or the scale that a head was trained at.
 
         Returns:
             Outputs by name, with a batch dimension. `flow` (B, 2, H, W) is in the frames' pixels.
@@ -107,7 +109,7 @@ class ExportedPart:
         """
         batches = self._as_batches(frames)
         original = (batches[0].shape[1], batches[0].shape[2])
-        resized = _with_short_side(original, size)
+        resized = self._resized(original, size)
         padded = self._input_size(resized)
         if self.about.part in ("encoder", "motion"):  # their tasks resize to whole patches
             resized = padded
@@ -139,7 +141,7 @@ class ExportedPart:
         logits = self(frame, size=size)["logits"]
         height, width = np.shape(frame)[-3:-1]
         if self.about.multiple > 1:  # they may be on the head's grid; else they are in the pixels that the task uses
-            logits = resize(logits, _with_short_side((height, width), size))
+            logits = resize(logits, self._resized((height, width), size))
         return resize_labels(logits.argmax(1).astype(np.uint8), (height, width))
 
     def _as_batches(self, frames: Sequence[np.ndarray]) -> list[np.ndarray]:
@@ -154,6 +156,11 @@ class ExportedPart:
         if len({batch.shape for batch in batches}) > 1:
             raise ValueError("source and target have different sizes; resize them to match")
         return batches
+
+    def _resized(self, frame: Size, side: int | None) -> Size:
+        if side is None and self.about.scale is not None:
+            side = short_side_at(self.about.scale, frame)
+        return _with_short_side(frame, side)
 
     def _patch_grid(self, size: Size) -> Size:
         patch = self.about.patch_size or self.about.multiple

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from dataclasses import replace
 from functools import cache
 
 import numpy as np
@@ -89,6 +90,13 @@ def test_size_resizes_as_the_tasks_do():
     np.testing.assert_allclose(embedding, mh.embed(a, model=net, size=56), atol=1e-3)
     flow = untraced(network(FLOW_MODEL), "flow", (45, 80))(np.stack([a, b]), np.stack([b, a]), size=45)["flow"]
     np.testing.assert_allclose(flow.transpose(0, 2, 3, 1), mh.flow([a, b], [b, a], size=45).flow, atol=0.01)
+
+
+@pytest.mark.parametrize("size", [None, (70, 112)])
+def test_head_keeps_the_scale_of_its_training(size):
+    net = mh.MidwayNetwork.from_pretrained("midway_pico", id2label=dict(enumerate("abc")))
+    net.segmentation_head.config = replace(net.segmentation_head.config, scale=(256, 160))
+    assert_equals_task(untraced(net, "segmentation", size), net, (70, 112))
 
 
 def test_padding_is_cropped():
