@@ -252,7 +252,7 @@ def evaluate_segmentation(
     if differing_names and not scored_classes(options.get("out"), classes):
         raise ClassMismatchError(
             f"the class names differ: {_format_list(differing_names)}. If they mean the same, give the dataset the "
-            "head's names, in classes.txt or with -s classes=[...]"
+            "head's names in its class file or export, or with -s classes=[...] if it has neither"
         )
     settings = {
         "head": head.name,

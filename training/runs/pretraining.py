@@ -142,10 +142,12 @@ class Pretraining(TrainingRun[RunConfig]):
         self.monitor = self._make_monitor(parts)
 
     def _check_frames(self) -> None:
-        """Say which frame rate is assumed for folders of images, and refuse photographs where motion is needed."""
+        """For folders of images without a frame rate: say which is assumed, and refuse photographs as footage."""
         config = self.config
         data = config.data
-        if data.frame_times is None and "data.frame_rate" not in config.typed_keys and self.fabric.is_global_zero:
+        if data.frame_times is not None or "data.frame_rate" in config.typed_keys:
+            return
+        if self.fabric.is_global_zero:
             _log.info("assuming %g frames per second; set data.frame_rate if that is wrong", data.frame_rate)
         if not self.resumes and config.needs.frames.count > 1 and data.gap.range[1] > 0:
             check_continuity(cast(FrameSource, open_source(config)))

@@ -414,7 +414,7 @@ class SegmentationData(TaskData):
         # Training on cached features can add a second, partly labelled dataset
         partial = None
         if self.cache.partial is not None:
-            layout = self.options | {"images": "images", "labels": "labels", "published": None}
+            layout: dict[str, Any] = self.options | {"images": "images", "labels": "labels", "published": None}
             partial = build_segmentation_dataset(self.dataset or "", self.cache.partial, **layout)
             check_segmentation_dataset(partial)
         return CachedExamples(dataset, partial, self.cache)

@@ -59,10 +59,17 @@ def with_stored_classes(config: SegmentationConfig, stored: SegmentationConfig) 
     recorded = stored.to_dict()["data"]["options"]
     if config.data.dataset != "folder" or root is None:
         return config
-    changed = {key: value for key, value in _typed_options(config).items() if requested[key] != recorded.get(key)}
+    typed = _typed_options(config)
+    changed = {key: value for key, value in typed.items() if requested[key] != recorded.get(key)}
     if changed.keys() - {"images", "labels"}:  # these two may be moved
         return with_folder_classes(config)
 
+    # Given classes are completed by nothing but detection, so the user has removed any other option
+    if "classes" in typed and any(value != AUTO for key, value in recorded.items() if key not in requested):
+        return with_folder_classes(config)
+
+    if not typed and (names := listed_names(root)) and names != (classes := stored.data.classes()[0]):
+        logger.warning("the class file of %s lists %s, but this run keeps %s", root, some_of(names), some_of(classes))
     if "classes" in config.data.options and requested["classes"] != recorded.get("classes"):
         config = _with_own_evaluation(config, root)
     return _with_options(config, stored.data.options | changed)

@@ -30,6 +30,12 @@ def test_photographs_are_refused(tmp_path, caplog):
     assert "data.frame_rate" in caplog.text
 
 
+@pytest.mark.whole
+def test_frames_with_a_given_rate_are_trusted(tmp_path):
+    pretrain(configure(tmp_path, map(scene, range(12)), "data.frame_rate=4", "frame_cache=null"), tmp_path / "run")
+    assert (tmp_path / "run/export/model.safetensors").is_file()
+
+
 @pytest.mark.parametrize("step", [0, 1, 12])
 def test_pans_pass(tmp_path, step):
     frames = [np.roll(scene(0), step * number, axis=1) for number in range(12)]

@@ -141,7 +141,7 @@ def test_resume_refuses_new_damage():
         cached()
 
 
-def test_earlier_run_keeps_its_data():
+def test_earlier_run_keeps_its_videos():
     write_stack(thermal(40))
     write_video("data/b.mp4", pan(20), fps=5)
     damage("data/b.mp4", 10)
@@ -150,7 +150,7 @@ def test_earlier_run_keeps_its_data():
     (RUN / "footage.json").write_text(json.dumps(record))
     training, _ = cached()
     assert len(training) == 1
-    assert np.ptp(sample(training)[0].first) <= 4
+    assert np.ptp(sample(training)[0].first) > 150  # every reader scales a narrow range
     assert [name for name, _ in training.left_out] == ["b.mp4"]
 
 

@@ -118,6 +118,22 @@ def test_stored_run_keeps_its_reading(options):
     assert open_run(*ROOTS).config.to_dict() == stored
 
 
+def test_removed_option_is_a_change():
+    write_folder([0, 1, 2], [], [])
+    classes = "data.options.classes=[table,brick]"
+    stored = open_run(*ROOTS, classes, "data.options.encoding=zero_is_ignored").config.to_dict()
+    Path("run").mkdir()
+    Path("run/config.yaml").write_text(dump_yaml(stored))
+    assert "encoding" not in open_run(*ROOTS, classes).config.data.options
+
+
+@pytest.mark.parametrize(("values", "classes"), [([0, 255], "table,wall"), ([0, 1], "brick,desk")])
+def test_classes_that_contradict_the_class_file_are_refused(values, classes):
+    write_folder(values, ["table", "brick"])
+    with pytest.raises(ValueError, match=classes.split(",")[1]):
+        open_run(*ROOTS, f"data.options.classes=[{classes}]")
+
+
 def test_run_needs_two_classes():
     write_folder([0], ["table", "brick"])
     with pytest.raises(ValueError, match="brick"):

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from midway_hub.media.files import some_of
 from midway_hub.media.finding import files_below
 from midway_hub.segmentation.labels.class_files import VOID_NAMES, is_class
 from midway_hub.segmentation.labels.folder import folder_class_file
@@ -24,7 +25,7 @@ def folder_options(name: str, root: Path, options: Mapping[str, Any]) -> dict[st
         options: Keys of `FolderLayout`.
 
     Raises:
-        ValueError: The folder's class file is malformed.
+        ValueError: The folder's class file is malformed, or contradicts the option `classes`.
     """
     if name != "folder" or is_export(name, root, options) or not root.is_dir():
         return dict(options)
@@ -35,8 +36,7 @@ def folder_options(name: str, root: Path, options: Mapping[str, Any]) -> dict[st
         classes = options["classes"]
         if has_layout or isinstance(classes, str):
             return dict(options)
-        is_detected = set(classes) <= set(listed_names(root)) or (len(classes) == 2 and _is_black_and_white(root))
-        return {**options, "encoding": AUTO} if is_detected else dict(options)
+        return {**options, "encoding": AUTO} if _matches_by_name(tuple(classes), root) else dict(options)
 
     names = listed_names(root)
     if has_layout:
@@ -48,6 +48,21 @@ def folder_options(name: str, root: Path, options: Mapping[str, Any]) -> dict[st
 def listed_names(root: Path) -> tuple[str, ...]:
     """Return the classes to learn of a folder's class file; empty if it has none."""
     return tuple(each.name for each in folder_class_file(root).classes if _is_learned(each.name))
+
+
+def _matches_by_name(classes: tuple[str, ...], root: Path) -> bool:
+    """Return whether given classes select among those of a folder, instead of naming the values of its label maps."""
+    names = listed_names(root)
+    if set(classes) <= set(names):
+        return True
+    is_binary = len(classes) == 2 and _is_black_and_white(root)
+    is_reordered = any(name in names and names.index(name) != index for index, name in enumerate(classes))
+    if names and (is_binary or is_reordered):
+        raise ValueError(
+            f"the class file of {root} lists {some_of(names)}, but the option classes has {some_of(classes)}; rename "
+            "the classes in that file, and remove the option"
+        )
+    return is_binary
 
 
 def _numbered_options(root: Path) -> dict[str, Any]:

@@ -42,7 +42,8 @@ def check_continuity(source: FrameSource) -> None:
         raise ValueError(
             f"{source.path} seems to contain unrelated photographs: {len(unrelated)} of {checked} consecutive images "
             f"checked show different scenes, such as {unrelated[0][0]} and {unrelated[0][1].name}. This method learns "
-            "from motion, so it needs videos, or folders of their frames"
+            "from motion, so it needs videos, or folders of their frames. If these are frames that lie far apart, set "
+            "data.frame_rate"
         )
 
 
