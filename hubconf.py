@@ -30,7 +30,8 @@ _DOC = """{summary}
         of the patch size; `midway_processor` prepares them.
 
     Examples:
-        >>> net = torch.hub.load("org/midway", "{name}", trust_repo=True)
+        >>> repository = "org/midway"
+        >>> net = torch.hub.load(repository, "{name}", trust_repo=True)
         >>> net.encode(frame).last
         >>> net.infer_motion(frame, next_frame).latents[0]
     """

@@ -117,7 +117,7 @@ def test_propagate(call, inputs, tmp_path):
     assert same(result.save("b"), tmp_path / "a" / "labels")
 
 
-@pytest.mark.parametrize("method", [{"model": "midway_pico_untrained"}, {"steps": 1}])
+@pytest.mark.parametrize("method", [{"model": "midway_pico_untrained"}, {"model": "motion_segmenter_pico"}])
 @pytest.mark.whole
 def test_segment_motion(call, tmp_path, method):
     result = call("segment_motion", "clip.mp4", flags="-o a", flow="dis", size=32, **method, **PART)

@@ -60,10 +60,8 @@ def test_hard_cuts_are_no_transition(sample):
 
 
 @pytest.mark.parametrize("kind", [mh.ObjectTracker, mh.PointTracker])
-def test_tracker_from_before_transitions_continues(sample, kind):
+def test_pickled_tracker_continues(sample, kind):
     tracker = kind("midway_pico")
     tracker.add(mask=np.tri(*sample.shape[1:3], dtype=bool)) if kind is mh.ObjectTracker else tracker.add((50, 50))
     tracker.step(sample[187])
-    for name in ("_transitions", "_transition_ends"):
-        vars(getattr(tracker, "_backend", tracker)).pop(name, None)
     assert pickle.loads(pickle.dumps(tracker)).step(sample[188]).visible.all()

@@ -50,4 +50,4 @@ def test_files_import_one_way():
 
 
 def test_no_file_lies_loose():
-    assert {file.name for file in ROOT.glob("*.py")} == {"__init__.py", "__main__.py"}
+    assert {file.name for file in ROOT.glob("*.py")} == {"__init__.py", "__main__.py", "migrations.py"}
