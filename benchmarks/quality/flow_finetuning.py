@@ -28,7 +28,7 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils import console
-from midway_hub.media.files import whole_file
+from midway_hub._utils.files import whole_file
 from midway_hub.models.flow_peers import DIS, FlowPeer
 from midway_hub.training.data.flow import build_flow_dataset
 from midway_hub.training.evaluation.flow import NetworkFlow, Resized, ZeroMotion, evaluate_flow

@@ -14,7 +14,7 @@ import numpy as np
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.deletion import delete_tree
-from midway_hub.media.files import read_json, write_json
+from midway_hub._utils.files import read_json, write_json
 from midway_hub.retrieval.building import build_index
 from midway_hub.retrieval.index import PARTS, RECORD, MomentIndex
 

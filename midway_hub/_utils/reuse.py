@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from midway_hub.media.files import as_json, changes, read_json, some_of, whole_file, write_json
+from midway_hub._utils.files import as_json, changes, read_json, some_of, whole_file, write_json
 from midway_hub.media.finding import entries, files_in
 
 if TYPE_CHECKING:

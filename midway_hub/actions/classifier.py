@@ -13,6 +13,7 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 from scipy.special import softmax
 
+from midway_hub._utils.files import load_json, need_folder, whole_file
 from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub._utils.urls import redact_urls
@@ -28,7 +29,6 @@ from midway_hub.inference.loading import model_name
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.inference.stored_models import located_model, name_to_store
 from midway_hub.media.clip import Reading
-from midway_hub.media.files import load_json, need_folder, whole_file
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.parts import Trunk, mismatches
 

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from midway_hub._utils.files import some_of
 from midway_hub.actions.collection import MAX_NAMED, ClipEntry
-from midway_hub.media.files import some_of
 
 MAX_DISTANCE = 0.04  # squared, between the embeddings of copies: a cosine of 0.98. Two takes can come close to it
 MAX_RELATIVE_DISTANCE = 0.1  # the same, relative to the mean of all pairs, for examples that all look alike

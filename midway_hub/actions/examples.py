@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from midway_hub._utils.files import some_of
 from midway_hub._utils.reuse import files_identity, load_cached, network_identity, store_cached
 from midway_hub._utils.urls import redact_urls
 from midway_hub.actions.collection import MAX_NAMED, ClipCollection, ClipEntry, read_collection
@@ -24,7 +25,6 @@ from midway_hub.inference.jobs.provenance import network_request
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.clip import Clip, Reading, VideoClip
 from midway_hub.media.clip_lists import LABEL_COLUMNS
-from midway_hub.media.files import some_of
 from midway_hub.media.finding import entries, kind_of
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.splits import SPLITS

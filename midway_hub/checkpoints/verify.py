@@ -14,11 +14,11 @@ import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
+from midway_hub._utils.files import whole_file
 from midway_hub.checkpoints.prediction import prediction_errors
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import GOLDEN
-from midway_hub.media.files import whole_file
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.states import stored_form

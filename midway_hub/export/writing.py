@@ -11,13 +11,13 @@ import numpy as np
 import torch
 from torch.export import Dim, ExportedProgram
 
+from midway_hub._utils.files import publish, whole_file
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub.export.parts import PartOfNetwork
 from midway_hub.export.runtime import KEY, About, format_of, load
 from midway_hub.hub.credits import encoder_origin, merged
-from midway_hub.media.files import publish, whole_file
 from midway_hub.models.network import MidwayNetwork
 
 TOLERANCE = 1e-3  # largest difference from PyTorch, relative to the largest value

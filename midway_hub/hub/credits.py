@@ -15,6 +15,7 @@ from typing import Any
 from huggingface_hub import metadata_load
 from yaml import YAMLError
 
+from midway_hub._utils.files import write_json
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.hub.connection import WeightsError
 from midway_hub.hub.registered import Registered
@@ -22,7 +23,6 @@ from midway_hub.hub.repository import Repository
 from midway_hub.hub.resolution import locate
 from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import CARD, CONVERSION, CREDITS, read_note
-from midway_hub.media.files import write_json
 from midway_hub.registry import ENCODERS, get_entry, is_encoder, of_file, of_repository
 
 OUR_LICENCE = "apache-2.0"

@@ -10,6 +10,7 @@ import re
 from pathlib import Path
 
 from midway_hub._utils.caches import temporary_cache
+from midway_hub._utils.files import DamagedFileError, parse_json, refuse_irregular, write_text
 from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
 from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import (
@@ -26,7 +27,6 @@ from midway_hub.hub.weight_files import (
     read_object,
     stored_type,
 )
-from midway_hub.media.files import DamagedFileError, parse_json, refuse_irregular, write_text
 from midway_hub.registry import MOTION_SEGMENTER, is_name, list_models, weights_folder
 
 logger = logging.getLogger("midway_hub")

@@ -8,13 +8,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.files import load_json
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.local_files import beside
 from midway_hub.hub.registered import Bundled, Composed, Published
 from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.resolution import locate
 from midway_hub.hub.weight_files import CONFIG, MODEL_TYPE, PREPROCESSOR, check_safetensors, read_object
-from midway_hub.media.files import load_json
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 PATCH_SIZE = 16  # the default of `MidwayConfig`

@@ -14,6 +14,7 @@ from huggingface_hub.utils import WeakFileLock
 
 from midway_hub._utils.caches import is_writable, temporary_cache
 from midway_hub._utils.deletion import delete_tree
+from midway_hub._utils.files import remove_partials
 from midway_hub._utils.plugins import REINSTALL
 from midway_hub.hub.completed import own_repository
 from midway_hub.hub.connection import (
@@ -40,7 +41,6 @@ from midway_hub.hub.weight_files import (
     shapes_of,
     write_note,
 )
-from midway_hub.media.files import remove_partials
 from midway_hub.registry import COMPLETED, RegistryEntry, bundled_folder, of_repository
 
 PAPER_LIKE_MODEL = "midway_dino_s16"  # proposed where the authors' weights cannot be loaded

@@ -14,8 +14,7 @@ from typing import Any
 from huggingface_hub import constants
 from safetensors import SafetensorError, safe_open
 
-from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
-from midway_hub.media.files import (
+from midway_hub._utils.files import (
     DamagedFileError,
     apply_umask,
     hash_file,
@@ -25,6 +24,7 @@ from midway_hub.media.files import (
     whole_file,
     write_json,
 )
+from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"

@@ -20,8 +20,8 @@ import numpy as np
 import psutil
 
 from midway_hub._utils.deletion import delete_tree
+from midway_hub._utils.files import load_json, publish, safetensors_header, some_of, whole_file
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum
-from midway_hub.media.files import load_json, publish, safetensors_header, some_of, whole_file
 from midway_hub.media.finding import files_below
 from midway_hub.media.sources import StrPath
 from midway_hub.media.tables import write_csv

@@ -21,6 +21,7 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub._utils.batching import CONSECUTIVE, Pairing
+from midway_hub._utils.files import some_of
 from midway_hub._utils.urls import is_url, without_secrets
 from midway_hub.media.alpha import is_alpha
 from midway_hub.media.clip import (
@@ -34,7 +35,6 @@ from midway_hub.media.clip import (
     VideoClip,
     size_of,
 )
-from midway_hub.media.files import some_of
 from midway_hub.media.finding import files_in, is_hidden, kind_of
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.series import select_frames

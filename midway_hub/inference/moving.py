@@ -19,7 +19,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._utils.backups import Backup
 from midway_hub._utils.batching import Batcher, check_batch
+from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.parallel import with_workers
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.warnings import warn_user
@@ -38,11 +40,9 @@ from midway_hub.inference.writers import (
     replacing_previews,
     write_label_video,
 )
-from midway_hub.media.backups import Backup
 from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.edits import first_full_frame
-from midway_hub.media.files import no_empty_folder
 from midway_hub.media.outputs import check_places, save_picture
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.cache import warn_caller

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from midway_hub._utils.files import need_folder, write_text
 from midway_hub.media.clip import Frame
-from midway_hub.media.files import need_folder, write_text
 from midway_hub.media.tables import write_csv
 from midway_hub.tracking.regions import box_extent, box_of
 

@@ -10,9 +10,9 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
+from midway_hub._utils.files import shown
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media.csv_numbers import Table, column_name, read_table
-from midway_hub.media.files import shown
 from midway_hub.media.finding import kind_of
 from midway_hub.segmentation.labels.prompts import foreground_mask
 from midway_hub.tracking.points import checked_points, checked_query_frames, grid_points

@@ -18,13 +18,13 @@ import numpy as np
 import torch
 from PIL import Image
 
+from midway_hub._utils.files import need_folder, whole_file
 from midway_hub._utils.warnings import warn_user
 from midway_hub.inference import writers
 from midway_hub.inference.feature_files import TABLES, FeatureTable
 from midway_hub.inference.inputs import SingleImage, open_clip
 from midway_hub.inference.object_files import OBJECT_SUFFIXES, ObjectFile
 from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading
-from midway_hub.media.files import need_folder, whole_file
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.labels import Palette
 from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, folder_of_one_run, output_suffix, save_picture

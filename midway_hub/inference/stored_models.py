@@ -12,9 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from midway_hub._utils.files import load_json, read_json
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub._utils.shared_paths import located
-from midway_hub.media.files import load_json, read_json
 from midway_hub.models.auxiliary import release_of_config
 from midway_hub.models.load_report import split_source
 from midway_hub.registry import RELEASES, TOY_MODEL

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.backups import Backup
+from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.object_files import ObjectFile
-from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import can_replace_label_map, save_label_map
 from midway_hub.media.clip import Clip
-from midway_hub.media.files import no_empty_folder
 from midway_hub.media.finding import files_in
 from midway_hub.media.flow import FLOW_SUFFIXES, write_flow
 from midway_hub.media.flow.pictures import vector_lengths

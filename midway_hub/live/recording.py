@@ -13,9 +13,9 @@ from typing import IO, Any
 import numpy as np
 from PIL import Image, ImageChops
 
+from midway_hub._utils.backups import Backup
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.live.watching import Live, View, Watched
-from midway_hub.media.backups import Backup
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.outputs import check_places
 from midway_hub.media.video.writer import check_video_ending, write_video

@@ -15,7 +15,7 @@ from typing import IO, Literal, NamedTuple
 from PIL import Image
 from PIL.PngImagePlugin import PngInfo
 
-from midway_hub.media.files import whole_file
+from midway_hub._utils.files import whole_file
 
 CHECKSUM = "checksum"  # key of the metadata
 INPUT_CHECKSUM = "input_checksum"  # likewise, of what the file was made from; earlier releases wrote neither

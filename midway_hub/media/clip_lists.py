@@ -8,10 +8,10 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from midway_hub._utils.files import shown
 from midway_hub.media import finding
 from midway_hub.media.clip_roots import locate_paths, locate_youtube_clips
 from midway_hub.media.csv_numbers import DELIMITERS, HEADER_LINES, Table, column_name, split_rows
-from midway_hub.media.files import shown
 from midway_hub.media.path_lists import COMMENT, existing_path, listed_path
 from midway_hub.media.text import read_lines
 

@@ -5,8 +5,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from midway_hub._utils.files import some_of
 from midway_hub.media import finding
-from midway_hub.media.files import some_of
 from midway_hub.media.path_lists import existing_path, listed_path
 
 USUAL_SUFFIXES = (".mp4", ".avi", ".webm", ".mkv", ".mov")  # tried for a name without an extension

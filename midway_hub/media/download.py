@@ -23,9 +23,9 @@ from urllib3.exceptions import HTTPError, ProtocolError
 from urllib3.exceptions import TimeoutError as SocketTimeout
 
 from midway_hub._utils.caches import writable_cache
+from midway_hub._utils.files import fitting, write_json
 from midway_hub._utils.progress import download_watcher
 from midway_hub._utils.urls import redact_urls, without_secrets
-from midway_hub.media.files import fitting, write_json
 from midway_hub.media.finding import kind_of
 
 logger = logging.getLogger("midway_hub")

@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path, PurePath
 from typing import Literal
 
+from midway_hub._utils.backups import BACKUP_SUFFIX
 from midway_hub.media.natural_order import natural_key
 from midway_hub.media.tiff import TIFF_SUFFIXES, is_tiff_stack
 
@@ -35,7 +36,6 @@ VIDEO_SUFFIXES = (
 )
 """The video extensions that FFmpeg opens, the common ones first. Those mostly used for audio are left out."""
 LIST_SUFFIX = ".txt"
-BACKUP_SUFFIX = ".replaced"  # of a folder with earlier versions of outputs, which are not inputs
 ANIMATION_FORMATS = ("PNG", "WEBP")  # whose extension does not say whether a file is a still image
 
 _SYSTEM_FILES = {

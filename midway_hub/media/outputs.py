@@ -6,7 +6,7 @@ from pathlib import Path
 
 from PIL import Image
 
-from midway_hub.media.files import need_folder, some_of, whole_file
+from midway_hub._utils.files import need_folder, some_of, whole_file
 from midway_hub.media.finding import kind_of
 
 PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")

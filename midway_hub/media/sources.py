@@ -9,10 +9,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal, TypeVar
 
+from midway_hub._utils.files import refuse_irregular, some_of
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media import finding
 from midway_hub.media.clip_lists import is_clip_list, read_clip_list
-from midway_hub.media.files import refuse_irregular, some_of
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import select_frames

@@ -11,10 +11,10 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from midway_hub._utils.files import whole_file
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.credits import Origin
 from midway_hub.hub.pickles import ConversionError, Inert, load_objects
-from midway_hub.media.files import whole_file
 from midway_hub.models.backbone import MidwayBackbone
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.storage.convert import check_source, staged_folder

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from midway_hub._utils.files import shown
 from midway_hub.config import LABEL_KEYWORDS, MidwayConfig
-from midway_hub.media.files import shown
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.class_sets import distinct_colour

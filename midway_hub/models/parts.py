@@ -22,6 +22,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from midway_hub._utils.files import some_of, whole_file, write_json
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.config import MidwayConfig
@@ -29,7 +30,6 @@ from midway_hub.hub.connection import CorruptWeightsError
 from midway_hub.hub.local_files import beside
 from midway_hub.hub.resolved import Resolved
 from midway_hub.hub.weight_files import CONFIG, HEAD_TYPE, INDEX, WEIGHTS, read_object, stored_type, weight_files
-from midway_hub.media.files import some_of, whole_file, write_json
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.encoders.importing import includes_encoder
 from midway_hub.models.heads.base import Head, build_head, head_config

@@ -16,10 +16,10 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from midway_hub import hub, registry
+from midway_hub._utils.files import some_of
 from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.credits import Origin, merged, origins_of, write_credits
 from midway_hub.hub.weight_files import PREPROCESSOR, replacing_checkpoint, weight_names
-from midway_hub.media.files import some_of
 from midway_hub.models import load_options
 from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.encoders.frozen import AnyEncoder

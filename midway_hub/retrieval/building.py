@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from midway_hub._utils.files import no_empty_folder, read_json
 from midway_hub._utils.shared_paths import located, stored_path, with_relative_paths
 from midway_hub.inference.jobs.arrays import ArrayJob, Settings
 from midway_hub.inference.jobs.merging import merge_outputs
@@ -22,7 +23,6 @@ from midway_hub.inference.jobs.runner import Extraction, Progress
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.media.checksums import BLANK, CHECKSUM
 from midway_hub.media.clip import Reading
-from midway_hub.media.files import no_empty_folder, read_json
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
 from midway_hub.models.network import MidwayNetwork

@@ -9,9 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._utils.files import whole_file
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.shared_paths import with_relative_paths
-from midway_hub.media.files import whole_file
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.retrieval.index import STILL, MomentIndex, unit

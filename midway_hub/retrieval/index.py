@@ -10,10 +10,10 @@ from typing import Any, Literal, get_args
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._utils.files import IS_WINDOWS, damaged, load_json
 from midway_hub._utils.shared_paths import located
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.stored_models import located_model
-from midway_hub.media.files import IS_WINDOWS, damaged, load_json
 from midway_hub.media.sources import StrPath
 from midway_hub.retrieval.descriptors import Described
 

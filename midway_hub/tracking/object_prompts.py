@@ -10,11 +10,11 @@ import torch.nn.functional as F
 from scipy import ndimage
 from torch import Tensor
 
+from midway_hub._utils.files import shown
 from midway_hub.hub.connection import WeightsError
 from midway_hub.hub.repository import Repository
 from midway_hub.media.bars import Bars
 from midway_hub.media.clip import check_integer
-from midway_hub.media.files import shown
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.models.layers.products import fast_products
 from midway_hub.processing import IMAGENET

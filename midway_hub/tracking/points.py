@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.batching import Batcher
+from midway_hub._utils.files import shown
 from midway_hub._utils.iterators import with_keys
 from midway_hub.media.clip import FrameSequence, VideoClip, check_integer
-from midway_hub.media.files import shown
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import load_frame

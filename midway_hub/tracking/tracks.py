@@ -8,9 +8,9 @@ from typing import Any, Self
 
 import numpy as np
 
+from midway_hub._utils.files import load_json, refuse_irregular, shown, whole_file
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.media.csv_numbers import read_table
-from midway_hub.media.files import load_json, refuse_irregular, shown, whole_file
 from midway_hub.media.tables import write_csv
 from midway_hub.processing.validation import need_finite
 

@@ -3,7 +3,7 @@
 import pytest
 
 from midway_hub._utils.deletion import delete_files, delete_tree
-from midway_hub.media.files import remove_partials
+from midway_hub._utils.files import remove_partials
 
 
 def create(root, *names):

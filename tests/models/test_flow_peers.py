@@ -13,8 +13,8 @@ from tiny_networks import make_tiny_net
 from torchvision.models.optical_flow import Raft_Small_Weights
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.files import IrregularFileError
 from midway_hub.checkpoints.verify import weights_digest
-from midway_hub.media.files import IrregularFileError
 from midway_hub.models.flow_peers import DIS, RAFT, make_peer
 from midway_hub.models.network import MissingHeadError
 from midway_hub.processing import MidwayImageProcessor

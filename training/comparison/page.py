@@ -10,8 +10,8 @@ import numpy as np
 from markupsafe import Markup
 from PIL import Image
 
+from midway_hub._utils.files import write_text
 from midway_hub.app.pages import embed, html, page, table
-from midway_hub.media.files import write_text
 from midway_hub.media.flow.pictures import draw_arrows
 from midway_hub.media.labels import overlay_labels
 from midway_hub.models.heads import IGNORE

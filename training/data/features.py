@@ -29,9 +29,9 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from midway_hub._utils.deletion import delete_files
+from midway_hub._utils.files import fitting, no_empty_folder, read_json
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity
 from midway_hub.inference.feature_files import Spool, StorageError, remove_leftovers
-from midway_hub.media.files import fitting, no_empty_folder, read_json
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.processing.validation import need_finite
 from midway_hub.training.data.clip import Clip, SampleError, choose_in_shots, make_clips, no_clip_error

@@ -15,8 +15,8 @@ from lightning_fabric.plugins.environments import (
     SLURMEnvironment,
 )
 
+from midway_hub._utils.files import IS_WINDOWS
 from midway_hub._utils.launch import Launch, current_allocation, current_launch, whole_number
-from midway_hub.media.files import IS_WINDOWS
 from midway_hub.training.engine.settings import EngineSettings
 
 _FIRST_PORT = 15000  # of those that Slurm jobs use, unless MASTER_PORT is set

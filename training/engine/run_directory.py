@@ -27,9 +27,7 @@ from typing import Any, Literal
 import torch
 from filelock import FileLock, Timeout
 
-from midway_hub._utils.installation import versions_of
-from midway_hub._utils.plugins import loaded_plugins
-from midway_hub.media.files import (
+from midway_hub._utils.files import (
     IS_WINDOWS,
     DamagedFileError,
     damaged,
@@ -41,6 +39,8 @@ from midway_hub.media.files import (
     write_json,
     write_text,
 )
+from midway_hub._utils.installation import versions_of
+from midway_hub._utils.plugins import loaded_plugins
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.training.configuration.text import YamlError, dump_yaml, read_yaml
 from midway_hub.training.engine.checkpoint import MANIFEST, Checkpoints, checkpoint_steps

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub.media.files import refuse_irregular
+from midway_hub._utils.files import refuse_irregular
 from midway_hub.media.finding import files_in, folders
 from midway_hub.media.picture_files import opened_picture
 from midway_hub.media.text import read_lines

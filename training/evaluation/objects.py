@@ -14,12 +14,12 @@ import torch.nn.functional as F
 from PIL import Image, ImageDraw
 
 from midway_hub import MidwayNetwork, propagate
+from midway_hub._utils.files import read_json
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL
 from midway_hub.inference.stored_models import DAMAGE, StoredModel, located_model, object_at, text_at
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.drawing import strip
-from midway_hub.media.files import read_json
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.models.load_report import split_source

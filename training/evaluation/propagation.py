@@ -13,12 +13,12 @@ from PIL import Image
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork, propagate
+from midway_hub._utils.files import whole_file
 from midway_hub._utils.reuse import IDENTITY, network_identity
 from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.inference.keyframes import propagate_by_keyframes
 from midway_hub.media.clip import check_integer
 from midway_hub.media.drawing import strip
-from midway_hub.media.files import whole_file
 from midway_hub.media.labels import label_map, object_numbers
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.models import auto

@@ -12,8 +12,8 @@ import torch.nn.functional as F
 from PIL import Image
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.files import some_of
 from midway_hub.media.drawing import PAPER, strip
-from midway_hub.media.files import some_of
 from midway_hub.media.labels import Palette, class_legend, overlay_labels
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.class_sets import ClassSelection, as_keyword

@@ -5,8 +5,8 @@ from typing import Any, cast
 
 from torch import Tensor, nn
 
+from midway_hub._utils.files import read_json
 from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
-from midway_hub.media.files import read_json
 from midway_hub.training.engine.protocol import Trainable
 from midway_hub.training.report.export import export_run
 from midway_hub.training.runs.finetuning import ARCHITECTURE

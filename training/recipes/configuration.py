@@ -14,7 +14,7 @@ from pydantic import Field, PrivateAttr, ValidationError, model_validator
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from midway_hub.media.files import flatten
+from midway_hub._utils.files import flatten
 from midway_hub.training.configuration.settings import (
     STORED,
     Settings,

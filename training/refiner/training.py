@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import default_collate
 
+from midway_hub._utils.files import whole_file
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, network_identity
 from midway_hub.media.clip import check_integer
-from midway_hub.media.files import whole_file
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT

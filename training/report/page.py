@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 from markupsafe import Markup, escape
 
+from midway_hub._utils.files import flatten, write_text
 from midway_hub.app.pages import Picture, embed, facts, folded, html, page, table
-from midway_hub.media.files import flatten, write_text
 from midway_hub.media.natural_order import natural_key
 from midway_hub.training.report.record import RunRecord, read_run
 

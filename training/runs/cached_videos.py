@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.deletion import delete_files
+from midway_hub._utils.files import read_json, write_json
 from midway_hub._utils.progress import told
-from midway_hub.media.files import read_json, write_json
 from midway_hub.media.video import VideoError
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training.configuration.text import ConfigError

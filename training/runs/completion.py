@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub import MidwayConfig, hub
+from midway_hub._utils.files import write_json
 from midway_hub._utils.reuse import IDENTITY, claim, config_identity
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.hub.completed import TRIAL
 from midway_hub.hub.weight_files import CONVERSION, hash_file, is_pickle, read_note
-from midway_hub.media.files import write_json
 from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file

@@ -9,9 +9,9 @@ from statistics import fmean
 from typing import Any, cast
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub._utils.files import read_json, write_text
 from midway_hub.hub.connection import WeightsNotFoundError
 from midway_hub.hub.weight_files import PREPROCESSOR
-from midway_hub.media.files import read_json, write_text
 from midway_hub.media.outputs import save_picture
 from midway_hub.models.heads.base import HeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig

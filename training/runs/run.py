@@ -9,8 +9,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
 
+from midway_hub._utils.files import write_json
 from midway_hub.hub import WeightsNotFoundError, origin_of
-from midway_hub.media.files import write_json
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.engine.checkpoint import BEST

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from midway_hub import registry
+from midway_hub._utils.files import as_json, differences, read_json, write_json
 from midway_hub._utils.progress import told
-from midway_hub.media.files import as_json, differences, read_json, write_json
 from midway_hub.models.devices import checked_device
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.training.data import mixed_clips

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from midway_hub.media.files import whole_file
+from midway_hub._utils.files import whole_file
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.processing import IMAGENET
 from midway_hub.tracking.flow_tracking import FLOW_SCALE, StreamingFlow

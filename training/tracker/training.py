@@ -13,10 +13,10 @@ from typing import Self
 import torch
 from safetensors.torch import load_file, save_file
 
+from midway_hub._utils.files import read_json, whole_file
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, network_identity
 from midway_hub.media.clip import check_integer
-from midway_hub.media.files import read_json, whole_file
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.network import MidwayNetwork

@@ -13,12 +13,12 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
+from midway_hub._utils.files import damaged, read_json
 from midway_hub.experimental.fitting.field import TrackField
 from midway_hub.experimental.fitting.optimization import REFIT_ADVICE
 from midway_hub.experimental.fitting.similarity import matches_field, matches_preview
 from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.media.clip import Reading, VideoClip
-from midway_hub.media.files import damaged, read_json
 from midway_hub.media.outputs import check_places
 from midway_hub.media.video import VideoError, as_uint8
 from midway_hub.migrations.motion_field import FieldConfig, MotionField, has_volume

@@ -9,9 +9,9 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.console import stop_signals
+from midway_hub._utils.files import damaged, whole_file
 from midway_hub._utils.progress import Progress
 from midway_hub.experimental.fitting.field import TrackField
-from midway_hub.media.files import damaged, whole_file
 
 REFIT_ADVICE = "delete the folder and fit the video again"
 NUM_SAVES = 20  # how often the state is saved during a fit

@@ -16,6 +16,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from midway_hub._utils.deletion import delete_tree
+from midway_hub._utils.files import need_folder, need_keys, read_json, whole_file
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, cached, claim, network_identity, settings_changes
 from midway_hub.experimental.fitting.field import TrackField, cue_maps
@@ -30,7 +31,6 @@ from midway_hub.experimental.fitting.fitted import (
 from midway_hub.experimental.fitting.optimization import DEFAULT_SETTINGS, REFIT_ADVICE, Fit, FitSettings
 from midway_hub.experimental.fitting.supervision import choose_points, estimate_flows, track_one_way
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
-from midway_hub.media.files import need_folder, need_keys, read_json, whole_file
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.media.video.writer import SQUARE, write_video
 from midway_hub.migrations.motion_field import has_volume, restart_fit

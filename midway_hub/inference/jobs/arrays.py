@@ -12,7 +12,9 @@ from typing import Any, Protocol, cast
 import numpy as np
 import torch
 
+from midway_hub._utils.backups import Backup
 from midway_hub._utils.batching import CONSECUTIVE, Batcher, Pairing, check_batch
+from midway_hub._utils.files import as_json, changes, fitting, load_json
 from midway_hub._utils.reuse import IDENTITY, describe_mismatch, files_identity, is_sample_proof, network_identity
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub._utils.version import __version__
@@ -39,10 +41,8 @@ from midway_hub.inference.jobs.sharing import may_be_alone
 from midway_hub.inference.jobs.truncation import inspect_arrays
 from midway_hub.inference.sizes import of_one_clip
 from midway_hub.inference.stored_models import StoredModel, model_of_files, name_to_store
-from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
-from midway_hub.media.files import as_json, changes, fitting, load_json
 from midway_hub.media.finding import files_in, is_hidden
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import READERS

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from midway_hub._utils.files import load_json, need_folder, some_of
 from midway_hub._utils.reuse import describe_mismatch
 from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays, read_metadata
 from midway_hub.inference.features import FeatureOptions, feature_processor
@@ -22,7 +23,6 @@ from midway_hub.inference.sizes import Size
 from midway_hub.inference.stored_models import StoredModel, model_of_files
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM
 from midway_hub.media.clip import ALL_FRAMES, Reading
-from midway_hub.media.files import load_json, need_folder, some_of
 from midway_hub.media.sources import Source, Sources, StrPath, find_table_sources
 from midway_hub.media.video.images import numbered_pictures
 from midway_hub.media.video.timing import IMAGE_TIMING

@@ -9,6 +9,8 @@ from itertools import groupby, islice
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from midway_hub._utils.backups import Backup
+from midway_hub._utils.files import as_json, read_json, some_of, write_json
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, network_identity
 from midway_hub.inference.flow import FlowEstimate, FlowOptions, FrameAfterGap, predict_clips
@@ -23,10 +25,8 @@ from midway_hub.inference.jobs.truncation import is_readable
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
-from midway_hub.media.backups import Backup
 from midway_hub.media.bars import without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
-from midway_hub.media.files import as_json, read_json, some_of, write_json
 from midway_hub.media.finding import files_in
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run

@@ -21,7 +21,9 @@ from typing import Any, cast
 import numpy as np
 import torch
 
+from midway_hub._utils.backups import Backup
 from midway_hub._utils.batching import upload
+from midway_hub._utils.files import read_json, some_of, whole_file
 from midway_hub._utils.reuse import files_identity
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.features import feature_processor
@@ -31,10 +33,8 @@ from midway_hub.inference.jobs.records import ADVICE, OutputExistsError
 from midway_hub.inference.jobs.runner import Extraction, Progress, Report, Written
 from midway_hub.inference.stored_models import object_at
 from midway_hub.inference.streaming import FramePairs
-from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import BLANK, CHECKSUM, fill_checksum
 from midway_hub.media.clip import Reading
-from midway_hub.media.files import read_json, some_of, whole_file
 from midway_hub.media.finding import files_below
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import FrameReader, open_video

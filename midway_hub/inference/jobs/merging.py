@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from midway_hub._utils.files import some_of, whole_file, write_text
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.inference.jobs.arrays import ArrayJob
 from midway_hub.inference.jobs.receipts import Receipt, describe_edits
@@ -19,7 +20,6 @@ from midway_hub.inference.jobs.records import OutputExistsError
 from midway_hub.inference.jobs.runner import Extraction
 from midway_hub.inference.jobs.truncation import inspect_arrays
 from midway_hub.media.checksums import INPUT_CHECKSUM, fill_checksum, read_checksum, verify_checksum
-from midway_hub.media.files import some_of, whole_file, write_text
 from midway_hub.media.sources import Source
 
 FAILED = ".failed"  # a folder among the outputs, with the reason for each source that failed

@@ -23,10 +23,10 @@ from typing import Any, NamedTuple
 
 from huggingface_hub.utils import WeakFileLock
 
+from midway_hub._utils.files import delete_oldest, explain_full_disk, read_json, remove_partials, whole_file, write_json
 from midway_hub._utils.reuse import describe_mismatch
 from midway_hub.hub.weight_files import own_cache
 from midway_hub.inference.jobs.records import ARCHIVE, record_lock
-from midway_hub.media.files import delete_oldest, explain_full_disk, read_json, remove_partials, whole_file, write_json
 
 RECEIPTS = ".receipts"  # the folder of journals, among the outputs
 NAME_DIGITS = 32

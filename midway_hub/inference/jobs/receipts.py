@@ -11,12 +11,12 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.backups import Backup
+from midway_hub._utils.files import IS_WINDOWS, relative_name, some_of
 from midway_hub._utils.reuse import files_identity, is_sample_proof
 from midway_hub.inference.jobs.receipt_store import Entry, ReceiptData, ReceiptStore, hashed_name
 from midway_hub.inference.jobs.truncation import is_readable
-from midway_hub.media.backups import Backup
 from midway_hub.media.checksums import file_crc, verify_checksum
-from midway_hub.media.files import IS_WINDOWS, relative_name, some_of
 from midway_hub.media.finding import files_in
 
 KEPT_ENTRIES = 2  # that a receipt has in memory while it is not in use

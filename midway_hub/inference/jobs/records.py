@@ -10,10 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from midway_hub._utils.files import changes, differences, need_keys, read_json, some_of, write_json
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, without_identity
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.inference.stored_models import MODEL
-from midway_hub.media.files import changes, differences, need_keys, read_json, some_of, write_json
 
 if TYPE_CHECKING:
     from midway_hub.inference.jobs.receipts import Receipt

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 
 from midway_hub._utils import progress as reporting
+from midway_hub._utils.files import DiskFullError, no_empty_folder, some_of
 from midway_hub._utils.launch import current_launch
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub.inference.feature_files import StorageError
 from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt
 from midway_hub.inference.jobs.sharing import may_be_alone, ranks_to_do, remove_markers
-from midway_hub.media.files import DiskFullError, no_empty_folder, some_of
 from midway_hub.media.outputs import output_folder, resumable_folder
 from midway_hub.media.sources import LeftOut, Source
 from midway_hub.media.video import VideoError

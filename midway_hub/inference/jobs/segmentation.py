@@ -7,6 +7,8 @@ from itertools import groupby
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from midway_hub._utils.backups import Backup
+from midway_hub._utils.files import as_json, relative_name
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, network_identity
 from midway_hub.inference.inputs import open_source
@@ -22,9 +24,7 @@ from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.segmentation import picture_to_segment, predict_clips
 from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import write_label_image, write_label_video
-from midway_hub.media.backups import Backup
 from midway_hub.media.clip import Clip, Frame, Reading
-from midway_hub.media.files import as_json, relative_name
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.network import MidwayNetwork

@@ -9,10 +9,10 @@ from typing import Literal
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.files import read_json
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.media.checksums import INPUT_CHECKSUM, verify_checksum
 from midway_hub.media.clip import ALL_FRAMES, VideoClip
-from midway_hub.media.files import read_json
 from midway_hub.media.flow.formats import read_flow
 
 PNG_ENDING = b"IEND\xaeB`\x82"

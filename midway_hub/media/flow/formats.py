@@ -18,8 +18,8 @@ from typing import IO, Any, Self
 import av
 import numpy as np
 
+from midway_hub._utils.files import refuse_irregular, whole_file
 from midway_hub._utils.plugins import how_to_install
-from midway_hub.media.files import refuse_irregular, whole_file
 
 
 class FlowFileError(ValueError):

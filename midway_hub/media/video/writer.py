@@ -12,7 +12,7 @@ import av
 import numpy as np
 from av.video.reformatter import ColorRange, Colorspace, VideoReformatter
 
-from midway_hub.media.files import whole_file
+from midway_hub._utils.files import whole_file
 from midway_hub.media.video.container import FilterGraph
 from midway_hub.media.video.reader import VideoError
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from transformers import PreTrainedModel
 
-from midway_hub.media.files import IS_WINDOWS
+from midway_hub._utils.files import IS_WINDOWS
 
 ALIGNMENT = 64  # bytes that the start of a tensor's memory is a multiple of, as torch's own allocator has it
 

@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from midway_hub._utils.files import shown
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.pickles import ConversionError, unwrap
 from midway_hub.hub.weight_files import count_blocks
-from midway_hub.media.files import shown
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.layers.initialisation import SkipMetaInitialisation

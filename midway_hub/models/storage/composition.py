@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from midway_hub._utils.caches import temporary_cache
+from midway_hub._utils.files import whole_file, write_json, write_text
 from midway_hub._utils.version import __version__
 from midway_hub.hub.weight_files import (
     CONFIG,
@@ -28,7 +29,6 @@ from midway_hub.hub.weight_files import (
     read_note,
     weight_files,
 )
-from midway_hub.media.files import whole_file, write_json, write_text
 from midway_hub.registry import HeadSource, RegistryEntry, bundled_folder
 
 if TYPE_CHECKING:

@@ -15,11 +15,11 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor
 
+from midway_hub._utils.files import refuse_irregular, safetensors_header, shown, whole_file, whole_folder, write_json
 from midway_hub._utils.version import __version__
 from midway_hub.config import MidwayConfig
 from midway_hub.hub.pickles import ConversionError, Inert, UnsafePickleError, load_checkpoint
 from midway_hub.hub.weight_files import CONFIG, CONVERSION, HEADS, PREPROCESSOR, WEIGHTS, is_weight_file
-from midway_hub.media.files import refuse_irregular, safetensors_header, shown, whole_file, whole_folder, write_json
 from midway_hub.models.storage import authors
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 

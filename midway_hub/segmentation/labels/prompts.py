@@ -12,7 +12,7 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.media.files import load_json, refuse_irregular
+from midway_hub._utils.files import load_json, refuse_irregular
 from midway_hub.media.labels import LossyFormatError, object_numbers, read_label_map
 from midway_hub.media.picture_files import opened_picture, upright
 from midway_hub.models.heads import IGNORE

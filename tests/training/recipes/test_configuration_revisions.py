@@ -2,7 +2,7 @@
 
 import pytest
 
-from midway_hub.media.files import flatten
+from midway_hub._utils.files import flatten
 from midway_hub.training.configuration.text import dump_yaml
 from midway_hub.training.recipes import list_recipes, read_recipe
 from midway_hub.training.runs.pretraining import Pretraining

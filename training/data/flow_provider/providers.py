@@ -14,10 +14,10 @@ import torch
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.files import delete_oldest, remove_partials, whole_file
 from midway_hub._utils.reuse import IDENTITY, claim, network_identity
 from midway_hub._utils.transfer import to_device
 from midway_hub.checkpoints.verify import describe_network
-from midway_hub.media.files import delete_oldest, remove_partials, whole_file
 from midway_hub.media.finding import kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_flow
 from midway_hub.models.devices import checked_device

@@ -7,8 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from midway_hub._utils.files import whole_file
 from midway_hub.media.download import FetchError, RateLimitError, TransientError, UnreachableError
-from midway_hub.media.files import whole_file
 from midway_hub.training.data.manifests import Row, urls_of
 
 logger = logging.getLogger("midway_hub")

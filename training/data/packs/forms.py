@@ -19,7 +19,7 @@ from typing import IO, Any
 
 import numpy as np
 
-from midway_hub.media.files import read_at
+from midway_hub._utils.files import read_at
 from midway_hub.media.video import FrameReader
 from midway_hub.training.data.contrast import needs_stretch
 from midway_hub.training.data.packs import layout

@@ -19,7 +19,7 @@ from typing import IO, Any, Literal, Self, TypeVar
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from midway_hub.media.files import publish
+from midway_hub._utils.files import publish
 from midway_hub.training.configuration.settings import Settings
 
 INFO_FILE = "pack.json"

@@ -21,9 +21,9 @@ import numpy as np
 from filelock import FileLock, Timeout
 
 from midway_hub._utils.deletion import delete_tree
+from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.reuse import IDENTITY, claim, files_identity, settings_changes
 from midway_hub._utils.version import __version__
-from midway_hub.media.files import no_empty_folder
 from midway_hub.media.finding import entries
 from midway_hub.media.sources import StrPath, find_sources
 from midway_hub.media.video import VideoError, open_video

@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 
 from filelock import FileLock, Timeout
 
+from midway_hub._utils.files import delete_oldest
 from midway_hub._utils.plugins import explained
 from midway_hub.hub.connection import limited_waits
 from midway_hub.media.download import PASSING, asked_to_wait
-from midway_hub.media.files import delete_oldest
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.shards.addresses import PIPE, expanded, redacted
 

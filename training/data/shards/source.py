@@ -18,9 +18,9 @@ import numpy as np
 from filelock import FileLock
 from huggingface_hub import constants
 
+from midway_hub._utils.files import read_json, write_json
 from midway_hub.hub.connection import downloads
 from midway_hub.media import finding
-from midway_hub.media.files import read_json, write_json
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import one_series

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from PIL import Image
 
-from midway_hub.media.files import damaged, whole_file
+from midway_hub._utils.files import damaged, whole_file
 from midway_hub.media.video import FrameReader, VideoError
 from midway_hub.training.data.clip import Clip, choose_in_shots, make_clips, no_clip_error
 from midway_hub.training.data.needs import PAIR, Frames

@@ -15,10 +15,10 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.files import need_empty, no_empty_folder, write_json, write_text
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.app.pages import embed, facts, folded, html, page, table
 from midway_hub.media.drawing import stacked, strip
-from midway_hub.media.files import need_empty, no_empty_folder, write_json, write_text
 from midway_hub.training.evaluation.audit import measure
 from midway_hub.training.evaluation.audit.scenes import DynamicsRunner, Scenes
 from midway_hub.training.evaluation.loop import Rows, plain, shown

@@ -19,8 +19,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import load_file, save_file
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.files import whole_file
 from midway_hub.media.bars import Bars, find_bars, sample_frames
-from midway_hub.media.files import whole_file
 from midway_hub.media.video import FrameReader
 from midway_hub.models.parts import Trunk
 from midway_hub.training.data.flow_provider import FlowProvider

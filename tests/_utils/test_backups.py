@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from midway_hub.media.backups import Backup
+from midway_hub._utils.backups import Backup
 
 
 def replace(output, file):

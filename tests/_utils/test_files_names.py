@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from midway_hub.media.files import (
+from midway_hub._utils.files import (
     DiskFullError,
     changes,
     fitting,

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Any, Self
 
 from midway_hub._utils.deletion import delete_files
-from midway_hub.media.files import fitting, read_json, some_of, whole_file, write_json
-from midway_hub.media.finding import BACKUP_SUFFIX
+from midway_hub._utils.files import fitting, read_json, some_of, whole_file, write_json
 
 logger = logging.getLogger("midway_hub")
+
+BACKUP_SUFFIX = ".replaced"  # of a folder with earlier versions of outputs, which are not inputs
 
 
 class Backup:

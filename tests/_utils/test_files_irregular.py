@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from midway_hub.media.files import IrregularFileError, refuse_irregular
+from midway_hub._utils.files import IrregularFileError, refuse_irregular
 from midway_hub.media.flow import read_flow
 from midway_hub.media.labels import read_label_map
 from midway_hub.media.sources import find_sources

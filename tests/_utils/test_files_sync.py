@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from midway_hub.media.files import sync
+from midway_hub._utils.files import sync
 
 
 @pytest.mark.portable
