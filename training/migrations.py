@@ -1,20 +1,305 @@
-"""What runs and evaluation folders of earlier releases recorded, so that they resume as they began."""
+"""Records of earlier releases: configurations, recipes, optimizer states, fingerprints and evaluation folders.
 
-from collections.abc import Mapping, Sequence
+A record is upgraded here as it is read, so that a run resumes as it began and other code knows only today's form.
+To rename or remove a setting, or to change a default or a bundled recipe, add a line to one of the tables below.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import re
+from collections import Counter
+from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from midway_hub.training.data.segmentation.classes import CITYSCAPES
-from midway_hub.training.evaluation.loop import stored_protocol
+from pydantic import BaseModel
+from pydantic_core import to_jsonable_python
+
+from midway_hub._utils.files import flatten, read_json
+from midway_hub._utils.shared_paths import with_relative_paths
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
+    from torch.optim import Optimizer
+
+_log = logging.getLogger("midway_hub")
+
+S = TypeVar("S", bound=BaseModel)
+
+FORMAT = 2
+"""Format of the configuration in `config.yaml` and in a checkpoint's manifest. Format 1 had no number."""
+
+RENAMED = {
+    "data.world.textures.recolour": "recolor",
+    "licence": "license",
+    "probes.neighbours": "neighbors",
+    "task.optimisation": "optimization",
+}
+"""The present name of a key within its section."""
+
+RENAMED_IN_DINO = {
+    "method.centre_momentum": "center_momentum",
+    "views.dense_colour": "dense_color",
+    "views.global_1.solarise": "solarize",
+    "views.global_2.solarise": "solarize",
+    "views.local.solarise": "solarize",
+}
+"""The same for the methods `dino` and `midway`. In these sections, a plugin's keys are its own."""
+
+REMOVED: dict[str, Any] = {}
+"""Settings that became constants, with their value; `...` if no value changes what a run learns."""
+
+REVISED = {
+    "method.base_lr": (1e-4, 5e-4),
+    "method.initial.independent_encoder": (False, True),
+    "method.teacher_momentum": (0.996, 0.99),
+    "validation.held_out": (0.0, 0.2),
+}
+"""Values that bundled recipes have changed: the earlier one and the present one."""
+
+EARLIER_DEFAULTS: dict[str, dict[str, Any]] = {
+    "pretrain": {"data.frame_rate": 30.0},
+    "flow": {"start.initial.patch_embedding": "normal", "task.unsupervised.ignore_large_occlusion": True},
+    "segmentation": {"start.initial.patch_embedding": "normal"},
+    "moving_objects": {"data.skip_label_maps": False},
+}
+"""By kind of run: what the code did before a setting existed, or before its default changed."""
+
+EARLIER_METHOD_DEFAULTS: dict[str, dict[str, Any]] = {
+    "croco": {"views.aspect": [3 / 4, 4 / 3]},
+    "dora": {"compat.tracks_by_last_block": True, "views.clip_size": None},
+    "tdv": {"method.clip": None, "method.motion.lr_scale": 1.0, "method.planned": 1.0},
+}
+"""The same by pretraining method."""
+
+_METHODS_WITH_DINO_ENCODER = ("dino", "dora", "dynamo", "latent_dynamics", "midway", "tcore")
 
 
-def ignored_class_file(out: Path | None, options: Mapping[str, Any]) -> bool:
+# Configurations
+
+
+def with_format(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's configuration as it is stored."""
+    return {"format": FORMAT, **config}
+
+
+def upgrade_recipe(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a recipe with today's keys. Those that it leaves out get today's defaults.
+
+    Raises:
+        ValueError: It has the format of a later release.
+    """
+    recipe = copy.deepcopy(dict(values))
+    stored_format = recipe.pop("format", 1)
+    if stored_format not in range(1, FORMAT + 1):
+        raise ValueError(f"the configuration has format {stored_format!r}, expected 1 to {FORMAT}; upgrade midway-hub")
+
+    is_dino = flatten(recipe).get("method.name") in (None, "dino", "midway")
+    for key, new_name in (RENAMED | RENAMED_IN_DINO if is_dino else RENAMED).items():
+        section, name = _locate(recipe, key)
+        if name in section:
+            section.setdefault(new_name, section.pop(name))
+
+    # With another value than the constant's, a key stays, and is reported as unknown
+    for key, constant in REMOVED.items():
+        section, name = _locate(recipe, key)
+        if name in section and constant in (..., section[name]):
+            del section[name]
+    return recipe
+
+
+def upgrade_run(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's stored configuration with today's keys. Those that it predates keep its behavior.
+
+    Raises:
+        ValueError: It has the format of a later release.
+    """
+    config = upgrade_recipe(values)
+    if values.get("format") != FORMAT:
+        for key, value in _earlier_defaults(config).items():
+            section, name = _locate(config, key, create=True)
+            section.setdefault(name, value)
+    return config
+
+
+def as_begun(requested: S, stored: S, typed: Container[str]) -> S:
+    """Return the configuration with which the same command resumes a run, after defaults or recipes have changed.
+
+    Args:
+        requested: The configuration that the command gives today.
+        stored: That of the run.
+        typed: The dotted keys that the user set, which are never replaced.
+    """
+    earlier_defaults = _earlier_defaults(stored.model_dump(mode="json"))
+
+    def restore(new: BaseModel, old: BaseModel, prefix: str) -> Any:
+        updates = {}
+        for name, field in type(new).model_fields.items():
+            key = prefix + name
+            value = getattr(new, name)
+            old_value = getattr(old, name)
+            if isinstance(value, BaseModel) and type(value) is type(old_value):
+                updates[name] = restore(value, old_value, f"{key}.")
+            elif value != old_value and key not in typed:
+                was_default = value == field.default and to_jsonable_python(old_value) == earlier_defaults.get(key, ...)
+                was_revised = name in new.model_fields_set and (old_value, value) == REVISED.get(key)
+                if was_default or was_revised:
+                    _log.info("%s stays %s, as when the run began; new runs use %s", key, old_value, value)
+                    updates[name] = old_value
+        return new.model_copy(update=updates)
+
+    return restore(requested, stored, "")
+
+
+def _earlier_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the earlier defaults that apply to a configuration, by dotted key."""
+    values = flatten(config)
+    kind = str(values.get("kind", "pretrain"))
+    method = str(values.get("method.name"))
+    defaults = EARLIER_DEFAULTS.get(kind, {}) | EARLIER_METHOD_DEFAULTS.get(method, {})
+
+    # A plugin that extends one of these methods has their section `initial`
+    if method in _METHODS_WITH_DINO_ENCODER or "method.initial.position_amplitude" in values:
+        defaults["method.initial.patch_embedding"] = "normal"
+    if kind == "pretrain" and "frames" in (values.get("data.source"), values.get("replay.source")):
+        defaults["data.skip_label_maps"] = False
+    return defaults
+
+
+def _locate(values: dict[str, Any], key: str, *, create: bool = False) -> tuple[dict[str, Any], str]:
+    """Return the section of a dotted key, which is empty if `values` has none, and the key's name in it."""
+    *path, name = key.split(".")
+    section: Any = values
+    for part in path:
+        section = section.setdefault(part, {}) if create else section.get(part)
+        if not isinstance(section, dict):
+            return {}, name
+    return section, name
+
+
+# Runs of a motion segmenter
+
+
+def refuse_withdrawn(kind: str) -> None:
+    """Raise a ValueError for a kind of run or recipe that can no longer be trained."""
+    if kind == SegmenterRun.kind:
+        raise ValueError(
+            f"runs of kind {kind!r} can no longer be trained; `export` still writes their weights. To learn moving "
+            "objects from videos, use the recipe guess_what_moves"
+        )
+
+
+class SegmenterRun:
+    """A stored run of a motion segmenter, as the part of a `Trainable` that `export_run` uses."""
+
+    kind = "segment_motion"
+    command = "python -m midway_hub.training segment-motion config.yaml  # from the run directory, with midway-hub 0.4"
+
+    def __init__(self, run_dir: Path) -> None:
+        from torch import nn
+
+        from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
+
+        architecture = read_json(run_dir / "architecture.json", "restore it from a backup")
+        self.network = nn.ModuleDict({"model": MotionSegmenter(MotionSegmenterConfig.from_dict(architecture))})
+
+    def export(self) -> nn.Module:
+        return self.network["model"].eval()
+
+    def heads(self) -> dict[str, Tensor]:
+        return {}
+
+
+# Optimizer states
+
+
+def regroup_state(model: nn.Module, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
+    """Adapt the stored optimizer groups of earlier releases, which had more parameters in the last layer.
+
+    These were the register tokens, and before that all of another library's encoder. It is a hook for
+    `Optimizer.register_load_state_dict_pre_hook`; `model` has all of the optimizer's parameters.
+    """
+    groups = optimizer.state_dict()["param_groups"]
+    stored = {group.get("name"): group["params"] for group in state["param_groups"]}
+    sizes = {name: len(indices) for name, indices in stored.items()}
+    if None in sizes or sizes == {group["name"]: len(group["params"]) for group in groups}:
+        return state
+
+    def kind(group: str) -> str:
+        return re.sub(r"^layer_\d+_|_x[\d.e+-]+$", "", group)
+
+    group_of = {parameter: group["name"] for group in optimizer.param_groups for parameter in group["params"]}
+    new_indices = {parameter: index for index, parameter in enumerate(group_of)}
+    names = {parameter: name for name, parameter in model.named_parameters() if parameter in group_of}
+    registers = {parameter for parameter, name in names.items() if name.endswith(".reg_token")}
+    for moved in (registers, set(names)):
+        # A parameter that has moved was in the stored group of its kind that has room for it
+        stayed = Counter(group_of[parameter] for parameter in names if parameter not in moved)
+        origins = {kind(group): group for group in stored if sizes[group] > stayed[group]}
+        old_groups = {each: origins.get(kind(group_of[each])) if each in moved else group_of[each] for each in names}
+        if Counter(old_groups.values()) != sizes:
+            continue
+
+        # Within a group, parameters are in the model's order
+        remaining = {group: iter(indices) for group, indices in stored.items()}
+        old_indices = {new_indices[parameter]: next(remaining[group]) for parameter, group in old_groups.items()}
+        moments = {new: state["state"][old] for new, old in old_indices.items() if old in state["state"]}
+        return {"state": moments, "param_groups": groups}
+    return state  # of another network, which torch reports
+
+
+# Fingerprints of data
+
+
+def upgrade_fingerprint(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
+    """Return one level of a fingerprint without the location of flow files, and with today's keys of scenes."""
+    upgraded = {key: value for key, value in fingerprint.items() if key != "folder"}
+    if upgraded.get("source") == "synthetic world":
+        upgraded["settings"] = upgrade_recipe({"data": {"world": upgraded["settings"]}})["data"]["world"]
+    return upgraded
+
+
+# Evaluation folders
+
+_UNRECORDED_SETTINGS = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.224, 0.225]}
+_UNRECORDED_DESCRIPTIONS = ("frames", "own_normalisation", "ways")  # of behavior that has not changed
+
+
+def upgrade_evaluation(stored: Any, current: Any) -> Any:
+    """Complete the stored configuration of an evaluation, recursively, with the keys that it predates."""
+    if not isinstance(stored, Mapping) or not isinstance(current, Mapping):
+        return stored
+    defaults = _UNRECORDED_SETTINGS | {key: current.get(key) for key in _UNRECORDED_DESCRIPTIONS}
+    added = {key: defaults[key] for key in current if key in defaults and key not in stored}
+    return added | {key: upgrade_evaluation(value, current.get(key)) for key, value in stored.items()}
+
+
+def recorded_name(method: str, folder: Path | None) -> str:
+    """Return a method's name in an evaluation folder. A model's absolute path is relative, unless it was recorded."""
+    if folder is None or method in _evaluation_section(folder, "measured"):
+        return method
+    return with_relative_paths(method, folder)
+
+
+def ignored_class_file(folder: Path | None, options: Mapping[str, Any]) -> bool:
     """Return whether an evaluation folder read label maps by the user's `options` alone, as it did by default."""
-    data = {} if out is None else stored_protocol(out).get("data", {})
-    has_default_classes = data.get("classes") == list(CITYSCAPES.names)
+    from midway_hub.segmentation.labels import cityscapes
+
+    data = _evaluation_section(folder, "protocol").get("data", {})
+    has_default_classes = data.get("classes") == [entry.name for entry in cityscapes.CLASSES]
     return data.get("encoding", "auto") != "auto" and ("classes" in options or has_default_classes)
 
 
-def scored_classes(out: Path | None, classes: Sequence[str]) -> bool:
+def scored_classes(folder: Path | None, classes: Sequence[str]) -> bool:
     """Return whether an evaluation folder has scores for these classes. Their names once could differ from a head's."""
-    return out is not None and stored_protocol(out).get("classes") == list(classes)
+    return _evaluation_section(folder, "protocol").get("classes") == list(classes)
+
+
+def _evaluation_section(folder: Path | None, name: str) -> dict[str, Any]:
+    """Return a section of an evaluation folder's configuration; empty if it has none."""
+    if folder is None or not (file := folder / "configuration.json").is_file():
+        return {}
+    section = read_json(file, "remove the folder or choose another one to evaluate again").get(name)
+    return section if isinstance(section, dict) else {}

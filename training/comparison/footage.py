@@ -24,7 +24,7 @@ class RunFootage(NamedTuple):
 
 def data_settings(record: RunRecord) -> DataSettings:
     """Return a run's `data` section, which does not need the plugin of its method."""
-    return validate(DataSettings, record.config.get("data", {}), stored=True)
+    return validate(DataSettings, record.config.get("data", {}))
 
 
 def open_footage(record: RunRecord) -> RunFootage:

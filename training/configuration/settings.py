@@ -1,14 +1,13 @@
-"""The base class of configuration sections, compatibility flags, renamed keys, and inspection of type annotations."""
+"""The base class of configuration sections, compatibility flags, and inspection of type annotations."""
 
 from __future__ import annotations
 
 import difflib
 import inspect
-import logging
 import re
 import types
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from functools import cache, cached_property
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
@@ -19,64 +18,21 @@ from pydantic import (
     ValidationInfo,
     create_model,
     field_validator,
-    model_validator,
 )
 from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
-
-STORED = {"stored": True}  # validation context for values that an earlier release may have saved; see `Settings`
-
-RENAMED = {
-    "centre_momentum": "center_momentum",
-    "dense_colour": "dense_color",
-    "grid_ends_at_centres": "grid_ends_at_centers",
-    "licence": "license",
-    "neighbours": "neighbors",
-    "optimisation": "optimization",
-    "recolour": "recolor",
-    "solarise": "solarize",
-}
-"""Maps the keys of earlier releases to their current names. The old names still work, with a warning."""
-_OLD_NAMES = {new: old for old, new in RENAMED.items()}
-
-_log = logging.getLogger("midway_hub")
 
 
 class Settings(BaseModel):
     """A typed, frozen section of a configuration. Each package defines its sections next to the code that reads them.
 
     Numbers must be finite, booleans are not accepted as numbers, and a leading `~` in a path is expanded.
-
-    If a new field's default changes results, declare the value that reproduces the earlier behavior, so that
-    interrupted runs resume unchanged: `key: T = Field(new, json_schema_extra={"before": old})`. A missing key then
-    gets `old` when validated with the context `STORED`, and `new` otherwise. If a bundled recipe changes the value
-    that it gives a field, declare `{"revised": [old, new]}` likewise. `as_begun` reads both.
+    If a default changes results, `migrations.py` needs the earlier value, so that interrupted runs resume unchanged.
     """
 
     model_config = ConfigDict(
         extra="forbid", frozen=True, use_attribute_docstrings=True, validate_default=True, allow_inf_nan=False
     )
-
-    @model_validator(mode="before")
-    @classmethod
-    def _with_known_keys(cls, values: Any, info: ValidationInfo) -> Any:
-        """Accept old spellings of keys, and fill in the keys that a stored configuration predates."""
-        if not isinstance(values, Mapping):
-            return values
-        legacy_defaults = cls._legacy_defaults() if info.context == STORED else {}
-        return legacy_defaults | as_known(values, cls.model_fields)
-
-    @classmethod
-    def _legacy_defaults(cls) -> dict[str, Any]:
-        """Return the values of the keys that a stored configuration may lack."""
-        defaults = {}
-        for name, field in cls.model_fields.items():
-            if "before" in extra(field):
-                defaults[name] = extra(field)["before"]
-            elif isinstance(field.default, Settings):
-                # Pass a missing subsection as a dict, so that its own legacy defaults apply.
-                defaults[name] = field.default.model_dump(exclude_unset=True)
-        return defaults
 
     @field_validator("*", mode="before")
     @classmethod
@@ -98,11 +54,6 @@ class Settings(BaseModel):
     def variant(cls, section: str, values: Mapping[str, Any]) -> type[Settings] | None:
         """Return the class of the field `section` if it depends on `values`, or None to use the field's annotation."""
         return None
-
-
-def extra(field: FieldInfo) -> dict[str, Any]:
-    """Return a field's `json_schema_extra`, or an empty dict."""
-    return field.json_schema_extra if isinstance(field.json_schema_extra, dict) else {}
 
 
 def from_home(path: Path) -> Path:
@@ -187,46 +138,6 @@ class Compat(Oddities):
 
     clip_student_only: bool = False
     """Gradients of the encoder and head are clipped per tensor; those of the dynamics are not clipped."""
-
-
-# Renamed keys
-
-
-def respelled(values: Any) -> Any:
-    """Return a copy of plain data with old keys renamed at every depth. If both spellings occur, the new one wins."""
-    if isinstance(values, Mapping):
-        return {spelled(key): respelled(value) for key, value in values.items() if not _is_superseded(key, values)}
-    return [respelled(value) for value in values] if isinstance(values, list) else values
-
-
-def spelled(key: str) -> str:
-    """Return the current name of a key, and warn once if it was renamed."""
-    if key in RENAMED:
-        _warn_renamed(key)
-    return RENAMED.get(key, key)
-
-
-def as_known(values: Mapping[str, Any], known: Collection[str]) -> dict[str, Any]:
-    """Rename each key of a section to whichever of its spellings is in `known`.
-
-    This also maps new names to old ones, because a section defined outside this package may still use an old name.
-    """
-
-    def known_spelling(key: str) -> str:
-        spellings = (key, RENAMED.get(key, key), _OLD_NAMES.get(key, key))
-        return next((spelling for spelling in spellings if spelling in known), key)
-
-    return {known_spelling(key): value for key, value in values.items() if not _is_superseded(key, values)}
-
-
-def _is_superseded(key: str, values: Mapping[str, Any]) -> bool:
-    """Return whether `key` is an old name whose new name is also in `values`."""
-    return key in RENAMED and RENAMED[key] in values
-
-
-@cache
-def _warn_renamed(old: str) -> None:
-    _log.warning("the key %s has been renamed to %s; the old name still works", old, RENAMED[old])
 
 
 # Inspecting type annotations

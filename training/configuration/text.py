@@ -209,7 +209,7 @@ def overridden(
     Raises:
         ConfigError: An override is malformed, removes a missing key, or sets a key inside a value that is no section.
     """
-    result = settings.respelled(values)
+    result = _copied(values)
     for override in overrides:
         if override.startswith("~"):
             _remove(result, override[1:])
@@ -217,7 +217,7 @@ def overridden(
     for override in overrides:
         if not override.startswith("~"):
             key, equals, text = override.partition("=")
-            path = [settings.spelled(part) for part in key.strip().split(".")]
+            path = key.strip().split(".")
             if not equals or not all(part.strip() for part in path):
                 raise ConfigError(
                     f"invalid override {override!r}; expected section.key=value, e.g. data.path=videos or steps=100"
@@ -239,6 +239,11 @@ def merged(under: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
             value = merged(existing, value) if same_name else value
         result[key] = value
     return result
+
+
+def _copied(value: Any) -> Any:
+    """Copy nested mappings. Unlike in a deep copy, sections that were YAML aliases of each other become separate."""
+    return {key: _copied(item) for key, item in value.items()} if isinstance(value, Mapping) else value
 
 
 def _parse_value(
@@ -292,7 +297,7 @@ def _assign(values: dict[str, Any], path: Sequence[str], value: Any) -> None:
 
 def _remove(values: dict[str, Any], path: str) -> None:
     """Delete a dotted key in place."""
-    *sections, key = map(settings.spelled, path.split("."))
+    *sections, key = path.split(".")
     parent: Any = values
     for name in sections:
         parent = parent.get(name) if isinstance(parent, dict) else None

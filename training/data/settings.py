@@ -10,10 +10,11 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field, PlainSerializer, field_validator, model_validator
 
 from midway_hub.media.video.images import FOLDER_FPS
-from midway_hub.training.configuration.settings import STORED, Settings
+from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.flow_provider import FlowProviderSettings
 from midway_hub.training.data.shards.addresses import is_url, redacted
 from midway_hub.training.data.synthetic.settings import WorldSettings
+from midway_hub.training.migrations import upgrade_fingerprint
 
 TimeUnit = Literal["s", "ms", "us", "ns"]
 _REMOTE_SOURCES = ("pack", "webdataset", "huggingface")  # the sources that accept a URL
@@ -103,7 +104,7 @@ class DataSettings(Settings):
     pattern: str = "*"
     """Glob that selects files under the folder, e.g. `*.mov`; matched against the end of the path."""
 
-    skip_label_maps: bool = Field(default=True, json_schema_extra={"before": False})
+    skip_label_maps: bool = True
     """For `frames`: leave out label maps that lie beside the footage, such as those in DAVIS's `Annotations/`."""
 
     split: str = "train"
@@ -130,7 +131,7 @@ class DataSettings(Settings):
     gap: GapSettings = GapSettings(frames=(15, 30))
     """Gap between the two frames of a pair, or between consecutive frames of a window."""
 
-    frame_rate: float = Field(default=FOLDER_FPS, gt=0, allow_inf_nan=False, json_schema_extra={"before": 30.0})
+    frame_rate: float = Field(default=FOLDER_FPS, gt=0, allow_inf_nan=False)
     """For `frames`: the frame rate, unless the file names are timestamps."""
 
     frame_times: TimeUnit | None = None
@@ -198,17 +199,16 @@ class DataSettings(Settings):
 # Fingerprints
 
 SYNTHETIC_SOURCE = "synthetic world"  # value of `source` in the fingerprint of synthetic scenes
-LEGACY_FOLDER_KEY = "folder"  # earlier releases recorded the location of flow files under this key
 
 
 def comparable(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
     """Normalise a fingerprint, so that the same data compares equal across releases and locations.
 
-    Locations are removed, and the settings of synthetic scenes are completed with the keys that later releases added.
+    Locations are removed, and the settings of synthetic scenes are completed with their defaults.
     """
-    normalised = {key: _normalise_value(value) for key, value in fingerprint.items() if key != LEGACY_FOLDER_KEY}
+    normalised = {key: _normalise_value(value) for key, value in upgrade_fingerprint(fingerprint).items()}
     if normalised.get("source") == SYNTHETIC_SOURCE:
-        settings = WorldSettings.model_validate(fingerprint["settings"], context=STORED)
+        settings = WorldSettings.model_validate(normalised["settings"])
         normalised["settings"] = settings.model_dump(mode="json", exclude={"textures": {"photographs"}})
     return normalised
 

@@ -33,6 +33,7 @@ from midway_hub.media.finding import entries
 from midway_hub.models.states import without_published_weights
 from midway_hub.training.engine.protocol import Keep, Run
 from midway_hub.training.engine.settings import refuse_changes
+from midway_hub.training.migrations import upgrade_run, with_format
 
 _log = logging.getLogger("midway_hub")
 _FOLDER_PATTERN = re.compile(r"step_(\d+)")
@@ -128,7 +129,7 @@ class Checkpoints:
             for name, data in _serialize(checkpoint):
                 (folder / name).write_bytes(data)
                 files[name] = {"bytes": len(data), "sha256": hashlib.sha256(data).hexdigest()}
-            manifest = {"format": 1, "step": checkpoint.step, "config": self._config, "files": files}
+            manifest = {"format": 1, "step": checkpoint.step, "config": with_format(self._config), "files": files}
             (folder / MANIFEST).write_bytes(json.dumps(manifest, indent=2).encode())
             verify(folder)
 
@@ -164,7 +165,7 @@ class Checkpoints:
                 _log.error("%s; falling back to the previous checkpoint", error)
                 continue
 
-            changes = differences(self._run.complete(manifest["config"]), self._config)
+            changes = differences(self._run.complete(upgrade_run(manifest["config"])), self._config)
             refuse_changes(changes, self._run.may_change, what="configuration", where=self.path(step))
 
             # The run will resume from this step, so move the newer checkpoints out of the way.

@@ -303,11 +303,11 @@ class Run:
         raise NotImplementedError
 
     def complete(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Add the keys that are missing from a configuration saved by an earlier release."""
+        """Fill in the defaults of the keys that a stored configuration lacks."""
         return values
 
     def comparable(self, fingerprint: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Normalize a data fingerprint for comparison: add keys that earlier releases lacked, and drop the location."""
+        """Normalize a data fingerprint for comparison: fill in defaults, and drop the location."""
         return fingerprint
 
     def on_open(self) -> None:

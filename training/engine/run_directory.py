@@ -47,6 +47,7 @@ from midway_hub.training.engine.checkpoint import MANIFEST, Checkpoints, checkpo
 from midway_hub.training.engine.processes import Collectives
 from midway_hub.training.engine.protocol import Run, Verdict
 from midway_hub.training.engine.settings import refuse_changes
+from midway_hub.training.migrations import upgrade_run, with_format
 
 CONFIG = "config.yaml"
 LOCK = "lock"
@@ -126,7 +127,7 @@ class RunDirectory:
             self._lock.sign()
             remove_partials(self.path)
             if old_config != self.config:
-                write_text(self._config_file, dump_yaml(self.config))
+                write_text(self._config_file, dump_yaml(with_format(self.config)))
             if starts_over or not self._data_file.exists():
                 write_json(self._data_file, {"fingerprint": fingerprint, "rejected": []})
 
@@ -188,7 +189,7 @@ def read_config(file: Path) -> dict[str, Any]:
         config = read_yaml(file)
     except YamlError as error:
         raise damaged(file, str(error).removeprefix(str(file)).lstrip(" :"), remedy) from None
-    return need_keys(config, file, remedy)
+    return upgrade_run(need_keys(config, file, remedy))
 
 
 def stored_config(path: Path) -> dict[str, Any]:
@@ -202,7 +203,7 @@ def stored_config(path: Path) -> dict[str, Any]:
     if (path / CONFIG).exists() or not steps:
         return read_config(path / CONFIG)
     manifest = path / "checkpoints" / f"step_{steps[-1]}" / MANIFEST
-    return read_json(manifest, f"restore {CONFIG} from a backup", keys=("config",))["config"]
+    return upgrade_run(read_json(manifest, f"restore {CONFIG} from a backup", keys=("config",))["config"])
 
 
 def drop_lines_after(path: Path, step: int) -> int:

@@ -21,21 +21,16 @@ from midway_hub._utils.reuse import HASH_DIGITS, IDENTITY, claim, files_identity
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.outputs import refuse_existing
-from midway_hub.processing import IMAGENET
 from midway_hub.processing.arrays import frame_tensor
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions
+from midway_hub.training.migrations import recorded_name, upgrade_evaluation
 
 CONFIGURATION = "configuration.json"
 RESULTS = "results.json"
 _PREVIEWS = f"pictures/{'[0-9]' * 6}*.png"  # as `picture_file` names them
 _RESTART_ADVICE = "remove the folder or choose another one to evaluate again"
-
-LEGACY_DEFAULTS = {"image_mean": [*IMAGENET.mean], "image_std": [*IMAGENET.std]}
-"""Settings that earlier releases did not record, with the values that they used."""
-DESCRIPTIVE_KEYS = ("frames", "own_normalisation", "ways")
-"""Settings that earlier releases did not record either, but that only describe unchanged behaviour."""
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -159,7 +154,7 @@ def evaluate(
     shared = {"task": task, "version": layout.version, "dataset": dataset.name, "data": dataset.fingerprint()}
     files = {} if out is None else _item_identities(dataset, indices)
     protocol = {**shared, **(protocol or {})}
-    names = {method: _stored_name(method, out) for method in methods}
+    names = {method: recorded_name(method, out) for method in methods}
     measured = {names[method]: settings for method, settings in methods.items()}
     earlier = {names.get(method, method): settings for method, settings in (earlier or {}).items()}
     record = EvaluationRecord(out, layout.file, protocol=protocol, measured=measured, files=files, earlier=earlier)
@@ -195,15 +190,6 @@ def evaluate(
     result = gather({method: [record[names[method], index] for index in indices] for method in methods})
     record.finish(plain(result))
     return result
-
-
-def _stored_name(method: str, folder: Path | None) -> str:
-    """Return a method's name in an output folder. A model's absolute path is made relative, unless it is recorded."""
-    if folder is None:
-        return method
-    file = folder / CONFIGURATION
-    recorded = read_json(file, _RESTART_ADVICE).get("measured") if file.is_file() else None
-    return method if isinstance(recorded, dict) and method in recorded else with_relative_paths(method, folder)
 
 
 def network_settings(network: MidwayNetwork) -> dict[str, Any]:
@@ -464,16 +450,7 @@ def _configuration_changes(file: Path, stored: dict[str, Any], request: dict[str
     previous = {"protocol": stored["protocol"], **{name: stored["measured"][name] for name in common}}
     current = {"protocol": request["protocol"], **{name: request["measured"][name] for name in common}}
     previous, current = with_relative_paths([previous, current], file.parent)
-    return settings_changes(comparable(_fill_newer_keys(previous, current)), comparable(current))
-
-
-def _fill_newer_keys(stored: Any, current: Any) -> Any:
-    """Complete a stored configuration, recursively, with the keys that earlier releases did not write."""
-    if not isinstance(stored, Mapping) or not isinstance(current, Mapping):
-        return stored
-    defaults = LEGACY_DEFAULTS | {key: current.get(key) for key in DESCRIPTIVE_KEYS}
-    added = {key: defaults[key] for key in current if key in defaults and key not in stored}
-    return added | {key: _fill_newer_keys(value, current.get(key)) for key, value in stored.items()}
+    return settings_changes(comparable(upgrade_evaluation(previous, current)), comparable(current))
 
 
 def plain(value: Any) -> Any:

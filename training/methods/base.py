@@ -19,6 +19,7 @@ from midway_hub.training.data.needs import Needs, Views
 from midway_hub.training.engine.protocol import RunLength, Trainable
 from midway_hub.training.methods import optimization
 from midway_hub.training.methods.teachers import MovingAverage
+from midway_hub.training.migrations import regroup_state
 
 Architecture = MidwayConfig | Mapping[str, Any]
 
@@ -254,7 +255,7 @@ class Method(Trainable):
         """Return the optimizer, with named parameter groups."""
         groups = optimization.parameter_groups(self.network, self.continued)
         optimizer = self.numbers.make_optimizer(groups, self.peak_learning_rate)
-        optimizer.register_load_state_dict_pre_hook(partial(optimization.regroup_state, self.network))
+        optimizer.register_load_state_dict_pre_hook(partial(regroup_state, self.network))
         return optimizer
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:

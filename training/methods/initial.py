@@ -31,7 +31,7 @@ class EncoderInitial(Settings):
     dynamics.
     """
 
-    patch_embedding: Literal["convolution", "normal"] = Field("convolution", json_schema_extra={"before": "normal"})
+    patch_embedding: Literal["convolution", "normal"] = "convolution"
     """Initialisation of the patch embedding. The default is torch's for convolutions, as in the released code: weights
     and biases uniform within ±1/√n for n values per patch. `normal`: like all other matrices, with zero bias.
     """
@@ -83,7 +83,7 @@ class InitialSettings(EncoderInitial):
     They move it in no particular direction, but give the midway path a gradient from the first step. 0: small weights.
     """
 
-    independent_encoder: bool = Field(False, json_schema_extra={"revised": [False, True]})
+    independent_encoder: bool = False
     """Draw the encoder and DINO's head as the method `dino` does with the same seed. An ablation needs this, because
     otherwise any change to the layers of the dynamics also gives another encoder.
     """

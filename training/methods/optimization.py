@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -74,7 +73,7 @@ class MethodSettings(Settings):
     name: str
     """Name of the method."""
 
-    base_lr: float = Field(5e-4, gt=0, json_schema_extra={"revised": [1e-4, 5e-4]})
+    base_lr: float = Field(5e-4, gt=0)
     """Peak learning rate at the reference batch size (256, unless the method's paper has another rule)."""
 
     min_lr: float = Field(1e-6, ge=0)
@@ -198,7 +197,7 @@ class SgdSettings(MethodSettings):
 class TeacherSettings(MethodSettings):
     """Hyperparameters of an EMA teacher whose momentum rises to 1."""
 
-    teacher_momentum: float = Field(0.996, ge=0, le=1, json_schema_extra={"revised": [0.996, 0.99]})
+    teacher_momentum: float = Field(0.996, ge=0, le=1)
     """Initial EMA momentum of the teacher; it rises to 1 on a cosine schedule."""
 
     def momentum_at(self, step: float, steps: float) -> float:
@@ -478,41 +477,6 @@ def _external_layers(encoder: ExternalEncoder) -> dict[nn.Parameter, int]:
     layers = {parameter: index + 1 for index, block in enumerate(encoder.blocks) for parameter in block.parameters()}
     embeddings = takewhile(lambda parameter: parameter not in layers, encoder.parameters())
     return dict.fromkeys(embeddings, 0) | layers
-
-
-def regroup_state(model: nn.Module, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
-    """Adapt the stored optimizer groups of earlier releases, which had more parameters in the last layer.
-
-    These were the register tokens, and before that all of another library's encoder. It is a hook for
-    `Optimizer.register_load_state_dict_pre_hook`; `model` has all of the optimizer's parameters.
-    """
-    groups = optimizer.state_dict()["param_groups"]
-    stored = {group.get("name"): group["params"] for group in state["param_groups"]}
-    sizes = {name: len(indices) for name, indices in stored.items()}
-    if None in sizes or sizes == {group["name"]: len(group["params"]) for group in groups}:
-        return state
-
-    def kind(group: str) -> str:
-        return re.sub(r"^layer_\d+_|_x[\d.e+-]+$", "", group)
-
-    group_of = {parameter: group["name"] for group in optimizer.param_groups for parameter in group["params"]}
-    new_indices = {parameter: index for index, parameter in enumerate(group_of)}
-    names = {parameter: name for name, parameter in model.named_parameters() if parameter in group_of}
-    registers = {parameter for parameter, name in names.items() if name.endswith(".reg_token")}
-    for moved in (registers, set(names)):
-        # A parameter that has moved was in the stored group of its kind that has room for it
-        stayed = Counter(group_of[parameter] for parameter in names if parameter not in moved)
-        origins = {kind(group): group for group in stored if sizes[group] > stayed[group]}
-        old_groups = {each: origins.get(kind(group_of[each])) if each in moved else group_of[each] for each in names}
-        if Counter(old_groups.values()) != sizes:
-            continue
-
-        # Within a group, parameters are in the model's order
-        remaining = {group: iter(indices) for group, indices in stored.items()}
-        old_indices = {new_indices[parameter]: next(remaining[group]) for parameter, group in old_groups.items()}
-        moments = {new: state["state"][old] for new, old in old_indices.items() if old in state["state"]}
-        return {"state": moments, "param_groups": groups}
-    return state  # of another network, which torch reports
 
 
 def layer_of(name: str, last: int) -> int:

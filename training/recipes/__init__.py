@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub._utils.files import refuse_irregular
-from midway_hub.training.configuration.settings import respelled
+from midway_hub.training import migrations
 from midway_hub.training.configuration.text import merged, parse_yaml, read_yaml
 
 CHECKPOINTS = "checkpoints"  # the folder of the bundled checkpoints' recipes
@@ -67,8 +67,7 @@ def read_recipe(recipe: str | Path, *, kind: str = "pretrain") -> dict[str, Any]
     """
     values = _read(recipe)
     actual_kind = values.pop("kind", "pretrain")
-    if actual_kind == "segment_motion":
-        raise ValueError(f"{recipe} is of kind {actual_kind!r}, which was withdrawn; use the recipe guess_what_moves")
+    migrations.refuse_withdrawn(actual_kind)
     if actual_kind != kind:
         command = command_of(actual_kind)
         raise ValueError(
@@ -122,7 +121,8 @@ def _read(recipe: str | Path) -> dict[str, Any]:
             f"{recipe} must contain a YAML mapping of sections, got {type(values).__name__}; `recipes --show smoke` "
             "prints an example"
         )
-    return dict(respelled(values))
+    is_run = "recipe" in values and "base" not in values  # its `config.yaml` names the recipe that it came from
+    return migrations.upgrade_run(values) if is_run else migrations.upgrade_recipe(values)
 
 
 @functools.cache

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import logging
 import textwrap
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -16,14 +15,11 @@ from pydantic_core import to_jsonable_python
 
 from midway_hub._utils.files import flatten
 from midway_hub.training.configuration.settings import (
-    STORED,
     Settings,
     did_you_mean,
-    extra,
     is_path,
     is_section,
     keywords_in,
-    respelled,
     section_at,
     type_at,
     union_members,
@@ -35,9 +31,6 @@ from midway_hub.training.recipes import giving_way, own_values, read_recipe
 S = TypeVar("S", bound=Settings)
 LENGTH = ("epochs", "steps")  # the keys that set the length of a run
 WIDTH = 100  # columns at which comments in a formatted recipe are wrapped
-
-
-_log = logging.getLogger("midway_hub")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -133,9 +126,6 @@ def read_values(
         ConfigError: An override is invalid. Errors of `read_recipe`, such as an unknown recipe, are passed on.
     """
     values = read_recipe(recipe, kind=kind)
-    if values["recipe"] != str(recipe):  # a run's `config.yaml`, which names the recipe that it came from
-        values = completed(values, root)
-
     result = overridden(values, overrides, root)
     before, after = (each.get("start") for each in (values, result))
     if isinstance(before, Mapping) and isinstance(after, Mapping) and before.get("weights") == after.get("weights"):
@@ -145,27 +135,19 @@ def read_values(
     return overridden(giving_way(values, result), overrides, root)
 
 
-def validate(
-    section: type[S],
-    values: Mapping[str, Any],
-    complaint: str = "invalid configuration",
-    *,
-    stored: bool = False,
-) -> S:
+def validate(section: type[S], values: Mapping[str, Any], complaint: str = "invalid configuration") -> S:
     """Validate plain data as a settings class.
 
     Args:
         section: The settings class.
-        values: Its values; old spellings of keys are accepted.
+        values: Its values.
         complaint: First line of the error message.
-        stored: Whether an earlier release may have saved the values. Keys added since then default to that release's
-            behavior; see `Settings`.
 
     Raises:
         ConfigError: The values are invalid. The message has one line for each invalid key.
     """
     try:
-        return section.model_validate(respelled(values), context=STORED if stored else None)
+        return section.model_validate(values)
     except ValidationError as error:
         # Keep the first error of each key: a union reports one for each of its members.
         errors = {_error_path(detail["loc"], values): detail for detail in reversed(error.errors())}
@@ -174,38 +156,11 @@ def validate(
 
 
 def completed(values: Mapping[str, Any], root: type[Configuration]) -> dict[str, Any]:
-    """Fill in the keys added since a configuration was saved. If it no longer validates, return it unchanged."""
+    """Fill in the defaults of the keys that a configuration lacks. If it is not valid, return it unchanged."""
     try:
-        return validate(root, values, stored=True).to_dict()
+        return validate(root, values).to_dict()
     except ConfigError:
         return dict(values)
-
-
-def as_begun(now: S, then: S, typed: Container[str] = (), prefix: str = "") -> S:
-    """Return the configuration to resume a run with: changed defaults and recipes keep their old values.
-
-    Args:
-        now: The requested configuration.
-        then: The run's stored configuration, validated with `stored=True`.
-        typed: The dotted keys that the user set, which are never replaced.
-        prefix: Key of this section, ending in a dot.
-    """
-    updates = {}
-    for name, field in type(now).model_fields.items():
-        key = prefix + name
-        requested = getattr(now, name)
-        stored = getattr(then, name)
-        if isinstance(requested, Settings) and type(requested) is type(stored):
-            updates[name] = as_begun(requested, stored, typed, f"{key}.")
-        elif requested != stored and key not in typed:
-            is_new_default = requested == field.default and to_jsonable_python(stored) == extra(field).get(
-                "before", ...
-            )
-            is_revised = name in now.model_fields_set and [stored, requested] == extra(field).get("revised")
-            if is_new_default or is_revised:
-                _log.info("%s stays %s, as when the run began; new runs use %s", key, stored, requested)
-                updates[name] = stored
-    return now.model_copy(update=updates)
 
 
 def places(value: Any, key: str = "") -> Iterator[str]:

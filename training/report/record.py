@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.training.configuration.text import parse_yaml
+from midway_hub.training.migrations import upgrade_run
 
 CONFIG = "config.yaml"
 RUN = "run.json"
@@ -170,9 +171,10 @@ def read_run(run_dir: str | Path) -> RunRecord:
         return empty
 
     steps, series = _read_metrics(directory / METRICS, problems)
+    config = read(CONFIG, {})
     return RunRecord(
         directory=directory,
-        config=read(CONFIG, {}),
+        config=config and upgrade_run(config),
         run=read(RUN, {}),
         data=read(DATA, {}),
         derived=read(DERIVED, [], optional=True),

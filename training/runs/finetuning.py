@@ -179,7 +179,7 @@ class Finetuning(TrainingRun[AnyConfig]):
 
     @classmethod
     def rebuild(cls, values: Mapping[str, Any], directory: Path) -> Trainable:
-        config: AnyConfig = validate(cls.settings, values, stored=True)  # type: ignore[assignment]
+        config: AnyConfig = validate(cls.settings, values)  # type: ignore[assignment]
         run_length = make_task_plan(config, items=1, world_size=1).run_length
         return build_task(config, run_length, model=_rebuild_network(config, directory))
 

@@ -357,7 +357,7 @@ class Pretraining(TrainingRun[RunConfig]):
 
     @classmethod
     def rebuild(cls, values: Mapping[str, Any], directory: Path | None = None) -> Method:
-        config = validate(RunConfig, values, stored=True)
+        config = validate(RunConfig, values)
         begun = WarmStart.read(directory) if directory is not None and (directory / START).is_file() else None
         method, _ = make_trainable(config, make_plan(config, items=1, world_size=1), begun=begun)
         return method

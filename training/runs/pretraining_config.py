@@ -19,6 +19,7 @@ from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_
 from midway_hub.training.evaluation.pretraining import ProbeSettings
 from midway_hub.training.methods import Method, MethodSettings, method_class
 from midway_hub.training.methods.base import all_methods, find_method
+from midway_hub.training.migrations import upgrade_recipe
 from midway_hub.training.recipes.configuration import Configuration, load_configuration, validate
 from midway_hub.training.tasks.base import MANAGED_MODEL_KEYS, ContinuedSettings, StartSettings
 
@@ -70,7 +71,7 @@ class ValidationSettings(Settings):
     held-out footage is measured, at the start and at the end.
     """
 
-    held_out: float = Field(0.0, ge=0, le=0.5, json_schema_extra={"revised": [0.0, 0.2]})
+    held_out: float = Field(0.0, ge=0, le=0.5)
     """For `data.source=videos`: the fraction at the end of about 32 videos to validate on instead of training on it. Of
     the videos that are too short to split, this fraction is held out whole. With 0, and with other sources, the run
     validates on synthetic scenes. A run with `feature_cache` uses `feature_cache.held_out` instead.
@@ -120,26 +121,15 @@ class RunConfig(Configuration):
     compat: SerializeAsAny[Oddities] = Field(default_factory=dict, validate_default=True)  # type: ignore[arg-type]
     """Switches that reproduce quirks of the method's released code."""
 
-    @model_validator(mode="before")
-    @classmethod
-    def _default_without_frames(cls, values: Any) -> Any:
-        """Give a stored run that reads no frames the default of `data.skip_label_maps`, so that it equals a new run."""
-        if not (isinstance(values, Mapping) and isinstance(values.get("data"), Mapping)):
-            return values
-        sections = [values[key] for key in ("data", "replay") if isinstance(values.get(key), Mapping)]
-        if any(section.get("source") == "frames" for section in sections):
-            return values
-        return {**values, "data": {"skip_label_maps": True, **values["data"]}}
-
     @field_validator("method", mode="before")
     @classmethod
-    def _parse_method(cls, value: Any, info: ValidationInfo) -> Any:
+    def _parse_method(cls, value: Any) -> Any:
         if not isinstance(value, Mapping):
             return value
         name = value.get("name")
         if find_method(name) is None:
             raise ValueError(f"unknown method.name {name!r}; choose from: {', '.join(sorted(all_methods()))}")
-        return method_class(name).settings.model_validate(value, context=info.context)
+        return method_class(name).settings.model_validate(value)
 
     @field_validator("model")
     @classmethod
@@ -162,7 +152,7 @@ class RunConfig(Configuration):
             return value
         method_type = method_class(method.name)
         section = method_type.views if info.field_name == "views" else method_type.oddities
-        return section.model_validate(value, context=info.context)
+        return section.model_validate(value)
 
     @model_validator(mode="after")
     def _check_feature_cache(self) -> Self:
@@ -210,7 +200,7 @@ def load_config(recipe: str | Path, overrides: Sequence[str] = ()) -> RunConfig:
 
 def parse_config(values: Mapping[str, Any]) -> RunConfig:
     """Validate the configuration of a new run, given as plain values."""
-    return validate(RunConfig, values)
+    return validate(RunConfig, upgrade_recipe(values))
 
 
 def make_plan(config: RunConfig, *, items: int, world_size: int) -> Plan:

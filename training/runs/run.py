@@ -5,12 +5,14 @@ import dataclasses
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
 
 from midway_hub._utils.files import write_json
 from midway_hub.hub import WeightsNotFoundError, origin_of
+from midway_hub.training import migrations
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.engine.checkpoint import BEST
@@ -22,7 +24,6 @@ from midway_hub.training.engine.run_directory import check_shared, stored_config
 from midway_hub.training.recipes.configuration import (
     LENGTH,
     Configuration,
-    as_begun,
     completed,
     load_configuration,
     overridden,
@@ -47,8 +48,6 @@ KINDS = {
     "moving_objects": "experimental.guess_what_moves.run.MovingObjectsRun",
 }
 """The class of each kind of run, as `module.Class` below `midway_hub.training`; it is imported on first use."""
-
-SEGMENTER_KIND = "segment_motion"  # of stored runs that can only be exported
 
 # The settings classes of the recipes that are not training runs
 _OTHER_RECIPE_KINDS = {
@@ -117,8 +116,8 @@ class TrainingRun(Run, Generic[C]):
         # An unreadable stored configuration is reported later, when the directory is opened
         self.stored: C | None = None
         with contextlib.suppress(OSError, ValueError):
-            self.stored = validate(type(config), stored_config(directory), stored=True)
-            config = as_begun(config, self.stored, config.typed_keys)
+            self.stored = validate(type(config), stored_config(directory))
+            config = migrations.as_begun(config, self.stored, config.typed_keys)
 
         self.config = config
         self.directory = directory
@@ -246,8 +245,8 @@ class TrainingRun(Run, Generic[C]):
     @classmethod
     def load_stored(cls, directory: Path, overrides: Sequence[str] = ()) -> C:
         """Read the configuration of a run, and apply dotted overrides."""
-        values = completed(stored_config(directory), cls.settings)
-        return validate(cls.settings, overridden(values, overrides, cls.settings)).with_typed({}, overrides)  # type: ignore[return-value]
+        values = overridden(stored_config(directory), overrides, cls.settings)
+        return validate(cls.settings, values).with_typed({}, overrides)  # type: ignore[return-value]
 
     def batch_options(self) -> dict[str, Any]:
         """Return the keyword arguments that give a data loader this process's share of every step."""
@@ -360,11 +359,7 @@ def kind(name: str) -> type[TrainingRun[Any]]:
     Raises:
         ValueError: `name` is not in `KINDS`.
     """
-    if name == SEGMENTER_KIND:
-        raise ValueError(
-            f"runs of kind {name!r} can no longer be trained; `export` still writes their weights. To learn moving "
-            "objects from videos, use the recipe guess_what_moves"
-        )
+    migrations.refuse_withdrawn(name)
     if name not in KINDS:
         raise ValueError(f"unknown kind of run {name!r}; choose from: {', '.join(KINDS)}")
     return _import_class(KINDS[name])
@@ -387,8 +382,9 @@ def kind_of_run(run_dir: str | Path) -> str:
 def exporter(run_dir: Path) -> Callable[..., Path]:
     """Return the function that exports the run in a directory; see `TrainingRun.export`."""
     name = kind_of_run(run_dir)
-    if name == SEGMENTER_KIND:
-        return import_module("midway_hub.training.experimental.segmenter_runs").export_segmenter
+    if name == migrations.SegmenterRun.kind:
+        segmenter: Any = migrations.SegmenterRun(run_dir)
+        return partial(export_run, build=lambda values: segmenter, command=segmenter.command)
     return kind(name).export
 
 

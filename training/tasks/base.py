@@ -27,7 +27,8 @@ from midway_hub.training.configuration.settings import KeywordsOf, Settings, fro
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
 from midway_hub.training.methods.base import copy_for_export
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics, initialise_encoder
-from midway_hub.training.methods.optimization import Muon, OptimizationSettings, layer_groups, regroup_state
+from midway_hub.training.methods.optimization import Muon, OptimizationSettings, layer_groups
+from midway_hub.training.migrations import regroup_state
 
 _log = logging.getLogger("midway_hub")
 

@@ -39,7 +39,7 @@ class UnsupervisedSettings(Settings):
     occlusion_from: float = Field(0.2, ge=0, le=1)
     """Fraction of the run after which occlusion masking starts; early flow would mask everything."""
 
-    ignore_large_occlusion: bool = Field(False, json_schema_extra={"before": True})
+    ignore_large_occlusion: bool = False
     """Ignore an occlusion mask that covers more than half of a frame, which keeps short runs from collapsing to fully
     occluded flow. UFlow has no such rule.
     """

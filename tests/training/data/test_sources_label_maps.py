@@ -8,7 +8,7 @@ from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.sources import build_source
 from midway_hub.training.data.sources.frames import find_frame_folders
 from midway_hub.training.data.sources.recordings import Recordings
-from midway_hub.training.recipes.configuration import as_begun, validate
+from midway_hub.training.migrations import as_begun, upgrade_run
 from midway_hub.training.runs.pretraining_config import load_config, parse_config
 
 
@@ -70,5 +70,5 @@ def test_earlier_run_keeps_its_frames(overrides, skips):
     stored = config.to_dict()
     del stored["data"]["skip_label_maps"]
     assert config.data.skip_label_maps
-    assert as_begun(config, validate(type(config), stored, stored=True)).data.skip_label_maps == skips
+    assert as_begun(config, parse_config(upgrade_run(stored)), ()).data.skip_label_maps == skips
     assert parse_config(stored).data.skip_label_maps  # a new run has today's defaults

@@ -21,10 +21,10 @@ from midway_hub.training.methods.optimization import (
     cosine,
     layer_groups,
     layer_of,
-    regroup_state,
     warmup_cosine,
 )
 from midway_hub.training.methods.teachers import MovingAverage
+from midway_hub.training.migrations import regroup_state
 from midway_hub.training.runs.pretraining_config import load_config, make_plan
 
 TINY = {"embed_dim": 8, "depth": 2, "num_heads": 1, "image_size": 16, "levels": [0], "motion_dim": 8}

@@ -1,22 +1,19 @@
 """Recipes and overrides become a typed configuration; whatever is wrong is named."""
 
-import json
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
 from locations import ROOT
-from pydantic import Field
 
 from midway_hub.training.commands._common import parsed_options
-from midway_hub.training.configuration.settings import Compat, Settings
-from midway_hub.training.configuration.text import ConfigError, dump_yaml, overridden, parse_yaml
+from midway_hub.training.configuration.settings import Compat
+from midway_hub.training.configuration.text import ConfigError, parse_yaml
 from midway_hub.training.data.packs import PackSettings
 from midway_hub.training.data.segmentation.datasets import FolderLayout
 from midway_hub.training.recipes import kind_of, list_recipes, load_recipe, read_recipe
-from midway_hub.training.recipes.configuration import as_begun, lengthened, parse_settings, shown, validate
+from midway_hub.training.recipes.configuration import lengthened, parse_settings, shown, validate
 from midway_hub.training.runs.pretraining_config import load_config
 from midway_hub.training.runs.run import settings_of
 from midway_hub.training.tasks.config import load_task_config
@@ -391,77 +388,6 @@ def test_keys_that_are_no_text_are_refused_by_name(key, place, tmp_path):
     path.write_text("method: {name: midway}\nepochs: 1\n" + place.format(key))
     with pytest.raises(ConfigError, match="Keys should be strings"):
         load_config(path)
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "value"),
-    [
-        ("views.dense_colour", "views.dense_color", False),
-        ("method.centre_momentum", "method.center_momentum", 0.5),
-        ("probes.neighbours", "probes.neighbors", 3),
-        ("data.world.textures.recolour", "data.world.textures.recolor", 0.25),
-    ],
-)
-def test_keys_are_read_as_they_were_spelled_before(old, new, value, tmp_path):
-    spelled = load_config("smoke", [f"{new}={json.dumps(value)}"])
-    assert load_config("smoke", [f"{old}={json.dumps(value)}"]) == spelled
-    inner: Any = value
-    for part in reversed(old.split(".")):
-        inner = {part: inner}
-    (tmp_path / "mine.yaml").write_text(json.dumps({"base": "smoke", **inner}))
-    mine = load_config(tmp_path / "mine.yaml")
-    assert mine.model_copy(update={"recipe": "smoke"}).to_dict() == spelled.to_dict()
-    again = load_config(tmp_path / "mine.yaml", [f"{new}={json.dumps(value)}"])
-    assert again == mine
-
-
-def test_old_spelling_within_a_value_is_read():
-    old, new = (load_config("smoke", [f"views.global_1={{blur: 0.5, {key}: 0.5}}"]) for key in ("solarise", "solarize"))
-    assert old == new
-    assert old.views.global_1.solarize == 0.5
-
-
-def test_key_that_is_spelled_otherwise_now_can_be_taken_out():
-    assert "optimization" not in overridden({"task": {"optimization": {}}}, ["~task.optimisation"], None)["task"]
-
-
-def test_setting_that_a_section_from_outside_spells_in_its_own_way_is_its_own():
-    class Outside(Settings):
-        neighbours: int = 1
-
-    assert validate(Outside, {"neighbours": 4}).neighbours == 4
-
-
-class Loss(Settings):
-    power: int = Field(2, json_schema_extra={"before": 1})
-    weight: float = 1.0
-
-
-class Task(Settings):
-    loss: Loss = Loss(weight=0.5)
-
-
-def test_a_key_that_is_newer_than_stored_values_means_what_the_code_did_before():
-    assert validate(Task, {}).loss == Loss(power=2, weight=0.5)
-    assert validate(Task, {}, stored=True).loss == Loss(power=1, weight=0.5)
-    assert validate(Task, {"loss": {"weight": 3}}, stored=True).loss == Loss(power=1, weight=3)
-    assert validate(Task, {"loss": {"power": 2}}, stored=True).loss == Loss(power=2)
-
-
-def test_a_configuration_of_a_run_is_read_as_stored_and_a_recipe_is_not(tmp_path):
-    values = load_config("smoke").to_dict()
-    del values["method"]["initial"]["patch_embedding"]
-    (tmp_path / "config.yaml").write_text(dump_yaml(values))
-    (tmp_path / "mine.yaml").write_text(dump_yaml({name: values[name] for name in values if name != "recipe"}))
-    assert load_config(tmp_path / "config.yaml").method.initial.patch_embedding == "normal"
-    assert load_config(tmp_path / "mine.yaml").method.initial.patch_embedding == "convolution"
-
-
-def test_the_same_command_goes_on_with_a_run_as_it_began():
-    began, asked = validate(Task, {}, stored=True), validate(Task, {})
-    assert as_begun(asked, began) == began
-    assert as_begun(Task(loss=Loss(power=3)), began).loss.power == 3
-    assert as_begun(asked, Task(loss=Loss(power=3))) == asked
 
 
 def test_a_folder_or_a_missing_file_in_place_of_a_recipe_is_explained(tmp_path):

@@ -26,8 +26,8 @@ from midway_hub.training.methods.optimization import (
     OptimizationSettings,
     layer_groups,
     layer_of,
-    regroup_state,
 )
+from midway_hub.training.migrations import regroup_state
 from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.runs.finetuning import FlowFinetuning

@@ -13,7 +13,6 @@ from typing import Annotated, Any
 import numpy as np
 from pydantic import Field, model_validator
 
-from midway_hub.training.configuration.settings import as_known
 from midway_hub.training.data.needs import (
     AspectRange,
     ColorRecipe,
@@ -89,10 +88,10 @@ class DinoViews(Views):
     @model_validator(mode="before")
     @classmethod
     def _drop_dense_keys(cls, values: Any) -> Any:
-        """Ignore the `dense_*` keys unless the class has them. Older recipes and runs set them for DINO as well."""
+        """Ignore the `dense_*` keys unless the class has them, so that a recipe of Midway also runs with DINO."""
         if isinstance(values, dict):
-            items = as_known(values, cls.model_fields).items()
-            return {key: value for key, value in items if not key.startswith("dense_") or key in cls.model_fields}
+            ignored = {key for key in values if key.startswith("dense_")} - cls.model_fields.keys()
+            return {key: value for key, value in values.items() if key not in ignored}
         return values
 
     def palette(self) -> Palette:

@@ -138,7 +138,7 @@ class MovingObjectsRun(TrainingRun[MovingObjectsConfig]):
 
     @classmethod
     def rebuild(cls, values: Mapping[str, Any], directory: Path) -> MovingObjectsTask:
-        config = validate(MovingObjectsConfig, values, stored=True)
+        config = validate(MovingObjectsConfig, values)
         run_length = make_plan(config, items=1, world_size=1).run_length
         return MovingObjectsTask(read_architecture(directory), config.task, run_length)
 

@@ -32,7 +32,7 @@ class VideoSettings(Settings):
     pattern: str = Field("*", min_length=1)
     """Glob that selects files under the folder, e.g. `*.mov`; matched against the end of the path."""
 
-    skip_label_maps: bool = Field(default=True, json_schema_extra={"before": False})
+    skip_label_maps: bool = True
     """For `frames`: leave out label maps that lie beside the footage, such as those in DAVIS's `Annotations/`."""
 
     max_frames: int = Field(200, ge=2)

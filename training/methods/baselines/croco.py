@@ -46,7 +46,7 @@ class CrocoViews(Views):
     with about 256 rows.
     """
 
-    aspect: AspectRange = Field((1.0, 1.0), json_schema_extra={"before": [3 / 4, 4 / 3]})
+    aspect: AspectRange = (1.0, 1.0)
     """Aspect ratio (width / height) of a crop."""
 
     same_box: bool = False

@@ -44,7 +44,7 @@ from midway_hub.training.methods.teachers import Centre, CentredNetwork, DinoHea
 class DoraCompat(Oddities):
     """Quirks in which DoRA's released code departs from its paper."""
 
-    tracks_by_last_block: bool = Field(False, json_schema_extra={"before": True})
+    tracks_by_last_block: bool = False
     """Find and track objects with the teacher's last block; the paper uses the second to last."""
 
     sums_leak_between_objects: bool = False
@@ -69,7 +69,7 @@ class DoraViews(JitteredViews):
     local_count: int = Field(6, ge=1, le=64)
     """Number of local views per frame, each at its own position."""
 
-    clip_size: ViewSize | None = Field(300, json_schema_extra={"before": None})
+    clip_size: ViewSize | None = 300
     """Side in pixels of the square that clips are resized to before cropping views, as in the released code; null crops
     from the original frames, which keeps more detail.
     """

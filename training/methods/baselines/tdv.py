@@ -50,7 +50,7 @@ class MotionEncoderSettings(Settings):
 
     depth: int = Field(12, ge=1)
     heads: int = Field(6, ge=1)
-    lr_scale: float = Field(0.03, gt=0, json_schema_extra={"before": 1.0})
+    lr_scale: float = Field(0.03, gt=0)
     """Learning rate multiplier of the motion encoder."""
 
 
@@ -64,12 +64,12 @@ class TdvSettings(PlannedLonger, ConstantTeacherSettings):
     """Peak learning rate, not scaled by batch size."""
 
     min_lr: float = Field(0.0, ge=0)
-    planned: float = Field(15.0, ge=1, json_schema_extra={"before": 1.0})
+    planned: float = Field(15.0, ge=1)
     """Length of the schedules, as a multiple of the run length; the original plans 3,000,000 steps and runs 200,000."""
 
     warmup_epochs: int | float = Field(0.5, ge=0)
     weight_decay: float = Field(0.01, ge=0)
-    clip: float | None = Field(1.0, gt=0, json_schema_extra={"before": None})
+    clip: float | None = Field(1.0, gt=0)
     """Maximum global gradient norm; null disables clipping."""
 
     feature_weight: float = Field(1.5, ge=0)
