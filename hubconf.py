@@ -93,7 +93,7 @@ def _completed_entry(base, *, plugins=""):
     def entry(pretrained=True, **kwargs):
         from midway_hub import MidwayNetwork, list_models
         from midway_hub.checkpoints import resolve
-        from midway_hub.models.network import MissingHeadError
+        from midway_hub.models.heads.base import MissingHeadError
         from midway_hub.models.untrained import untrained_network
         from midway_hub.registry import RegisteredName, UnknownModelError
 

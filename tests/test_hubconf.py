@@ -19,7 +19,7 @@ from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.hub import UnknownModelError
 from midway_hub.hub.completed import completed_repository
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.registry import COMPLETED, get_entry, list_models
 
 
@@ -116,7 +116,7 @@ def test_incomplete_checkpoint_names_the_command(tmp_path):
     with pytest.raises(UnknownModelError, match="train complete midway_vits"):
         MidwayNetwork.from_pretrained("midway_vits_seg", **offline)
     with pytest.raises(MissingHeadError, match="train complete midway_pico_fast"):
-        load("midway_pico_fast").require_segmentation_head()
+        load("midway_pico_fast").require_head("segmentation")
 
 
 def test_missing_dependencies_are_named(monkeypatch):

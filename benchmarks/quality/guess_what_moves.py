@@ -20,6 +20,7 @@ from PIL import Image
 import midway_hub as mh
 from midway_hub._utils import console
 from midway_hub.media.clip import VideoClip
+from midway_hub.models.segmentation_inference import segmentation_features
 from midway_hub.training.evaluation.propagation_scores import region_similarity
 from midway_hub.training.experimental.guess_what_moves.run import MovingObjectsRun
 
@@ -68,7 +69,7 @@ def segment(net: mh.MidwayNetwork, heads: Sequence[torch.nn.Module], file: Path)
     rows, columns = net.segmentation_head.patch_grid((image.height, image.width))
     resized = np.array(image.resize((columns * net.patch_size, rows * net.patch_size)))
     pixels = net.image_processor.normalisation(torch.from_numpy(resized).permute(2, 0, 1)[None] / 255)
-    features = net.segmentation_features(pixels)
+    features = segmentation_features(net, pixels)
     for head in heads:
         logits = F.interpolate(head(features, pixels), (image.height, image.width), mode="bilinear")
         yield (logits[0, 1] > logits[0, 0]).numpy()

@@ -23,6 +23,7 @@ from seeded_runs import Numbers, Results, folder, train_once
 from midway_hub import MidwayNetwork
 from midway_hub._utils import console
 from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.trainable import copy_source_to_target
 from midway_hub.training.data.flow import build_flow_dataset
 from midway_hub.training.evaluation.flow import NetworkFlow, Resized, ZeroMotion, evaluate_flow
 from midway_hub.training.runs.pretraining import build_parts
@@ -79,7 +80,7 @@ def with_matching_dynamics(export: Path, seed: int, videos: Path, out: Path) -> 
     parts = build_parts(load_config("nano", [f"data.path={videos}", f"seed={seed}"]))
     network = parts.method.network.train()
     network.model.student.load_state_dict(MidwayNetwork.from_pretrained(export).encoder().state_dict())
-    network.model.copy_source_to_target()
+    copy_source_to_target(network.model)
     for batch in parts.batches.iterate(0, WHITENING_STEPS):
         network.teacher_tokens(network.dense_frames(parts.batches.finish(batch, torch.device("cpu"))))
         network.update_projections()

@@ -59,7 +59,7 @@ class ClipEncoder:
     batch: int | None = None
 
     def __post_init__(self) -> None:
-        self.net._require_dynamics()
+        self.net.dynamics_layers()
         short_side(self.size)
         check_batch(self.batch)
 

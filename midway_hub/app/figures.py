@@ -26,9 +26,9 @@ from midway_hub.media.flow import draw_arrows
 from midway_hub.media.labels import are_of_worlds
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.base import MissingHeadError
 from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.head_hint import default_head_name
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ALL
 from midway_hub.models.heads.segmentation import SegmentationHeadConfig
 from midway_hub.models.network import MidwayNetwork

@@ -8,8 +8,9 @@ from midway_hub.export.operations import ReplacedOperations
 from midway_hub.inference.flow import FlowInput, restore_flow
 from midway_hub.inference.labels import SegmentOptions, segmentation_sizes, slide_for
 from midway_hub.media.clip import size_of
-from midway_hub.models.flow_inference import FlowEstimator
+from midway_hub.models.flow_inference import FlowEstimator, predict_flow
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.segmentation_inference import predict_classes
 from midway_hub.models.windows import Size, round_up
 from midway_hub.processing.geometry import place, to_model
 
@@ -38,9 +39,9 @@ class PartOfNetwork(nn.Module):
         if part not in PARTS:
             raise ValueError(f"part must be one of {', '.join(PARTS)}, got {part!r}")
         if part == "flow":
-            net.require_flow_head()
+            net.require_head("flow")
         if part == "segmentation":
-            net.require_segmentation_head()
+            net.require_head("segmentation")
         if part == "motion" and not net.config.dynamics:
             raise ValueError("this checkpoint is an encoder without dynamics, so the motion part cannot be exported")
         self.net = net
@@ -79,7 +80,7 @@ class PartOfNetwork(nn.Module):
         if self.part == "motion":
             motion = self.net.infer_motion(*frames)
             return *motion.latents, *motion.predicted
-        return (self.net.predict_flow(*frames)[:, :2] if self.part == "flow" else self.net.predict_classes(*frames),)
+        return (predict_flow(self.net, *frames)[:, :2] if self.part == "flow" else predict_classes(self.net, *frames),)
 
     def _flow(self, *frames: Tensor) -> Tensor:
         """Return the flow (B, 2, H, W) of `midway_hub.flow`."""
@@ -96,7 +97,7 @@ class PartOfNetwork(nn.Module):
         grid = tuple(side / self.net.patch_size for side in size)
         is_one_window = head.config.slide is None or head.config.slide[0] >= max(size)
         if input_size == size and head.patch_grid(size) == grid and is_one_window:
-            return self.net.predict_classes(frames)
+            return predict_classes(self.net, frames)
 
         slide = slide_for(self.net, input_size, SegmentOptions())
         logits = self.net.segment(self._resize(frames, input_size), slide=slide).logits
@@ -116,4 +117,4 @@ class PartOfNetwork(nn.Module):
     @torch.no_grad()
     def _measure_cells_per_patch(self, patches: int = 8) -> float:
         side = patches * self.net.patch_size
-        return self.net.predict_classes(*self.example((side, side), 1)).shape[-1] / patches
+        return predict_classes(self.net, *self.example((side, side), 1)).shape[-1] / patches

@@ -29,7 +29,7 @@ def supported_options(net: Estimator) -> Sequence[str]:
     """Return the options that an estimator has, by their names in the flow heads."""
     if not is_network(net):
         return ()
-    net.require_flow_head()
+    net.require_head("flow")
     return ("size", *net.flow_head.options)
 
 

@@ -23,8 +23,9 @@ from midway_hub.inference.results import FlowResult
 from midway_hub.inference.sizes import Size, check_size, of_one_clip, short_side
 from midway_hub.media.bars import cropped, find_bars, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, as_pixels, check_integer, size_of
-from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, FlowStream, check_options
+from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, check_options
 from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.flow_stream import FlowStream
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.flow import occluded
 from midway_hub.models.pixel_flow import PixelFlow
@@ -68,7 +69,7 @@ class FlowOptions:
     def check(self, net: Estimator) -> None:
         """Raise a ValueError if an option does not apply to an estimator, and a MissingHeadError without a head."""
         if is_network(net):
-            net.require_flow_head()
+            net.require_head("flow")
             check_options(net.flow_head, tile=self.tile, overlap=self.overlap, updates=self.iterations)
         elif self.uncertainty:
             raise ValueError(f"{net.name} estimates no uncertainty; leave that option out, or use a Midway checkpoint")

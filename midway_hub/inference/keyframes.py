@@ -128,7 +128,7 @@ class Segmenter:
     """The stages of segmentation, for `Batcher.map_clips`; `segment_frames` describes the arguments and the errors."""
 
     def __init__(self, net: MidwayNetwork, options: SegmentOptions, batcher: Batcher) -> None:
-        net.require_segmentation_head()
+        net.require_head("segmentation")
         self.classes = net.segmentation_head.config.class_set(options.classes)
         self._net = net
         self._options = options

@@ -238,7 +238,7 @@ def check_head_options(*, head: object, examples: object, save_head: object) -> 
 
 def is_network(net: Estimator) -> TypeIs[FlowNetwork]:
     """Tell our networks from baselines, which may be any callable, without importing `MidwayNetwork`."""
-    return hasattr(net, "require_flow_head")
+    return hasattr(net, "require_head")
 
 
 def model_name(net: Estimator) -> str:

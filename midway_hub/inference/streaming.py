@@ -14,7 +14,7 @@ from midway_hub.inference.labels import restore_labels
 from midway_hub.inference.sizes import check_size
 from midway_hub.media.bars import NO_BARS, Bars, next_bars
 from midway_hub.models.default_heads import with_default_head
-from midway_hub.models.flow_inference import FlowStream
+from midway_hub.models.flow_stream import FlowStream
 from midway_hub.models.frames import EncodedFrame, Frames
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Features, Motion
@@ -182,7 +182,7 @@ class MotionStream:
             net = with_default_head(net, "flow")
         if segmentation:
             net = with_default_head(net, "segmentation")
-            net.require_segmentation_head()
+            net.require_head("segmentation")
         self.net = net
         self.processor = processor or net.image_processor.with_short_side(None)
         self._has_given_size = processor is not None

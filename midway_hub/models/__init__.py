@@ -1,7 +1,7 @@
 """The Midway Network: encoder, dynamics, and the network that joins them.
 
 The network:
-    network, base            `MidwayNetwork`'s methods; its constructor and parts
+    network                  `MidwayNetwork`, whose methods call the functions of the other modules
     module                   what all models share as modules of transformers
     encoders/, dynamics/     the two parts of the paper's model
     heads/, layers/          the heads for flow and segmentation; building blocks
@@ -19,13 +19,15 @@ Loading and saving:
     global_state             what transformers changes while it loads
 
 Running it:
+    features                                           tokens in the layouts of this package, timm and DINOv2
     flow_inference, segmentation_inference, windows    heads on frames of any size
+    flow_stream                                        flow between the frames of a video
     default_heads, head_hint                           what stands in for a missing head
     auxiliary, pixel_flow                              the small networks that the video tasks run beside it
     flow_peers                                         the flow of other libraries
     devices, precision, compilation                    where and how it computes
-    training_api                                       single passes, for training and export
+    trainable                                          which weights are trained
 
 Interfaces of other libraries:
-    timm_api, backbone, semantic_segmentation
+    backbone, semantic_segmentation
 """

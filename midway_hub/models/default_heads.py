@@ -20,11 +20,12 @@ from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.frames import owner_of
 from midway_hub.models.head_hint import default_head_name
+from midway_hub.models.heads.base import MissingHeadError
 
 if TYPE_CHECKING:
     from midway_hub.hub.resolved import Resolved
-    from midway_hub.models.base import MidwayBase
     from midway_hub.models.heads.base import Head
+    from midway_hub.models.network import MidwayNetwork
 
 N = TypeVar("N")
 
@@ -71,7 +72,7 @@ def with_default_head(net: N, task: str, *, offline: bool | None = None, warn: C
     if name is None:
         return net
 
-    network = cast("MidwayBase", net)
+    network = cast("MidwayNetwork", net)
     original = network._replica_of or network  # a replica has no parameters to check a head against
     cache = _caches.setdefault(owner_of(original), _HeadCache())
     key = (*network._default_heads, task)
@@ -98,7 +99,7 @@ def with_default_head(net: N, task: str, *, offline: bool | None = None, warn: C
     return cast(N, view)
 
 
-def attach_default_head(net: MidwayBase, task: str, *, warn: Callable[[str], None] = warn_user) -> None:
+def attach_default_head(net: MidwayNetwork, task: str, *, warn: Callable[[str], None] = warn_user) -> None:
     """Make a checkpoint's default head a part of the network, if it needs one; errors are as in `with_default_head`."""
     view = with_default_head(net, task, warn=warn)
     if view is not net:
@@ -111,13 +112,13 @@ def name_with_default_heads(net: Any, name: str) -> str:
     return " + ".join([name, *getattr(net, "_default_heads", {}).values()])
 
 
-def _view(net: MidwayBase) -> MidwayBase:
+def _view(net: MidwayNetwork) -> MidwayNetwork:
     view = object.__new__(type(net))
     view.__dict__.update(vars(net), _modules=dict(net._modules), _owner=owner_of(net))
     return view
 
 
-def _network_state(net: MidwayBase, head: Head) -> tuple[Any, ...]:
+def _network_state(net: MidwayNetwork, head: Head) -> tuple[Any, ...]:
     """Return a value that changes when a head has to be checked and placed again, without reading from the device."""
     tensors = chain(net.encoder().parameters(), net.encoder().buffers()) if head.config.requires else ()
     versions = [(tensor.data_ptr(), 0 if tensor.is_inference() else tensor._version) for tensor in tensors]
@@ -125,9 +126,10 @@ def _network_state(net: MidwayBase, head: Head) -> tuple[Any, ...]:
 
 
 @torch.inference_mode(False)
-def _load(net: MidwayBase, task: str, name: str, earlier: _LoadedHead | None, *, offline: bool | None) -> _LoadedHead:
+def _load(
+    net: MidwayNetwork, task: str, name: str, earlier: _LoadedHead | None, *, offline: bool | None
+) -> _LoadedHead:
     """Attach the first of a name's sources that fits to a view of the network."""
-    from midway_hub.models.base import MissingHeadError
     from midway_hub.models.parts import IncompatibleHeadError
 
     reasons: list[str] = []
@@ -149,7 +151,7 @@ def _load(net: MidwayBase, task: str, name: str, earlier: _LoadedHead | None, *,
     raise MissingHeadError(" ".join([f"{_checkpoint_name(net)} has no {task} head.", *dict.fromkeys(reasons), advice]))
 
 
-def _sources(net: MidwayBase, name: str, reasons: list[str], *, offline: bool | None) -> Iterator[Resolved]:
+def _sources(net: MidwayNetwork, name: str, reasons: list[str], *, offline: bool | None) -> Iterator[Resolved]:
     """Yield the files that may contain a head, the local ones first; add to `reasons` why others are unavailable."""
     from midway_hub.hub.completed import completed_folder, own_repository
     from midway_hub.hub.connection import CorruptWeightsError, WeightsError
@@ -176,6 +178,6 @@ def _sources(net: MidwayBase, name: str, reasons: list[str], *, offline: bool | 
         yield files
 
 
-def _checkpoint_name(net: MidwayBase) -> str:
+def _checkpoint_name(net: MidwayNetwork) -> str:
     assert net.load_report is not None
     return net.load_report.name

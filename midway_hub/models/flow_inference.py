@@ -1,8 +1,7 @@
-"""Running any flow head on frames of any size: padding, windows, octaves, both directions and warm starts."""
+"""Running any flow head on frames of any size: padding, windows, octaves and both directions."""
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
@@ -11,18 +10,17 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import Tensor
 
-from midway_hub._utils.warnings import warn_user
-from midway_hub.models.frames import Encode, EncodedFrame, Frames, MotionCache, Network
+from midway_hub.models.frames import Encode, EncodedFrame, MotionCache, Network
 from midway_hub.models.heads.base import HeadInput
 from midway_hub.models.heads.flow import UPDATES, FlowHead, FlowSequence, Tile, bounded_scale, confidence
-from midway_hub.models.layers.flow import best_explained, carried_on, occluded, resize_flow, resized
+from midway_hub.models.layers.flow import occluded, resized
 from midway_hub.models.layers.lucas_kanade import polish
-from midway_hub.models.layers.modes import exact_gradients, need_gradients
+from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.windows import Size, overlapping_windows, pad_to, predict_in_windows
-from midway_hub.processing.validation import check_pair, need_finite
+from midway_hub.processing.validation import need_finite
 
 if TYPE_CHECKING:
-    from midway_hub.models.base import MidwayBase
+    from midway_hub.models.network import MidwayNetwork
     from midway_hub.models.pixel_flow import PixelFlow
     from midway_hub.outputs import FlowOutput, Motion
 
@@ -94,7 +92,7 @@ def prepare_frame(frame: EncodedFrame, network: Network, octaves: int = 0) -> Pr
 
 
 def estimate_pair(
-    net: MidwayBase,
+    net: MidwayNetwork,
     source: PreparedFrame,
     target: PreparedFrame,
     *,
@@ -143,6 +141,54 @@ def estimate_pair(
     return sequence, keywords.get("motion")
 
 
+def flow_sequence(
+    net: MidwayNetwork,
+    source: Tensor,
+    target: Tensor,
+    *,
+    updates: int | None = None,
+    initial: Tensor | None = None,
+    both: bool = False,
+    octaves: int = 0,
+) -> tuple[FlowSequence, Motion | None, Mapping[int, Tensor]]:
+    """Run the flow head once, without padding, windows or polishing, and return all of its estimates.
+
+    Args:
+        net: The network.
+        source: (B, 3, H, W), normalised; H and W are multiples of the patch size and of the head's stride.
+        target: (B, 3, H, W), normalised.
+        updates: Iterations of a recurrent head; default: its configuration's.
+        initial: Flow (B, 2, H, W) in pixels that a recurrent head starts from.
+        both: Append the reversed pairs to the batch, so that all results have batch size 2·B.
+        octaves: Number of times that the frames are halved before matching; height and width must be multiples of 8
+            · 2^octaves.
+
+    Returns:
+        The flow estimates; the motion, or None if the head does not use it; and the target frame's tokens.
+
+    Raises:
+        MissingHeadError: The network has no flow head.
+        ValueError: The head does not support an option, or the frames' size.
+    """
+    net.require_head("flow")
+    check_options(net.flow_head, updates=updates, initial=initial)
+    if both:
+        frames = EncodedFrame(net, torch.cat([source, target]))
+        first = prepare_frame(frames, "student", octaves)
+        second = first if shares_frames(net) else prepare_frame(frames, "teacher", octaves)
+        second = second.rolled(len(source))
+    else:
+        first = prepare_frame(EncodedFrame(net, source), "student", octaves)
+        second = prepare_frame(EncodedFrame(net, target), "teacher", octaves)
+    sequence, motion = estimate_pair(net, first, second, updates=updates, initial=initial)
+    return sequence, motion, second.inputs.tokens
+
+
+def predict_flow(net: MidwayNetwork, source: Tensor, target: Tensor) -> Tensor:
+    """Return the last estimate of `flow_sequence`, (B, 3, H, W): flow in pixels, x then y, and its raw scale."""
+    return flow_sequence(net, source, target)[0].fine[-1]
+
+
 # Inference
 
 
@@ -164,7 +210,7 @@ class FlowEstimator:
 
     def __init__(
         self,
-        net: MidwayBase | PixelFlow,
+        net: MidwayNetwork | PixelFlow,
         *,
         tile: Tile = "default",
         overlap: float | None = None,
@@ -172,9 +218,9 @@ class FlowEstimator:
         both: bool = False,
         prefer_nearest: bool = False,
     ) -> None:
-        net.require_flow_head()
+        net.require_head("flow")
         check_options(net.flow_head, tile=tile, overlap=overlap, updates=updates)
-        self.net = cast("MidwayBase", net)  # a head that reads only pixels asks for nothing that `PixelFlow` lacks
+        self.net = cast("MidwayNetwork", net)  # a head that reads only pixels asks for nothing that `PixelFlow` lacks
         self.head = net.flow_head
         self.window = self.head.window(tile)
         self.overlap = DEFAULT_OVERLAP if overlap is None else overlap
@@ -187,6 +233,7 @@ class FlowEstimator:
     def __call__(self, source: EncodedFrame, target: EncodedFrame, initial: Tensor | None = None) -> FlowOutput:
         """Estimate flow from source to target, starting from `initial` (B, 2, H, W) in pixels if it is given."""
         if initial is not None:
+            check_options(self.head, initial=initial)
             _check_initial(initial, (len(source.pixels), 2, *source.size))
             initial = pad_to(initial.to(self.net.device), self.prepared(source, "student").size)
         return self.output(source, target, self.estimate(source, target, initial))
@@ -296,95 +343,7 @@ class FlowEstimator:
         return self.last_estimate(first, prepare_frame(EncodedFrame(self.net, target), "teacher"))
 
 
-class FlowStream:
-    """Flow between consecutive frames that arrive one by one. `MidwayNetwork.flow_stream` returns it.
-
-    It keeps one frame, and no encoder sees a frame twice. Its results have no gradients.
-    """
-
-    def __init__(self, estimator: FlowEstimator, *, warm_start: bool, encode: Encode | None = None) -> None:
-        self._estimator = estimator
-        self._warm_start = warm_start and estimator.head.warm_starts
-        config = estimator.net.config
-        provided = config.feature_info.dynamics_layers if config.dynamics else ()
-        self._encode = encode if set(estimator.head.layers) <= set(provided) else None
-        self._previous: EncodedFrame | None = None
-        self._flow: Tensor | None = None
-        self._windows: deque[PreparedFrame] = deque()  # of the previous frame, in the order of their use
-
-    def push(self, frame: Frames, *, polished: bool = True) -> FlowOutput | None:
-        """Take the next frame.
-
-        Args:
-            frame: (B, 3, H, W), normalised, or the result of `encode_frame`. A tensor is kept until the next call, and
-                must not be modified before.
-            polished: Whether to run the Lucas-Kanade steps that the head's `polish` setting asks for.
-
-        Returns:
-            The flow from the previous frame to this one; None for the first frame.
-
-        Raises:
-            ValueError: The frame is invalid, or its shape differs from the previous one's.
-        """
-        pixels = frame.pixels if isinstance(frame, EncodedFrame) else frame
-        if isinstance(pixels, Tensor) and need_gradients(pixels):
-            warn_user("A flow stream records no gradients. For flow as a loss, call net.flow or net.flow_of_clip.")
-        with torch.no_grad():
-            return self._push(frame, polished)
-
-    def _push(self, frame: Frames, polished: bool = True) -> FlowOutput | None:
-        """Do as `push`, and record gradients if the flow depends on a frame that needs them."""
-        estimator = self._estimator
-        source = self._previous
-        target = estimator.net._frame(frame, "source" if source is None else "target", any_size=True)
-        if self._encode is not None and isinstance(frame, Tensor):
-            target = EncodedFrame(estimator.net, target.pixels, encode=self._encode)
-        if source is None:
-            self._previous = target
-            return None
-
-        check_pair(source.pixels, target.pixels)
-        inputs = [each for each in (source.pixels, target.pixels, self._flow) if each is not None]
-        with torch.set_grad_enabled(need_gradients(*inputs)), exact_gradients(*inputs):
-            if estimator.window is not None and shares_frames(estimator.net):
-                estimate = self._in_shared_windows(source, target)
-            else:
-                estimate = estimator.estimate(source, target, self._initial(source, target))
-            output = estimator.output(source, target, estimate, polished)
-
-        self._previous = target
-        self._flow = output.flow if self._warm_start else None
-        return output
-
-    def _initial(self, source: EncodedFrame, target: EncodedFrame) -> Tensor | None:
-        """Extrapolate the previous flow to this pair, at the size that is matched, where it beats zero flow."""
-        if self._flow is None:
-            return None
-        first = self._estimator.prepared(source, "student")
-        second = self._estimator.prepared(target, "teacher")
-        pixels = first.inputs.pixels
-        flow = resize_flow(pad_to(self._flow, first.size), (pixels.shape[-2], pixels.shape[-1]))
-        return best_explained(pixels, second.inputs.pixels, carried_on(flow))
-
-    def _in_shared_windows(self, source: EncodedFrame, target: EncodedFrame) -> Tensor:
-        """Estimate in windows; those of the target are kept as the next pair's source."""
-        net = self._estimator.net
-        previous = self._windows
-        self._windows = deque()  # nothing stale remains if this pair fails
-        current: deque[PreparedFrame] = deque()
-
-        def predict(source: Tensor, target: Tensor) -> Tensor:
-            first = previous.popleft() if previous else prepare_frame(EncodedFrame(net, source), "student")
-            second = prepare_frame(EncodedFrame(net, target), "teacher")
-            current.append(replace(second, motion=MotionCache()))  # without this pair's motion, which is large
-            return self._estimator.last_estimate(first, second)
-
-        estimate = self._estimator.in_windows(predict, source, target)
-        self._windows = current
-        return estimate
-
-
-def shares_frames(net: MidwayBase) -> bool:
+def shares_frames(net: MidwayNetwork) -> bool:
     """Return whether a frame prepared as a target also serves as a source."""
     return not net.flow_head.layers or net.config.has_one_encoder
 

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from torch import Tensor
 
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.layers.modes import need_gradients
+from midway_hub.models.trainable import has_trainable_ema
 from midway_hub.models.windows import Size, pad_to
+from midway_hub.processing.validation import check_size
 
 if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
     from midway_hub.outputs import Motion
 
 Network = Literal["student", "teacher"]
@@ -95,7 +98,7 @@ class EncodedFrame:
         """Return `tokens` for the dynamics and flow heads, which never train an EMA teacher."""
         tokens = self.tokens(network, layers)
         if network == "teacher" and need_gradients(self.pixels):
-            if not self.net._has_trainable_ema():
+            if not has_trainable_ema(self.net):
                 return tokens
             warn_user(
                 "No gradient reaches the target frames through the teacher's side of the network, because that would "
@@ -132,5 +135,16 @@ def owner_of(net: Any) -> Any:
     return vars(net).get("_owner", net)
 
 
-Frames = Tensor | EncodedFrame
+Frames: TypeAlias = Tensor | EncodedFrame
 """Normalised frames (B, 3, H, W), or the result of `MidwayNetwork.encode_frame`."""
+
+
+def as_frame(net: MidwayNetwork, frames: Frames, name: str, *, any_size: bool = False) -> EncodedFrame:
+    """Check a user's frames, and wrap them unless they are encoded already."""
+    if not isinstance(frames, EncodedFrame):
+        return EncodedFrame(net, net._checked(frames, name, any_size=any_size))
+    if owner_of(frames.net) is not owner_of(net):
+        raise ValueError(f"{name} comes from encode_frame() of another network; pass the pixel tensor instead")
+    if not any_size:
+        check_size(*frames.size, name=name, multiple=net.config.patch_size)
+    return frames.for_network(net)

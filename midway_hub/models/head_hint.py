@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from midway_hub import registry
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.load_report import LoadReport
 from midway_hub.registry.lookup import ENTRIES
 
@@ -16,6 +17,14 @@ def default_head_name(net: Any, task: str) -> str | None:
         return None
     entry = ENTRIES.get(report.name)
     return None if entry is None else entry.default_heads.get(task)
+
+
+def missing_head_error(net: Any, task: str) -> MissingHeadError:
+    """Return the error for a head that is not part of a network, with advice on how to get one."""
+    if (default := default_head_name(net, task)) is not None:
+        return MissingHeadError(f"this checkpoint has no {task} head of its own. {default_head_hint(default)}")
+    hint = head_hint(task, net.load_report, net.config.encoder)
+    return MissingHeadError(f"this checkpoint has no {task} head. {hint}")
 
 
 def default_head_hint(name: str) -> str:

@@ -2,32 +2,47 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Literal
+from dataclasses import replace
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Literal, Self
 
-from torch import Tensor
+from torch import Tensor, nn
 
-from midway_hub.config import normalise_layers
-from midway_hub.models.base import MissingHeadError
+from midway_hub import registry
+from midway_hub._utils.warnings import warn_user
+from midway_hub.config import MidwayConfig, PairDecoderConfig, normalise_layers
+from midway_hub.models import trainable
+from midway_hub.models.compilation import compile_blocks
 from midway_hub.models.default_heads import attach_default_head, with_default_head
-from midway_hub.models.flow_inference import FlowEstimator, FlowStream, check_options
-from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network
-from midway_hub.models.heads.base import TASKS, patch_map
-from midway_hub.models.heads.class_sets import ClassSelection
-from midway_hub.models.heads.flow import Tile
+from midway_hub.models.dynamics.attention import Dynamics
+from midway_hub.models.dynamics.inference import encode_clips, latents_for
+from midway_hub.models.dynamics.projected import ProjectedDynamics
+from midway_hub.models.dynamics.warp import WarpDynamics
+from midway_hub.models.encoders.frozen import AnyEncoder, UnloadedEncoder, config_for_encoder, published_encoder
+from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.features import OutputFormat, as_features, intermediates
+from midway_hub.models.flow_inference import FlowEstimator
+from midway_hub.models.flow_stream import FlowStream
+from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network, as_frame
+from midway_hub.models.head_hint import missing_head_error
+from midway_hub.models.heads.base import TASKS, Head, head_class
+from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
+from midway_hub.models.heads.flow import FlowHead, Tile
+from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
 from midway_hub.models.layers.modes import exact_gradients
+from midway_hub.models.pair_decoder import PairDecoder
+from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.segmentation_inference import segment_frame
-from midway_hub.models.timm_api import TimmInterface
-from midway_hub.models.training_api import TrainingInterface
+from midway_hub.models.states import complete_encoders, omitted_encoder
+from midway_hub.models.weight_checks import is_being_loaded, stored_shape
 from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
 from midway_hub.processing.validation import check_pair
 
-__all__ = ["MidwayNetwork", "MissingHeadError"]
 
-OutputFormat = Literal["grid", "tokens"]
-
-
-class MidwayNetwork(TimmInterface, TrainingInterface):
+class MidwayNetwork(MidwayPreTrainedModel):
     """Features, motion latents, optical flow and segmentation from one encoder.
 
     `student` encodes source frames, `teacher` (its moving average) target frames and plain features. A finetuned
@@ -43,141 +58,43 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         encoder: That encoder, if it is loaded already.
     """
 
-    def encode_frame(
-        self, images: Tensor, *, heads: Sequence[str] | None = None, layers: Sequence[int] | None = None
-    ) -> EncodedFrame:
-        """Wrap frames so that `encode`, `infer_motion`, `flow` and `segment` share one pass of each encoder.
+    student: AnyEncoder
+    dynamics: Any
+    flow_head: FlowHead
+    segmentation_head: SegmentationHead
+    kept_teacher = False  # whether `unfreeze_encoder` has replaced the student with the teacher
+    _default_heads: Mapping[str, str] = MappingProxyType({})  # that a view adds, by task; see `with_default_head`
 
-        A head that shows the encoder other pixels (windows, or a resized frame) still runs it on those.
+    if TYPE_CHECKING:  # at run time, transformers would take the annotation for `config_class`
+        config: MidwayConfig
 
-        Args:
-            images: (B, 3, H, W), copied. `encode` and `infer_motion` need multiples of the patch size.
-            heads: What will be asked for, of `features`, `motion`, `flow` and `segmentation`; default: all there is.
-            layers: Further encoder blocks that `encode` will be asked for.
+    def __init__(self, config: MidwayConfig, encoder: AnyEncoder | None = None) -> None:
+        super().__init__(config)
+        if config.encoder is None:
+            self.student = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)
+        elif is_being_loaded():
+            self.add_module("student", UnloadedEncoder())
+        else:
+            self.student = published_encoder(config, self.__dict__.pop("_given_encoder", encoder))
+        if not config.has_one_encoder:
+            self.teacher = MidwayEncoder(config)
+        if config.has_warp_dynamics:
+            self.dynamics = WarpDynamics(config)
+        elif config.dynamics:
+            self.dynamics = Dynamics(config) if config.projection_dim is None else ProjectedDynamics(config)
+        if config.pair_decoder is not None:
+            self.pair_decoder = PairDecoder(PairDecoderConfig.of(config.pair_decoder), config)
+        for task, head in config.head_configs.items():
+            self.add_module(f"{task}_head", head_class(task, head)(head, config.feature_info))
+        self._add_stored_classifiers()
 
-        Returns:
-            The frames. The encoder runs when its tokens are first needed.
+        self.post_init()
+        if self.device.type != "meta":  # where weights are about to be loaded
+            trainable.copy_source_to_target(self)
+        self.freeze_ema()
+        self._unfreeze_as_configured()
 
-        Raises:
-            MissingHeadError: The network lacks one of `heads`.
-            ValueError: The images are invalid, or a name or block is unknown.
-        """
-        if heads is None:
-            heads = ["features", *(["motion"] if self.config.dynamics else []), *self.heads]
-        needed = set(normalise_layers(layers, self.config.depth))
-        for name in [heads] if isinstance(heads, str) else heads:
-            if name == "features":
-                needed.add(self.config.depth - 1)
-            elif name == "motion":
-                needed.update(self._dynamics_layers())
-            elif name in TASKS:
-                net = with_default_head(self, name)
-                net._require_head(name)
-                needed.update(net.heads[name].layers)
-            else:
-                raise ValueError(f"heads must be chosen from features, motion, {', '.join(TASKS)}, got {name!r}")
-        return EncodedFrame(self, self._checked(images, "images", any_size=True).clone(), sorted(needed))
-
-    def encode(
-        self,
-        images: Frames,
-        *,
-        layers: Sequence[int] | None = None,
-        output_format: OutputFormat = "grid",
-        network: Network = "teacher",
-    ) -> Features:
-        """Compute the encoder's features.
-
-        Args:
-            images: (B, 3, H, W) or clips (B, T, 3, H, W); H and W multiples of the patch size.
-            layers: Blocks to return as well, from 0; negatives count from the last.
-            output_format: `"grid"` for (B[,T], D, h, w), `"tokens"` for (B[,T], 1+N, D) with CLS first.
-            network: `"teacher"` (plain features) or `"student"`.
-
-        Returns:
-            Features of the last block and of `layers`, each through the final norm.
-
-        Raises:
-            ValueError: The images or an option are invalid.
-        """
-        blocks = (self.config.depth - 1, *normalise_layers(layers, self.config.depth))
-        if output_format not in ("grid", "tokens"):
-            raise ValueError(f"output_format must be 'grid' or 'tokens', got {output_format!r}")
-        if isinstance(images, EncodedFrame):
-            by_block = self._frame(images, "images").tokens(network, blocks)
-            return self._features([by_block[block] for block in blocks], images.pixels, output_format)
-        images = self._checked(images, "images", axes=(4, 5))
-        encoder = self.encoder(network)
-        tokens = encoder.tokens(images if encoder.reads_clips else images.flatten(0, -4), blocks)
-        return self._features(tokens, images, output_format)
-
-    def infer_motion(self, source: Frames, target: Frames) -> Motion:
-        """Infer the motion between frames, and predict the target's features from the source's.
-
-        Args:
-            source: (B, 3, H, W); H and W multiples of the patch size.
-            target: The later frames, of the same shape.
-
-        Returns:
-            Motion latents and predictions of every level.
-
-        Raises:
-            ValueError: The network has no dynamics, or the frames are invalid or differ in shape.
-        """
-        layers = self._dynamics_layers()
-        source = self._frame(source, "source")
-        target = self._frame(target, "target")
-        check_pair(source.pixels, target.pixels)
-        tokens = source.pair_tokens("student", layers), target.pair_tokens("teacher", layers)
-        with exact_gradients(source.pixels, target.pixels):
-            return target.motion.infer(self.dynamics, *tokens, source.grid)
-
-    def dynamics_tokens(self, frames: Frames, network: Network) -> dict[int, Tensor]:
-        """Encode frames as input for `net.dynamics(source, target, grid)`.
-
-        Args:
-            frames: (B, 3, H, W); H and W multiples of the patch size.
-            network: `"student"` for source frames, `"teacher"` for target frames.
-
-        Returns:
-            Tokens (B, 1+N, D), CLS first, by encoder block: those of every level, and the last.
-
-        Raises:
-            ValueError: The network has no dynamics, or the frames are invalid.
-        """
-        layers = self._dynamics_layers()
-        return self._frame(frames, "frames").pair_tokens(network, layers)
-
-    def prediction_targets(self, tokens: Mapping[int, Tensor], grid: tuple[int, int]) -> Mapping[int, Tensor]:
-        """Return the features that predictions are compared with.
-
-        Args:
-            tokens: The result of `dynamics_tokens`.
-            grid: The frames' (h, w) in patches.
-
-        Returns:
-            By encoder block, the tokens themselves, or their projection if the config has a `projection_dim`.
-        """
-        return tokens if self.config.projection_dim is None else self.dynamics.project(tokens, grid)
-
-    def predict(self, source: Frames, motion: Motion) -> tuple[Tensor, ...]:
-        """Apply motion that was inferred elsewhere to other source frames.
-
-        Args:
-            source: (B, 3, H, W), of the size that the motion was inferred at.
-            motion: Of B pairs, or of one pair that is applied to every source.
-
-        Returns:
-            Predicted features, one (B, 1+N, D) per level, coarse to fine.
-
-        Raises:
-            TypeError: `motion` is not a result of `infer_motion`.
-            ValueError: The network has no dynamics, or frames and motion do not fit.
-        """
-        layers = self._dynamics_layers()
-        source = self._frame(source, "source")
-        latents = _latents_for(source, motion)
-        return self.dynamics.predict(source.pair_tokens("student", layers), latents, source.grid)
+    # Features and motion
 
     def forward(
         self,
@@ -206,15 +123,140 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
         frames = self._checked(pixel_values, "pixel_values", axes=(4, 5))
         last = self.config.depth - 1
         if frames.ndim == 5:
-            tokens, motion = self._encode_clips(frames, blocks)
+            tokens, motion = encode_clips(self, frames, blocks)
         else:
             layers = blocks or (last,)
             tokens = dict(zip(layers, self.encoder("teacher").tokens(frames, layers), strict=True))
             motion = None
 
-        features = self._features([tokens[block] for block in (last, *blocks)], frames, "tokens")
+        features = as_features([tokens[block] for block in (last, *blocks)], frames, self.patch_size, "tokens")
         output = ClipOutput(features=features, motion=motion, hidden_states=features.layers or None)
         return self._as_requested(output, return_dict)
+
+    def encode(
+        self,
+        images: Frames,
+        *,
+        layers: Sequence[int] | None = None,
+        output_format: OutputFormat = "grid",
+        network: Network = "teacher",
+    ) -> Features:
+        """Compute the encoder's features.
+
+        Args:
+            images: (B, 3, H, W) or clips (B, T, 3, H, W); H and W multiples of the patch size.
+            layers: Blocks to return as well, from 0; negatives count from the last.
+            output_format: `"grid"` for (B[,T], D, h, w), `"tokens"` for (B[,T], 1+N, D) with CLS first.
+            network: `"teacher"` (plain features) or `"student"`.
+
+        Returns:
+            Features of the last block and of `layers`, each through the final norm.
+
+        Raises:
+            ValueError: The images or an option are invalid.
+        """
+        blocks = (self.config.depth - 1, *normalise_layers(layers, self.config.depth))
+        if output_format not in ("grid", "tokens"):
+            raise ValueError(f"output_format must be 'grid' or 'tokens', got {output_format!r}")
+        if isinstance(images, EncodedFrame):
+            by_block = as_frame(self, images, "images").tokens(network, blocks)
+            return as_features([by_block[block] for block in blocks], images.pixels, self.patch_size, output_format)
+        images = self._checked(images, "images", axes=(4, 5))
+        encoder = self.encoder(network)
+        tokens = encoder.tokens(images if encoder.reads_clips else images.flatten(0, -4), blocks)
+        return as_features(tokens, images, self.patch_size, output_format)
+
+    def encode_frame(
+        self, images: Tensor, *, heads: Sequence[str] | None = None, layers: Sequence[int] | None = None
+    ) -> EncodedFrame:
+        """Wrap frames so that `encode`, `infer_motion`, `flow` and `segment` share one pass of each encoder.
+
+        A head that shows the encoder other pixels (windows, or a resized frame) still runs it on those.
+
+        Args:
+            images: (B, 3, H, W), copied. `encode` and `infer_motion` need multiples of the patch size.
+            heads: What will be asked for, of `features`, `motion`, `flow` and `segmentation`; default: all there is.
+            layers: Further encoder blocks that `encode` will be asked for.
+
+        Returns:
+            The frames. The encoder runs when its tokens are first needed.
+
+        Raises:
+            MissingHeadError: The network lacks one of `heads`.
+            ValueError: The images are invalid, or a name or block is unknown.
+        """
+        blocks = {*normalise_layers(layers, self.config.depth), *self._blocks_for(heads)}
+        return EncodedFrame(self, self._checked(images, "images", any_size=True).clone(), sorted(blocks))
+
+    def infer_motion(self, source: Frames, target: Frames) -> Motion:
+        """Infer the motion between frames, and predict the target's features from the source's.
+
+        Args:
+            source: (B, 3, H, W); H and W multiples of the patch size.
+            target: The later frames, of the same shape.
+
+        Returns:
+            Motion latents and predictions of every level.
+
+        Raises:
+            ValueError: The network has no dynamics, or the frames are invalid or differ in shape.
+        """
+        layers = self.dynamics_layers()
+        source = as_frame(self, source, "source")
+        target = as_frame(self, target, "target")
+        check_pair(source.pixels, target.pixels)
+        tokens = source.pair_tokens("student", layers), target.pair_tokens("teacher", layers)
+        with exact_gradients(source.pixels, target.pixels):
+            return target.motion.infer(self.dynamics, *tokens, source.grid)
+
+    def predict(self, source: Frames, motion: Motion) -> tuple[Tensor, ...]:
+        """Apply motion that was inferred elsewhere to other source frames.
+
+        Args:
+            source: (B, 3, H, W), of the size that the motion was inferred at.
+            motion: Of B pairs, or of one pair that is applied to every source.
+
+        Returns:
+            Predicted features, one (B, 1+N, D) per level, coarse to fine.
+
+        Raises:
+            TypeError: `motion` is not a result of `infer_motion`.
+            ValueError: The network has no dynamics, or frames and motion do not fit.
+        """
+        layers = self.dynamics_layers()
+        source = as_frame(self, source, "source")
+        latents = latents_for(source, motion)
+        return self.dynamics.predict(source.pair_tokens("student", layers), latents, source.grid)
+
+    def dynamics_tokens(self, frames: Frames, network: Network) -> dict[int, Tensor]:
+        """Encode frames as input for `net.dynamics(source, target, grid)`.
+
+        Args:
+            frames: (B, 3, H, W); H and W multiples of the patch size.
+            network: `"student"` for source frames, `"teacher"` for target frames.
+
+        Returns:
+            Tokens (B, 1+N, D), CLS first, by encoder block: those of every level, and the last.
+
+        Raises:
+            ValueError: The network has no dynamics, or the frames are invalid.
+        """
+        layers = self.dynamics_layers()
+        return as_frame(self, frames, "frames").pair_tokens(network, layers)
+
+    def prediction_targets(self, tokens: Mapping[int, Tensor], grid: tuple[int, int]) -> Mapping[int, Tensor]:
+        """Return the features that predictions are compared with.
+
+        Args:
+            tokens: The result of `dynamics_tokens`.
+            grid: The frames' (h, w) in patches.
+
+        Returns:
+            By encoder block, the tokens themselves, or their projection if the config has a `projection_dim`.
+        """
+        return tokens if self.config.projection_dim is None else self.dynamics.project(tokens, grid)
+
+    # Flow and segmentation
 
     def flow(
         self,
@@ -250,13 +292,12 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             ValueError: The frames are invalid or differ in shape, an option is unsupported, or the flow is not finite.
         """
         net = with_default_head(self, "flow")
-        net.check_flow_options(initial=initial)
-        source = net._frame(source, "source", any_size=True)
-        target = net._frame(target, "target", any_size=True)
-        check_pair(source.pixels, target.pixels)
         estimator = FlowEstimator(
             net, tile=tile, overlap=overlap, updates=updates, both=both, prefer_nearest=prefer_nearest
         )
+        source = as_frame(net, source, "source", any_size=True)
+        target = as_frame(net, target, "target", any_size=True)
+        check_pair(source.pixels, target.pixels)
         return estimator(source, target, initial)
 
     def flow_stream(
@@ -307,27 +348,6 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             if (output := stream._push(frame)) is not None:
                 yield output
 
-    def check_flow_options(
-        self,
-        *,
-        tile: Tile = "default",
-        overlap: float | None = None,
-        updates: int | None = None,
-        initial: Tensor | None = None,
-    ) -> None:
-        """Check options of `flow` before any frame is read.
-
-        Args:
-            tile: As for `flow`; so are `overlap`, `updates` and `initial`.
-
-        Raises:
-            MissingHeadError: The network has no flow head.
-            ValueError: An option is invalid or unsupported.
-        """
-        net = with_default_head(self, "flow")
-        net.require_flow_head()
-        check_options(net.flow_head, tile=tile, overlap=overlap, updates=updates, initial=initial)
-
     def segment(
         self,
         images: Frames,
@@ -353,70 +373,327 @@ class MidwayNetwork(TimmInterface, TrainingInterface):
             ValueError: The images, `slide` or `classes` are invalid, or the logits are not finite.
         """
         net = with_default_head(self, "segmentation")
-        net.require_segmentation_head()
-        config = net.segmentation_head.config
-        frame = net._frame(images, "images", any_size=True)
+        config = net.require_head("segmentation").config
+        frame = as_frame(net, images, "images", any_size=True)
         return segment_frame(frame, config.slide if slide == "default" else slide, config.class_set(classes))
 
-    def _select_classes(self, classes: ClassSelection) -> None:
-        attach_default_head(self, "segmentation")
-        super()._select_classes(classes)
+    # What code for timm and DINOv2 expects of a backbone
 
-    def _dynamics_layers(self) -> tuple[int, ...]:
-        self._require_dynamics()
+    @property
+    def embed_dim(self) -> int:
+        """Width D of the encoder's features."""
+        return self.config.embed_dim
+
+    @property
+    def num_features(self) -> int:
+        """Width D of the encoder's features."""
+        return self.config.embed_dim
+
+    @property
+    def patch_size(self) -> int:
+        """Patch size in pixels."""
+        return self.config.patch_size
+
+    def forward_features(self, images: Tensor) -> Tensor:
+        """Encode images, as timm's models do.
+
+        Args:
+            images: (B, 3, H, W), normalised; H and W multiples of the patch size.
+
+        Returns:
+            The last block's tokens (B, 1+N, D), CLS first.
+
+        Raises:
+            ValueError: The images are invalid.
+        """
+        last = self.config.depth - 1
+        return as_frame(self, images, "images").tokens("teacher", (last,))[last]
+
+    def forward_intermediates(
+        self,
+        images: Tensor,
+        indices: int | Sequence[int] | None = None,
+        *,
+        return_prefix_tokens: bool = False,
+        norm: bool = True,
+        output_fmt: str = "NCHW",
+        intermediates_only: bool = False,
+    ) -> Any:
+        """Return the final tokens (B, 1+N, D) and intermediate features, like timm's method of the same name.
+
+        Args:
+            images: (B, 3, H, W), normalised; H and W multiples of the patch size.
+            indices: An integer n for the last n blocks, a sequence of block indices, or None for all blocks.
+            return_prefix_tokens: Return each block as a pair of features and CLS token (B, 1, D).
+            norm: Must be True; unlike in timm, the final norm is always applied.
+            output_fmt: `NCHW` for grids (B, D, h, w), `NLC` for tokens (B, N, D).
+            intermediates_only: Return only the intermediate features.
+
+        Returns:
+            The final tokens and a list with one entry per block; with `intermediates_only`, only the list.
+
+        Raises:
+            ValueError: The images are invalid, a block does not exist, or `norm` is False.
+        """
+        if output_fmt not in ("NCHW", "NLC"):
+            raise ValueError(f"output_fmt must be 'NCHW' or 'NLC', got {output_fmt!r}")
+        blocks = self.config.depth if indices is None else indices
+        frame = as_frame(self, images, "images")
+        last, patches, cls_tokens = intermediates(frame, blocks, as_maps=output_fmt == "NCHW", norm=norm)
+        with_prefix = [(each, cls_token[:, None]) for each, cls_token in zip(patches, cls_tokens, strict=True)]
+        features = with_prefix if return_prefix_tokens else patches
+        return features if intermediates_only else (last, features)
+
+    def get_intermediate_layers(
+        self,
+        images: Tensor,
+        n: int | Sequence[int] = 1,
+        *,
+        reshape: bool = False,
+        return_class_token: bool = False,
+        norm: bool = True,
+    ) -> tuple[Tensor, ...] | tuple[tuple[Tensor, Tensor], ...]:
+        """Return patch features of encoder blocks, like DINOv2's and timm's method of this name. See also `encode`.
+
+        Args:
+            images: (B, 3, H, W), normalised; H and W multiples of the patch size.
+            n: The last `n` blocks, or block indices; negatives count from the last.
+            reshape: Return grids (B, D, h, w) instead of tokens (B, N, D).
+            return_class_token: Return each block as a pair of patch features and CLS token (B, D).
+            norm: Must be True; accepted for compatibility. The final norm is always applied.
+
+        Returns:
+            One entry per block: from early to late if `n` is an integer, otherwise in the order of `n`.
+
+        Raises:
+            ValueError: The images are invalid, a block does not exist, or `norm` is False.
+        """
+        _, patches, cls_tokens = intermediates(as_frame(self, images, "images"), n, as_maps=reshape, norm=norm)
+        return tuple(zip(patches, cls_tokens, strict=True)) if return_class_token else tuple(patches)
+
+    # Parts
+
+    def encoder(self, network: Network = "teacher") -> AnyEncoder:
+        """Return an encoder.
+
+        Args:
+            network: `student` or `teacher`; they are the same module if the network has one encoder.
+
+        Raises:
+            ValueError: `network` is neither of these.
+        """
+        if network not in ("student", "teacher"):
+            raise ValueError(f"network must be 'student' or 'teacher', got {network!r}")
+        return self.student if self.config.has_one_encoder else getattr(self, network)
+
+    def dynamics_layers(self) -> tuple[int, ...]:
+        """Return the encoder blocks that the dynamics read.
+
+        Raises:
+            ValueError: The network has no dynamics.
+        """
+        if not self.config.dynamics:
+            others = ", ".join(registry.recommended_for("motion"))
+            raise ValueError(f"this checkpoint is an encoder without dynamics; for motion, use one of: {others}")
         return self.config.feature_info.dynamics_layers
 
-    def _encode_clips(self, clips: Tensor, blocks: Sequence[int]) -> tuple[dict[int, Tensor], Motion]:
-        """Return the teacher's tokens of all frames by block, at least `blocks` and the last, and the motion."""
-        layers = self._dynamics_layers()
-        batch, length = clips.shape[:2]
-        if length < 2:
-            raise ValueError(
-                f"pixel_values contains clips of {length} frame, but motion needs at least 2; pass single images with "
-                "shape (B, 3, H, W)"
+    @property
+    def heads(self) -> dict[str, Head]:
+        """The heads of this network by task: `flow`, `segmentation`."""
+        return {task: getattr(self, f"{task}_head") for task in TASKS if hasattr(self, f"{task}_head")}
+
+    @property
+    def has_flow_head(self) -> bool:
+        """Whether a flow head is part of this network. Without one, `flow` may still have a default head."""
+        return hasattr(self, "flow_head")
+
+    @property
+    def has_segmentation_head(self) -> bool:
+        """Whether a segmentation head is part of this network. Without one, `segment` may still have a default head."""
+        return hasattr(self, "segmentation_head")
+
+    def require_head(self, task: str) -> Head:
+        """Return the head for `flow` or `segmentation` that is part of this network, as training and export need it.
+
+        Raises:
+            MissingHeadError: There is none; the message says how to get one.
+        """
+        if not hasattr(self, f"{task}_head"):
+            raise missing_head_error(self, task)
+        return getattr(self, f"{task}_head")
+
+    def set_head(self, head: Head) -> None:
+        """Add a head, or replace the one for the same task. To load a saved head, use `attach_head`.
+
+        Args:
+            head: From `build_head`. It is moved to the network's device, precision and mode.
+
+        Raises:
+            ValueError: The network lacks the features that the head needs, or their sizes differ. The network is left
+                unchanged.
+        """
+        config = self.config.with_head(head.task, head.config)
+        head.bind(config.feature_info)
+        self.add_module(f"{head.task}_head", head.to(self.device, self.dtype).train(self.training))
+        self.config = config
+        self._loaded_samples = {key: each for key, each in self._loaded_samples.items() if key != f"{head.task}_head"}
+
+    def remove_head(self, task: str) -> None:
+        """Remove a head and its configuration.
+
+        Args:
+            task: `flow` or `segmentation`.
+
+        Raises:
+            MissingHeadError: There is no such head.
+        """
+        self.require_head(task)
+        delattr(self, f"{task}_head")
+        self.config = self.config.with_head(task, None)
+
+    def _blocks_for(self, heads: Sequence[str] | None) -> Iterator[int]:
+        """Yield the encoder blocks that the `heads` of `encode_frame` read."""
+        if heads is None:
+            heads = ["features", *(["motion"] if self.config.dynamics else []), *self.heads]
+        for name in [heads] if isinstance(heads, str) else heads:
+            if name == "features":
+                yield self.config.depth - 1
+            elif name == "motion":
+                yield from self.dynamics_layers()
+            elif name in TASKS:
+                yield from with_default_head(self, name).require_head(name).layers
+            else:
+                raise ValueError(f"heads must be chosen from features, motion, {', '.join(TASKS)}, got {name!r}")
+
+    # Training
+
+    def unfreeze_encoder(self, blocks: int | None = None) -> Self:
+        """Make the encoder trainable, in place. Call it before creating the optimizer or wrapping the network.
+
+        It sets `requires_grad`, and no parameter changes its name. Only a network with a student and a teacher loses a
+        part: the teacher becomes the one encoder of both frames. A warning names the heads that were trained on the
+        present features. The configuration records the call, so a network that is loaded or built from it has a
+        trainable encoder too.
+
+        Args:
+            blocks: Train only this many of the last blocks, and the final norm; default: the whole encoder.
+
+        Returns:
+            This network.
+
+        Raises:
+            ValueError: `blocks` is not between 1 and the encoder's depth.
+
+        Note:
+            `net.requires_grad_(True)` leaves a downloaded encoder frozen. On a model around the network,
+            `requires_grad_(True)` unfreezes it, and `apply(init)` overwrites its weights. All three warn.
+
+            After loading, all blocks are trainable. To train only some, call this again.
+        """
+        trainable.unfreeze(self, blocks)
+        if self.config.encoder is not None:
+            self.config = copy.deepcopy(self.config)  # other networks may share it
+            self.config.encoder_unfrozen = True
+        if tasks := [task for task, head in self.heads.items() if head.config.requires]:
+            warn_user(
+                f"Training the encoder changes the features that these heads were trained on: {', '.join(tasks)}. "
+                f"Train them too, or remove them, as in net.remove_head({tasks[0]!r})."
             )
+        return self
 
-        frames = EncodedFrame(self, clips.flatten(0, 1), blocks)
-        teacher = frames.pair_tokens("teacher", layers)
-        target = {block: _drop_frame(tokens, batch, 0) for block, tokens in teacher.items()}
-        if self.config.has_one_encoder:
-            source = {block: _drop_frame(tokens, batch, -1) for block, tokens in teacher.items()}
-        else:
-            source = EncodedFrame(self, clips[:, :-1].flatten(0, 1)).pair_tokens("student", layers)
+    def with_shared_encoder(self, network: Network = "teacher") -> Self:
+        """Return a trainable copy with one encoder for both frames: the form that finetuning uses.
 
-        with exact_gradients(clips):
-            motion = self.dynamics(source, target, frames.grid)
-        motion = motion.map(lambda tensor: tensor.unflatten(0, (batch, length - 1)))
-        return {**teacher, **(frames.tokens("teacher", blocks) if blocks else {})}, motion
+        A frozen external encoder stays frozen, with a warning; see `unfreeze_encoder`.
 
-    def _features(self, tokens: Sequence[Tensor], images: Tensor, output_format: OutputFormat) -> Features:
-        grid = (images.shape[-2] // self.patch_size, images.shape[-1] // self.patch_size)
-        leading = images.shape[:-3]
-        shaped = [each if output_format == "tokens" else patch_map(each, grid) for each in tokens]
-        shaped = [each.unflatten(0, leading) for each in shaped]
-        return Features(last=shaped[0], cls=tokens[0][:, 0].unflatten(0, leading), layers=tuple(shaped[1:]), grid=grid)
+        Args:
+            network: The encoder to keep.
+        """
+        return trainable.shared_copy(self, network)
 
+    def freeze_ema(self) -> None:
+        """Freeze the EMA modules; if the target network is shared, all modules stay trainable."""
+        for copied in trainable.target_side(self):
+            copied.requires_grad_(self.config.target_network == "shared")
 
-def _latents_for(source: EncodedFrame, motion: Motion) -> tuple[Tensor, ...]:
-    """Check that motion can be applied to frames, and return its latents for each of them."""
-    if not isinstance(motion, Motion):
-        raise TypeError(f"motion must come from infer_motion(), got {type(motion).__name__}")
-    if motion.target_context.ndim == 4:
-        raise ValueError("motion covers a whole clip; select one pair of frames with motion.pair(index)")
-    if motion.grid != source.grid:
-        raise ValueError(
-            f"source has a patch grid of {source.grid}, but motion has {motion.grid}; use frames of the same size"
-        )
-    pairs = motion.latents[0].shape[0]
-    batch = source.pixels.shape[0]
-    if pairs not in (1, batch):
-        raise ValueError(
-            f"source has {batch} frames, but motion has {pairs} pairs; expected one pair per frame, or a single pair"
-        )
-    return tuple(latents.expand(batch, -1, -1) for latents in motion.latents)
+    def requires_grad_(self, requires_grad: bool = True) -> Self:
+        """Switch gradients on or off as torch does; a published encoder warns, and needs `unfreeze_encoder`."""
+        for part in self.children():
+            if part is self.student and requires_grad and self.config.encoder and not self.student.is_unfrozen:
+                trainable.warn_if_frozen(self)
+            else:
+                part.requires_grad_(requires_grad)
+        return self
 
+    def compile(self, **options: Any) -> None:
+        """Compile the encoder and dynamics blocks in place with `torch.compile`, on the first forward pass.
 
-def _drop_frame(tokens: Tensor, batch: int, frame: Literal[0, -1]) -> Tensor:
-    """Leave the first (0) or the last (-1) frame of every clip out of tokens (B·T, 1+N, D)."""
-    clips = tokens.unflatten(0, (batch, -1))
-    return (clips[:, 1:] if frame == 0 else clips[:, :-1]).flatten(0, 1)
+        Compilation can take minutes, and is repeated when the frame size changes. It is meant for long GPU runs and
+        gains little on a CPU. Parameter names, copying and saving are unaffected. Heads and the models of other
+        libraries are not compiled.
+
+        Args:
+            **options: Passed on to `torch.compile`.
+        """
+        compile_blocks(self, **options)
+
+    # Loading
+
+    def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
+        """Load a state as torch does. A whole state without an encoder means the publisher's weights."""
+        if strict and (encoder := omitted_encoder(self, state_dict, "")):
+            state_dict = {**state_dict, **encoder}
+        return super().load_state_dict(state_dict, strict, assign)
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
+        complete_encoders(self, state_dict, prefix)
+        super()._load_from_state_dict(state_dict, prefix, *args, **kwargs)
+
+    @property
+    def _checkpoint_conversion_mapping(self) -> dict[str, str]:
+        """How PEFT renames the keys of adapters that an earlier release saved."""
+        is_builtin = isinstance(getattr(self, "student", None), MidwayEncoder)
+        return {r"^student\.external\.module\.": "student." if is_builtin else "student.module."}
+
+    @classmethod
+    def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:
+        encoder = load_external(source, **access)
+        return cls._build_with_encoder(config_for_encoder(encoder, {"dynamics": False, **keywords}), encoder)
+
+    @classmethod
+    def _build_with_encoder(cls, config: MidwayConfig, encoder: AnyEncoder) -> Self:
+        """Return `cls(config, encoder)`, also for a subclass whose `__init__` takes only `config`."""
+        net = cls.__new__(cls)
+        net.__dict__["_given_encoder"] = encoder
+        cls.__init__(net, config)
+        return net
+
+    def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
+        self.freeze_ema()
+        if encoder is not None:
+            self.student = published_encoder(self.config, encoder).to(self.device, self.dtype)
+            self._unfreeze_as_configured()
+
+    def _unfreeze_as_configured(self) -> None:
+        if self.config.encoder_unfrozen and isinstance(self.student, AnyEncoder) and not self.student.is_unfrozen:
+            trainable.unfreeze(self)
+
+    def _add_stored_classifiers(self) -> None:
+        """Make room for a linear layer that was saved as an encoder's `head`, where timm and DINOv2 keep theirs."""
+        for name, part in self.named_children():
+            if isinstance(part, MidwayEncoder) and (shape := stored_shape(f"{name}.head.weight")):
+                part.num_classes = shape[0]
+                part.head = nn.Linear(part.embed_dim, shape[0], bias=stored_shape(f"{name}.head.bias") is not None)
+
+    def _select_classes(self, classes: ClassSelection) -> None:
+        """Make some classes the default of `segment`, and so those of exports and of transformers' pipeline."""
+        attach_default_head(self, "segmentation")
+        self.require_head("segmentation")
+        self._reconfigure_segmentation(replace(self.segmentation_head.config, selection=checked_selection(classes)))
+
+    def _reconfigure_segmentation(self, config: SegmentationHeadConfig) -> None:
+        """Change settings of the segmentation head that its weights do not depend on."""
+        self.segmentation_head.config = config
+        normalisation = self.config.head_normalisation
+        self.config = self.config.with_head("segmentation", config)
+        self.config.head_normalisation = normalisation

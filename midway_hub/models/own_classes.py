@@ -15,7 +15,7 @@ from midway_hub.models.heads.class_sets import distinct_colour
 from midway_hub.models.heads.guided import small_head_config
 
 if TYPE_CHECKING:
-    from midway_hub.models.base import MidwayBase
+    from midway_hub.models.network import MidwayNetwork
 
 logger = logging.getLogger("midway_hub")
 
@@ -47,7 +47,7 @@ def requested_classes(keywords: Mapping[str, Any]) -> tuple[str, ...] | None:
     return names
 
 
-def set_classes(net: MidwayBase, names: tuple[str, ...]) -> None:
+def set_classes(net: MidwayNetwork, names: tuple[str, ...]) -> None:
     """Make a network segment some classes. A head with that many outputs keeps its weights; otherwise one is built."""
     if net.has_segmentation_head:
         config = net.segmentation_head.config

@@ -45,8 +45,9 @@ class PixelFlow:
         self.device = device
         self.name = auxiliary.flow_model
 
-    def require_flow_head(self) -> None:
-        """There always is one."""
+    def require_head(self, task: str) -> FlowHead:
+        """Return the flow head, which is always there."""
+        return self.flow_head
 
     def head_pixels(self, task: str, frames: Tensor) -> Tensor:
         """Return the frames, which are normalised as the head expects."""

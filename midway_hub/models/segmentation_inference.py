@@ -1,17 +1,23 @@
 """Running any segmentation head on frames of any size: whole, or in a sliding window (mmsegmentation's rule)."""
 
+from __future__ import annotations
+
 from numbers import Integral
+from typing import TYPE_CHECKING
 
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.models.frames import EncodedFrame
+from midway_hub.models.frames import EncodedFrame, as_frame
 from midway_hub.models.heads.base import patch_map
 from midway_hub.models.heads.class_sets import ClassSet, ListWithProbabilities
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.windows import predict_in_windows, stepped_windows
 from midway_hub.outputs import SegmentationOutput
 from midway_hub.processing.validation import need_finite
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
 
 FRAMES_AT_ONCE = 8  # windows, over all frames of a batch, that go through the network together
 
@@ -35,6 +41,18 @@ def head_logits(frame: EncodedFrame, classes: ClassSet | None = None) -> Tensor:
     if classes in (None, head.config.class_set()):
         return head(*inputs)  # a plugin's own `forward` may take no classes
     return head(*inputs, classes)
+
+
+def segmentation_features(net: MidwayNetwork, images: Tensor) -> tuple[Tensor, ...]:
+    """Return `head_features` of normalised images (B, 3, H, W), whose sides are multiples of the patch size."""
+    net.require_head("segmentation")
+    return head_features(as_frame(net, images, "images"))
+
+
+def predict_classes(net: MidwayNetwork, images: Tensor) -> Tensor:
+    """Return `head_logits` of normalised images (B, 3, H, W), whose sides are multiples of the patch size."""
+    net.require_head("segmentation")
+    return head_logits(as_frame(net, images, "images"))
 
 
 def segment_frame(

@@ -7,9 +7,9 @@ from torch import Tensor
 from transformers.modeling_outputs import SemanticSegmenterOutput
 
 from midway_hub.config import DEFAULT_LABELS
-from midway_hub.models.base import MissingHeadError
 from midway_hub.models.default_heads import attach_default_head
 from midway_hub.models.heads import IGNORE
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.own_classes import requested_classes, set_classes
@@ -60,7 +60,7 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
             MissingHeadError: The checkpoint has no segmentation head.
             ValueError: The images are invalid, or the labels have another size or an id without a class.
         """
-        self.require_segmentation_head()  # `config.id2label` does not name the classes of a default head
+        self.require_head("segmentation")  # `config.id2label` does not name the classes of a default head
         blocks = self._hidden_blocks(output_hidden_states, output_attentions)
         hidden_states = self.encode(pixel_values, layers=blocks, output_format="tokens").layers if blocks else None
         logits = self.segment(pixel_values).logits

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.segmentation_inference import segmentation_features
 
 CELLS = 4  # labels per patch side
 CROP = 6  # patches per side of a crop
@@ -72,7 +73,7 @@ def encode_labelled(
 
     resized = Image.fromarray(image).resize((columns * net.patch_size, rows * net.patch_size), Image.Resampling.BICUBIC)
     pixels = net.image_processor.normalisation(torch.from_numpy(np.array(resized)).permute(2, 0, 1)[None] / 255)
-    features = torch.cat(net.segmentation_features(pixels.to(net.device)), dim=1)
+    features = torch.cat(segmentation_features(net, pixels.to(net.device)), dim=1)
     return LabelledFeatures(
         features=features[0].permute(1, 2, 0).half().contiguous().cpu().numpy(),
         labels=np.array(Image.fromarray(labels).resize((CELLS * columns, CELLS * rows), Image.Resampling.NEAREST)),

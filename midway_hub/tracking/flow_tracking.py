@@ -21,7 +21,8 @@ from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.media.clip import Frame, FrameOrigin, size_of
 from midway_hub.media.transitions import TransitionFinder
 from midway_hub.models.auxiliary import auxiliary_of
-from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, FlowStream
+from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
+from midway_hub.models.flow_stream import FlowStream
 from midway_hub.models.frames import Encode, EncodedFrame, Network, Tokens
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import FlowHead
@@ -63,7 +64,7 @@ class StreamingFlow:
         encode: Encode | None = None,
         polished: bool = True,
     ) -> None:
-        net.require_flow_head()
+        net.require_head("flow")
         self._net = net
         self._scale = scale
         self._encode = encode
@@ -183,7 +184,7 @@ class FlowTracker:
         keyframes: int | None = None,
         batcher: Batcher | None = None,
     ) -> None:
-        net.require_flow_head()
+        net.require_head("flow")
         self.net = net
         self.encoder = pretrained_encoder(net) if encoder is None else encoder
         self.when_lost = when_lost

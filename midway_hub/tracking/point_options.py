@@ -97,7 +97,7 @@ class TrackOptions:
         method = self.method or ("flow" if net.has_flow_head and not patch_options else "dynamics")
 
         if method == "flow":
-            net.require_flow_head()
+            net.require_head("flow")
             if patch_options:
                 raise ValueError(
                     f"{patch_options[0]} applies only to the methods 'dynamics' and 'similarity', not to 'flow'"

@@ -14,7 +14,7 @@ from video_clips import numbered_frame
 
 from midway_hub import MidwayNetwork, MotionStream
 from midway_hub.models.flow_peers import make_peer
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError
 
 DPT = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 4}
 CLASSES = {"classes": ["road", "sky"], "palette": [[128, 64, 128], [70, 130, 180]]}

@@ -9,7 +9,7 @@ from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayImageProcessor, MotionStream
 from midway_hub.inference.streaming import FramePairs
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError
 
 FLOW_HEAD = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 4, "tile": (32, 48)}
 

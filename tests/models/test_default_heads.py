@@ -29,8 +29,8 @@ from midway_hub.hub.weight_files import shapes_of
 from midway_hub.inference import loading
 from midway_hub.models.cache import ModelCache
 from midway_hub.models.head_hint import head_hint
-from midway_hub.models.heads.base import build_head
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError, build_head
+from midway_hub.models.segmentation_inference import predict_classes
 from midway_hub.registry import COMPLETED, FLOW_MODEL, config_of, get_entry
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*not the paper's")
@@ -192,7 +192,7 @@ def test_training_export_and_evaluation_need_attached_heads(tmp_path):
     with pytest.raises(MissingHeadError, match=r"heads=.*all_pairs_flow_head"):
         export_part(net, "flow.onnx", part="flow")
     with pytest.raises(MissingHeadError, match=r"heads=.*midway_vits_seg"):
-        net.predict_classes(images)
+        predict_classes(net, images)
     ran = run_training("evaluate", "flow", "--dataset", "world", "--limit", "1", "-m", "midway_vits", "-o", "scores")
     assert ran.exit_code == 1
     assert "flow head" in ran.output + str(ran.exception)

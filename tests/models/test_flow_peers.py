@@ -16,7 +16,7 @@ from midway_hub import MidwayNetwork
 from midway_hub._utils.files import IrregularFileError
 from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.models.flow_peers import DIS, RAFT, make_peer
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.training.evaluation.flow import (
     FeatureMatching,

@@ -8,8 +8,7 @@ from small_heads import CORRELATION
 from tiny_networks import TINY, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.heads.base import build_head
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError, build_head
 
 DPT = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
 PYRAMID = {"kind": "pyramid"}

@@ -14,8 +14,9 @@ from transformers.utils import ModelOutput
 from midway_hub import ClipOutput, MidwayConfig, MidwayImageProcessor, MidwayNetwork
 from midway_hub.experimental.motion_masks import load_segmenter
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.layers.blocks import GatingUnit
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.trainable import target_side
 
 
 def frames(*shape: int, seed: int = 1) -> torch.Tensor:
@@ -645,8 +646,8 @@ def test_without_gating_a_gate_is_open():
 def test_every_ema_copy_of_an_ablated_network_follows_a_module(ablation):
     net = MidwayNetwork(MidwayConfig(**TINY | ablation))
     frozen = {id(p) for p in net.parameters() if not p.requires_grad}
-    assert frozen == {id(p) for copied in net.target_side() for p in copied.parameters()}
-    for copied, followed in net.target_side().items():
+    assert frozen == {id(p) for copied in target_side(net) for p in copied.parameters()}
+    for copied, followed in target_side(net).items():
         assert copied.state_dict().keys() == followed.state_dict().keys()
 
 

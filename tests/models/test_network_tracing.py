@@ -9,6 +9,8 @@ from tiny_networks import make_tiny_net
 from torch import nn
 from torch.export import Dim, export
 
+from midway_hub.models.flow_inference import predict_flow
+from midway_hub.models.segmentation_inference import predict_classes
 from midway_hub.outputs import ClipOutput
 
 PATCH = 16
@@ -39,14 +41,6 @@ def encode(net, images):
 def infer_motion(net, source, target):
     motion = net.infer_motion(source, target)
     return *motion.latents, *motion.source, *motion.predicted, motion.target_context
-
-
-def predict_flow(net, source, target):
-    return net.predict_flow(source, target)
-
-
-def predict_classes(net, images):
-    return net.predict_classes(images)
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, Midwa
 from midway_hub.checkpoints import write_model_card
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.hub import CorruptWeightsError
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.parts import IncompatibleHeadError
 from midway_hub.registry import HeadSource, get_entry
 

@@ -16,6 +16,8 @@ from video_clips import numbered_frame, write_clip
 from midway_hub._utils import console as _console
 from midway_hub.analysis.pca import cls_attention, motion_path
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
+from midway_hub.models.flow_inference import predict_flow
+from midway_hub.models.segmentation_inference import predict_classes
 from midway_hub.processing.validation import need_finite
 from midway_hub.tracking.tracks import Tracks
 from midway_hub.training.data.synthetic import CLASSES as WORLD_CLASSES
@@ -197,8 +199,8 @@ def test_results_of_the_library_are_finite_or_an_error(net, what, compute):
 def test_training_meets_no_check_of_its_own_outputs(net):
     broken(net)
     source, target = torch.randn(2, 1, 3, 64, 96)
-    assert net.predict_flow(source, target).isnan().any()
-    assert net.predict_classes(source).isnan().any()
+    assert predict_flow(net, source, target).isnan().any()
+    assert predict_classes(net, source).isnan().any()
     assert infer(net).predicted[0].isnan().any()
 
 

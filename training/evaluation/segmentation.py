@@ -16,8 +16,8 @@ from midway_hub._utils.files import some_of
 from midway_hub.media.drawing import PAPER, strip
 from midway_hub.media.labels import Palette, class_legend, overlay_labels
 from midway_hub.models.heads import IGNORE
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ClassSelection, as_keyword
-from midway_hub.models.network import MissingHeadError
 from midway_hub.training.data.segmentation.datasets import LabelledImage, SegmentationDataset
 from midway_hub.training.data.segmentation.pipeline import SegmentationPipeline, resize_for_test
 from midway_hub.training.evaluation.loop import (

@@ -131,7 +131,7 @@ class PointTracks:
         keyframes: int | None = None,
         name: str,
     ) -> None:
-        network.require_flow_head()
+        network.require_head("flow")
         self.network = network
         self.name = name
         self._short_side = short_side
@@ -196,7 +196,7 @@ class FlowTracker:
     """
 
     def __init__(self, network: MidwayNetwork, *, name: str) -> None:
-        network.require_flow_head()
+        network.require_head("flow")
         self.network = network
         self.name = name
         self.settings: dict[str, Any] = {"kind": "chained flow", **network_settings(network)}

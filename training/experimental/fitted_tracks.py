@@ -39,7 +39,7 @@ class FitTracker:
         folder: Path | None = None,
         progress: Callable[[str, int, int], None] = lambda what, done, total: None,
     ) -> None:
-        network.require_flow_head()
+        network.require_head("flow")
         self.network = network
         self.fit = settings
         self.name = name

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.network import Network
+from midway_hub.models.trainable import target_side
 from midway_hub.training.configuration.settings import Compat
 from midway_hub.training.data.views.draw import DinoViews
 from midway_hub.training.engine.protocol import StepOutput
@@ -102,7 +103,7 @@ class DinoNetwork(nn.Module):
 
     def follows(self) -> dict[nn.Module, nn.Module]:
         """Map each EMA module to the trained module that it averages."""
-        return {**self.model.target_side(), self.teacher_head: self.student_head}
+        return {**target_side(self.model), self.teacher_head: self.student_head}
 
     def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
         """Compute the DINO loss of a micro-batch.

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.dynamics.attention import Dynamics, DynamicsLevel
 from midway_hub.models.layers.blocks import GatingUnit
+from midway_hub.models.trainable import copy_source_to_target
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.methods.local_attention import initialise_local_attention
 
@@ -115,7 +116,7 @@ def initialise_encoder(network: MidwayNetwork, settings: EncoderInitial) -> None
         positions = settings.position_amplitude * sinusoids(config.grid_size, config.embed_dim)
         network.student.pos_embed[0, -len(positions) :] = positions  # patches only; CLS keeps its embedding
 
-    network.copy_source_to_target()
+    copy_source_to_target(network)
 
 
 def _redraw_without_dynamics(network: MidwayNetwork) -> None:
@@ -136,7 +137,7 @@ def initialise_dynamics(network: MidwayNetwork, settings: InitialSettings) -> No
         initialise_local_attention(network, settings.steering_std)
     elif settings.matching_std:
         compare_frames(dynamics, config.grid_size, settings.matching_std)
-        network.copy_source_to_target()
+        copy_source_to_target(network)
     elif settings.position_amplitude:
         positions = settings.position_amplitude * sinusoids(config.grid_size, config.motion_dim)
         for frame_embedding in dynamics.position_embedding[0].chunk(2):

@@ -16,6 +16,7 @@ from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.encoders.frozen import config_for_encoder
 from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.trainable import target_side
 from midway_hub.processing import IMAGENET
 from midway_hub.processing.validation import check_size
 from midway_hub.training.data.needs import PAIR, Crops, Needs, Share, Views, ViewSize
@@ -94,7 +95,7 @@ class FrozenEncoderNetwork(nn.Module):
 
     def follows(self) -> dict[nn.Module, nn.Module]:
         """Map each EMA module of the dynamics to the trained module that it averages."""
-        return self.model.target_side()
+        return target_side(self.model)
 
     @torch.no_grad()
     def see(self, frames: Tensor) -> dict[int, Tensor]:

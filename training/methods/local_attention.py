@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.dynamics.attention import DynamicsLevel
 from midway_hub.models.layers.blocks import GatingUnit, SelfAttentionBlock
+from midway_hub.models.trainable import copy_source_to_target
 
 # Approximate attention logits between two tokens that are equal in the channels that are compared
 MATCHING_LOGIT = 16.0  # features, in the midway path's first block
@@ -89,7 +90,7 @@ def initialise_local_attention(network: MidwayNetwork, steering_std: float = 0.0
         _initialise_predictor(level, feature_dim)
         if steering_std:
             nn.init.normal_(level.predictor[0].attn.proj.weight[positions, :feature_dim], std=steering_std)
-    network.copy_source_to_target()
+    copy_source_to_target(network)
 
 
 def _initialise_midway_path(level: DynamicsLevel, feature_dim: int) -> None:

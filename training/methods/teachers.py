@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.nn.utils.parametrizations import weight_norm
 
 from midway_hub import MidwayNetwork
+from midway_hub.models.trainable import target_side
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.methods.losses import at_least_float32, teacher_probabilities
 
@@ -184,7 +185,7 @@ class CentredNetwork(nn.Module):
 
     def follows(self) -> dict[nn.Module, nn.Module]:
         """Map each EMA module to the trained module that it averages."""
-        return {**self.model.target_side(), self.teacher_head: self.student_head}
+        return {**target_side(self.model), self.teacher_head: self.student_head}
 
     def after_update(self) -> None:
         for centre in self._centres():

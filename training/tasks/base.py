@@ -23,6 +23,7 @@ from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.heads.base import DEFAULT_KINDS, KIND_KEYS, Head, HeadConfig, head_classes
 from midway_hub.models.heads.flow import BaseFlowConfig
 from midway_hub.models.heads.segmentation import SegmentationHeadConfig
+from midway_hub.models.trainable import unfreeze
 from midway_hub.training.configuration.settings import KeywordsOf, Settings, from_home
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
 from midway_hub.training.methods.base import copy_for_export
@@ -263,7 +264,7 @@ def set_trainable(network: MidwayNetwork, start: StartSettings, which: HeadName)
     for part in network.children():
         part.requires_grad_(start.trains_encoder(network.config) if part is network.student else not start.freeze)
     if start.unfreeze_encoder:
-        network._unfreeze_encoder(None if start.unfreeze_encoder is True else start.unfreeze_encoder)
+        unfreeze(network, None if start.unfreeze_encoder is True else start.unfreeze_encoder)
     for task, head in network.heads.items():
         head.requires_grad_(which == f"{task}_head")
     return network

@@ -305,7 +305,7 @@ class DistillationExamples:
         self.pairs = pairs
         self.settings = settings
         self.teacher = MidwayNetwork.from_pretrained(settings.weights).requires_grad_(False)
-        self.teacher.require_flow_head()
+        self.teacher.require_head("flow")
 
     def __len__(self) -> int:
         return len(self.labelled)

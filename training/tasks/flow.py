@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.dynamics.subpatch import MATCH_SHARPNESS
+from midway_hub.models.flow_inference import flow_sequence
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, Matching
 from midway_hub.models.layers.flow import latent_flow, resize_flow
@@ -198,7 +199,7 @@ class FlowNetwork(TaskNetwork):
         options = self._head_options()
         if self.training and settings.warm_start and "initial" in head.options:
             options["initial"] = sample_initial_flow(flow, settings.warm_start)
-        sequence, motion, target_tokens = self.model.flow_sequence(batch["source"], batch["target"], **options)
+        sequence, motion, target_tokens = flow_sequence(self.model, batch["source"], batch["target"], **options)
         final = sequence.fine[-1]
 
         # The loss that the head declares, and the prediction loss of pretraining
@@ -309,8 +310,8 @@ class FlowNetwork(TaskNetwork):
         """
         num_pairs = len(source) // 2  # the second half is the first reversed, so its frames need no encoding
         options = self._head_options()
-        sequence, motion, target_tokens = self.model.flow_sequence(
-            source[:num_pairs], target[:num_pairs], both=True, **options
+        sequence, motion, target_tokens = flow_sequence(
+            self.model, source[:num_pairs], target[:num_pairs], both=True, **options
         )
         return upsample_estimates(sequence), motion, target_tokens
 

@@ -134,7 +134,7 @@ def fit_frames(
     """
     _check_count(len(frames))
     if isinstance(flow, MidwayNetwork):
-        flow.require_flow_head()
+        flow.require_head("flow")
     folder = Path(out)
     need_folder(folder)
 

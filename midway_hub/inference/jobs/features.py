@@ -213,7 +213,7 @@ class _Motion(Extractor):
     """The `Extractor` of motion latents, and of the `features` of the frames in which their pairs start."""
 
     def __init__(self, settings: Settings, gap: int | None, features: FeatureOptions | None = None) -> None:
-        settings.net._require_dynamics()
+        settings.net.dynamics_layers()
         self.settings = settings
         self.features = features
         self.pairing, self.reading = Pairing.of(settings.reading, gap)

@@ -185,7 +185,7 @@ def extract_lerobot(
         ValueError: No such dataset, an option out of range, or a network without dynamics.
         OutputExistsError: Files exist that were made with other settings, or `output` contains another dataset.
     """
-    net._require_dynamics()
+    net.dynamics_layers()
     if isinstance(gap, bool) or not isinstance(gap, int) or gap < 1:
         raise ValueError(f"the gap must be a positive number of frames, got {gap!r}")
     root, out = Path(dataset), Path(output)

@@ -109,7 +109,7 @@ def run_segmentation_job(
         OutputExistsError: The folder contains files that were made with other options or from other inputs.
         MissingHeadError: The network has no segmentation head.
     """
-    net.require_segmentation_head()
+    net.require_head("segmentation")
     net.segmentation_head.config.class_set(options.classes)  # before the folder records them
     keyframes = options.keyframes
     if keyframes is None and not overwrite and (begun := read_record(Path(out), RECORD)):

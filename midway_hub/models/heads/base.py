@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
@@ -25,6 +25,10 @@ KIND_KEYS = {"flow": "kind", "segmentation": "name"}  # the configuration key th
 DEFAULT_KINDS = {"flow": "dpt", "segmentation": "linear"}
 
 _registry: dict[str, dict[str, type[Head]]] = {task: {} for task in TASKS}
+
+
+class MissingHeadError(RuntimeError):
+    """The checkpoint does not have the requested head."""
 
 
 @dataclass(frozen=True)
@@ -116,6 +120,28 @@ class Head(SelfInitialising):
         if "dynamics" in self.config.requires:
             return self.feature_info.dynamics_layers
         return (self.feature_info.depth - 1,) if self.config.requires else ()
+
+    def bind(self, network: FeatureInfo) -> None:
+        """Take on the features of a network that the head becomes a part of.
+
+        Raises:
+            ValueError: The network lacks features that the head reads, or has them in other sizes.
+        """
+        self.config.check_network(network)
+
+        # Sizes of the parts that the head does not read may differ.
+        built = self.feature_info
+        if "dynamics" not in self.config.requires:
+            fields = ("levels", "motion_dim", "backward", "projection_dim", "position_dim")
+            built = replace(built, **{name: getattr(network, name) for name in fields})
+        if "decoder" not in self.config.requires:
+            built = replace(built, decoder_dim=network.decoder_dim)
+        if self.config.requires and built != network:
+            raise ValueError(
+                f"the {self.task} head was built for {built}, but this network has {network}; attach it to a matching "
+                "network"
+            )
+        self.feature_info = network
 
     def initialised_from(self, key: str) -> str:
         """Return the key of the tensor that finetuning starts from where a checkpoint's head has none under `key`."""

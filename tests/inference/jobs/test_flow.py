@@ -18,7 +18,7 @@ from midway_hub.inference.jobs.flow import REVISION
 from midway_hub.media.flow import read_flow
 from midway_hub.media.sources import find_flow_sources
 from midway_hub.media.video import open_video
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.visualization.flow import FlowStyle
 
 

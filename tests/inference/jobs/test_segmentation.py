@@ -13,7 +13,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.inference.jobs.records import OutputExistsError
 from midway_hub.media.sources import find_sources
 from midway_hub.media.video import open_video
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError
 
 CLASSES = ("road", "sidewalk", "building", "sky")
 PALETTE = ((128, 64, 128), (244, 35, 232), (70, 70, 70), (70, 130, 180))

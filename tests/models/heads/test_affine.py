@@ -5,6 +5,7 @@ import torch
 import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
+from midway_hub.models.flow_inference import flow_sequence
 from midway_hub.models.heads import affine
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.global_update import SHARPNESS, match_all_pairs
@@ -111,7 +112,7 @@ def test_lucas_kanade_on_larger_cells_finds_a_subpixel_shift():
 def test_updates_and_networks_decide_the_steps_at_each_level(side, networks, updates, estimates, matched):
     frames = noise(2, 3, side, side).split(1)
     with torch.no_grad():
-        sequence = untrained(networks=networks).flow_sequence(*frames, updates=updates)[0]
+        sequence = flow_sequence(untrained(networks=networks), *frames, updates=updates)[0]
     widths = [estimate.shape[-1] for estimate in sequence.coarse]
     assert widths == [width for width, count in estimates.items() for _ in range(count)]
     assert [matching.keys.shape[-1] for matching in sequence.matchings] == matched
@@ -121,7 +122,7 @@ def test_updates_and_networks_decide_the_steps_at_each_level(side, networks, upd
 def test_levels_too_large_for_all_pairs_matching_go_without_it(monkeypatch):
     monkeypatch.setattr(affine, "MAX_MATCHED", 100)
     with torch.no_grad():
-        sequence = untrained().flow_sequence(*noise(2, 3, 264, 296).split(1))[0]
+        sequence = flow_sequence(untrained(), *noise(2, 3, 264, 296).split(1))[0]
     assert [matching.keys.shape[-2:] for matching in sequence.matchings] == [(9, 10)]
     assert sequence.fine[-1].isfinite().all()
 

@@ -7,6 +7,7 @@ from small_heads import ALL_PAIRS
 from tiny_networks import TINY, WARPING
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub.models.flow_inference import flow_sequence
 from midway_hub.models.heads.all_pairs.head import MOST_CELLS, matched_level
 from midway_hub.models.parts import IncompatibleHeadError
 
@@ -44,7 +45,7 @@ def test_batch_and_clip_agree_at_any_size(size, updates, dynamics):
 
 @pytest.mark.parametrize(("updates", "count", "finest"), [(1, 9, 16), (2, 12, 32), (3, 14, 32)])
 def test_updates_add_a_level_and_then_iterations(updates, count, finest):
-    sequence, _, _ = network().flow_sequence(*smooth_frames(2, (64, 64)).split(1), updates=updates)
+    sequence, _, _ = flow_sequence(network(), *smooth_frames(2, (64, 64)).split(1), updates=updates)
     assert (len(sequence.coarse), sequence.coarse[-1].shape[-1]) == (count, finest)
 
 

@@ -21,6 +21,7 @@ from midway_hub.export.runtime import load
 from midway_hub.media.flow import read_flow
 from midway_hub.models.heads import base
 from midway_hub.models.heads.base import KIND_KEYS, TASKS, build_head, head_classes, register_head
+from midway_hub.models.segmentation_inference import predict_classes
 from midway_hub.training.__main__ import app as training_app
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.evaluation.flow import NetworkFlow
@@ -235,7 +236,7 @@ def test_an_export_computes_what_the_network_does(task, kind, saved, tmp_path):
     images = np.random.default_rng(0).integers(0, 256, (2 if task == "flow" else 1, *SIZE, 3), dtype=np.uint8)
     frames = net.image_processor.with_short_side(None)(list(images))["pixel_values"].split(1)
     with torch.no_grad():
-        expected = net.flow(*frames, prefer_nearest=True).flow if task == "flow" else net.predict_classes(*frames)
+        expected = net.flow(*frames, prefer_nearest=True).flow if task == "flow" else predict_classes(net, *frames)
     (exported,) = load(tmp_path / "head.pt2")(*images).values()
     np.testing.assert_allclose(exported, expected, atol=1e-3, rtol=1e-3)
 

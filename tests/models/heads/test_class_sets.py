@@ -9,6 +9,7 @@ from tiny_networks import make_minimal_net
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads.base import build_head, head_config
 from midway_hub.models.heads.class_sets import ListWithProbabilities
+from midway_hub.models.segmentation_inference import predict_classes
 
 GROUPS = ("animal", "wall", "food", "rest")
 CLASSES = ("dog", "cat", "wall", "wall-brick", "pizza", "food", "road")
@@ -155,7 +156,7 @@ def test_classes_chosen_at_loading(tmp_path):
     images = torch.randn(1, 3, 32, 32)
     assert net.config.id2label == {0: "dog", 1: "other"}
     assert net.segment(images).classes == ("dog", "other")
-    assert net.predict_classes(images).shape[1] == 2
+    assert predict_classes(net, images).shape[1] == 2
     assert net.segment(images, classes=["animal"]).classes == ("animal", "other")
 
 

@@ -12,7 +12,7 @@ from torch import nn
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.analysis.perturbation import without_gates
-from midway_hub.models.flow_inference import estimate_pair, prepare_frame
+from midway_hub.models.flow_inference import estimate_pair, flow_sequence, prepare_frame
 from midway_hub.models.heads.correlation import CorrelationHeadConfig, halvings
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.heads.flow import FlowSequence, encoder_size
@@ -215,8 +215,8 @@ def test_the_encoder_sees_frames_at_its_own_size(net):
 def test_more_updates_go_on_from_fewer(net):
     source, target = frames()
     with torch.no_grad():
-        one, _, _ = net.flow_sequence(source, target, updates=1)
-        three, motion, tokens = net.flow_sequence(source, target, updates=3)
+        one, _, _ = flow_sequence(net, source, target, updates=1)
+        three, motion, tokens = flow_sequence(net, source, target, updates=3)
     assert [len(one.coarse), len(three.coarse)] == [1, 3]
     assert len(one.fine) == 1 + CORRELATION["refinements"]
     torch.testing.assert_close(three.coarse[0], one.coarse[0])
@@ -237,8 +237,8 @@ def test_flow_back_is_that_of_swapped_frames(net):
 def test_updates_start_from_what_is_given(net):
     source, target = frames()
     with torch.no_grad():
-        sequence, _, _ = net.flow_sequence(source, target, updates=1, initial=torch.full((1, 2, 48, 72), 16.0))
-        still, _, _ = net.flow_sequence(source, target, updates=1)
+        sequence, _, _ = flow_sequence(net, source, target, updates=1, initial=torch.full((1, 2, 48, 72), 16.0))
+        still, _, _ = flow_sequence(net, source, target, updates=1)
     assert (sequence.coarse[0] - still.coarse[0]).mean() > 1  # 16 pixels are 2 cells
 
 
@@ -315,7 +315,7 @@ def test_flow_of_halved_frames_is_brought_to_their_own_size(net):
 def test_halved_frames_are_refined_once_and_the_rest_at_their_own_size(net):
     source, target = frames(64, 96)
     for octaves, fine in [(0, 1 + net.flow_head.config.refinements), (1, 3)]:
-        assert len(net.flow_sequence(source, target, octaves=octaves)[0].fine) == fine
+        assert len(flow_sequence(net, source, target, octaves=octaves)[0].fine) == fine
 
 
 @torch.no_grad()
@@ -372,7 +372,7 @@ def test_the_other_kind_of_head_takes_flow_back_but_no_updates():
     with pytest.raises(ValueError, match=r"\(dpt\).*updates"):
         net.flow(source, target, updates=3)
     with pytest.raises(ValueError, match="not support octaves"):
-        net.flow_sequence(*frames(), octaves=1)
+        flow_sequence(net, *frames(), octaves=1)
 
 
 def test_saved_and_loaded_it_is_the_same(net, tmp_path):
@@ -443,7 +443,7 @@ def test_a_head_without_kind_is_the_papers():
 
 def test_gradients_reach_every_part_of_the_head(net):
     net = make_net(seed=1).train()
-    sequence, _, _ = net.flow_sequence(*frames())
+    sequence, _, _ = flow_sequence(net, *frames())
     sum(estimate.abs().sum() for estimate in (*sequence.coarse, *sequence.fine)).backward()
     without = [name for name, parameter in net.flow_head.named_parameters() if parameter.grad is None]
     assert without == []

@@ -4,6 +4,7 @@ import copy
 import dataclasses
 import math
 import weakref
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -14,11 +15,10 @@ from torch._dynamo.testing import CompileCounterWithBackend
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.backbone import MidwayBackbone
-from midway_hub.models.flow_inference import FlowEstimator
-from midway_hub.models.heads.base import patch_map
+from midway_hub.models.flow_inference import FlowEstimator, predict_flow
+from midway_hub.models.heads.base import MissingHeadError, patch_map
 from midway_hub.models.heads.dpt import DPT, DPTHead, FlowHeadConfig
 from midway_hub.models.heads.flow import confidence
-from midway_hub.models.network import MissingHeadError
 
 HEAD = {"layer_dims": [8, 12, 16, 24], "feature_dim": 16, "last_dim": 8, "tile": [64, 96]}
 RESIDUAL_UNIT_PARAMETERS = 2 * (256 * 256 * 9 + 256)
@@ -152,7 +152,7 @@ def test_the_inputs_come_in_the_papers_order():
     wanted = [patch_map(each, (2, 3)) for each in (net.dynamics.motion_proj(motion.target_context), *predicted)]
     read = []
     net.flow_head.dpt.register_forward_pre_hook(lambda dpt, arguments: read.extend(arguments[0]))
-    net.predict_flow(source, target)
+    predict_flow(net, source, target)
     torch.testing.assert_close(read, [net.encode(source, network="student").last, *wanted])
 
 
@@ -182,7 +182,7 @@ def test_the_first_input_is_of_the_source_frame_alone(net):
     source, target = (frame.requires_grad_() for frame in pair(32, 48))
     read = []
     handle = net.flow_head.register_forward_pre_hook(lambda head, arguments: read.append(arguments))
-    net.predict_flow(source, target)
+    predict_flow(net, source, target)
     handle.remove()
     first = read[0][0]
     torch.testing.assert_close(first, net.encode(source, network="student").last)
@@ -229,12 +229,12 @@ def test_flow_of_a_small_patch_has_the_size_of_the_frames():
 def test_frames_are_padded_by_their_edge_and_cropped_back(net):
     source, target = pair(37, 50)
     padded = [nn.functional.pad(frame, (0, 14, 0, 11), mode="replicate") for frame in (source, target)]
-    torch.testing.assert_close(net.flow(source, target).flow, net.predict_flow(*padded)[:, :2, :37, :50])
+    torch.testing.assert_close(net.flow(source, target).flow, predict_flow(net, *padded)[:, :2, :37, :50])
 
 
 def test_flow_of_whole_patches_is_what_the_head_says(net):
     source, target = pair(32, 48, batch=2)
-    output, estimate = net.flow(source, target), net.predict_flow(source, target)
+    output, estimate = net.flow(source, target), predict_flow(net, source, target)
     torch.testing.assert_close(output.flow, estimate[:, :2])
     scale = 3.75 / (1 + (-estimate[:, 2].double()).exp()) + 0.25
     torch.testing.assert_close(output.uncertainty.double(), scale.log(), rtol=1e-5, atol=1e-6)
@@ -252,7 +252,7 @@ def test_flow_from_source_to_target_is_not_flow_from_target_to_source(net):
 
 def test_every_entry_of_every_position_embedding_is_resized_to_the_frames_grid():
     net = flow_net(target_network="shared")
-    net.predict_flow(*pair(112, 80)).square().sum().backward()  # a grid of 7×5; 4×4 are stored
+    predict_flow(net, *pair(112, 80)).square().sum().backward()  # a grid of 7×5; 4×4 are stored
     for embedding in (net.student.pos_embed, net.dynamics.position_embedding):
         assert (embedding.grad.abs().sum(dim=-1) > 0).all()
 
@@ -385,7 +385,7 @@ def test_unequal_frames_are_refused(net):
 
 
 def without_gradient(net):
-    net.predict_flow(*pair(32, 48)).square().sum().backward()
+    predict_flow(net, *pair(32, 48)).square().sum().backward()
     return {name for name, parameter in net.named_parameters() if parameter.grad is None or not parameter.grad.any()}
 
 
@@ -417,8 +417,8 @@ def test_flow_compiles_whole():
     source, target = pair(48, 32)
     counter = CompileCounterWithBackend("aot_eager")
     torch._dynamo.reset()
-    compiled = torch.compile(net.predict_flow, backend=counter, fullgraph=True)
-    torch.testing.assert_close(compiled(source, target), net.predict_flow(source, target), rtol=1e-4, atol=1e-5)
+    compiled = torch.compile(partial(predict_flow, net), backend=counter, fullgraph=True)
+    torch.testing.assert_close(compiled(source, target), predict_flow(net, source, target), rtol=1e-4, atol=1e-5)
     assert counter.frame_count == 1
 
 

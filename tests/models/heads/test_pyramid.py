@@ -9,6 +9,7 @@ from task_calls import clip_flow, flow_between
 from midway_hub import MidwayNetwork
 from midway_hub.inference.flow import predict_ahead
 from midway_hub.inference.inputs import ImageClip
+from midway_hub.models.flow_inference import flow_sequence, predict_flow
 from midway_hub.models.flow_peers import DIS
 from midway_hub.models.layers.candidates import SHARPNESS, soft_peak
 from midway_hub.models.layers.correlation import local_correlation
@@ -55,8 +56,8 @@ def test_pairs_of_any_size_give_alone_what_they_give_in_a_batch_and_in_a_clip(ne
 def test_training_both_ways_pairs_every_level_with_the_other_frame(net):
     source = noise(1, 3, 64, 64)
     target = source.roll(9, -1)
-    both = net.flow_sequence(source, target, both=True)[0].fine[-1]
-    torch.testing.assert_close(both[1:], net.predict_flow(target, source), atol=0.01, rtol=0)
+    both = flow_sequence(net, source, target, both=True)[0].fine[-1]
+    torch.testing.assert_close(both[1:], predict_flow(net, target, source), atol=0.01, rtol=0)
 
 
 @pytest.mark.matrix(keep=2)

@@ -15,7 +15,7 @@ from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.segmentation import AuxiliaryHead, SegmentationHead, SegmentationHeadConfig
-from midway_hub.models.segmentation_inference import segment_frame
+from midway_hub.models.segmentation_inference import predict_classes, segment_frame
 
 CLASSES = ("road", "sky", "tree")
 PALETTE = ((128, 64, 128), (70, 130, 180), (107, 142, 35))
@@ -61,7 +61,7 @@ def test_a_linear_head_is_one_matrix_on_the_joint_channels_of_its_layers():
     classifier = net.segmentation_head.decoder.classifier
     assert classifier.weight.shape == (3, 4 * 48, 1, 1)
     wanted = torch.einsum("kd,bdhw->bkhw", classifier.weight[:, :, 0, 0], torch.cat(layers, 1))
-    close(net.predict_classes(images), wanted + classifier.bias[None, :, None, None])
+    close(predict_classes(net, images), wanted + classifier.bias[None, :, None, None])
 
 
 def test_the_papers_linear_head_has_no_batch_norm_and_dinov2s_has_one():
@@ -87,7 +87,7 @@ def test_a_linear_head_reads_the_backward_features_of_the_targets_side():
     images = frames(2, 3, 48, 64)
     target = net.infer_motion(frames(2, 3, 48, 64, seed=2), images).target
     grids = [target[index][:, 1:].transpose(1, 2).unflatten(2, (3, 4)) for index in (0, 2)]
-    close(net.predict_classes(images), net.segmentation_head(grids))
+    close(predict_classes(net, images), net.segmentation_head(grids))
     other = net.infer_motion(images, images).source
     assert not torch.allclose(other[0], target[0])
 
@@ -115,18 +115,18 @@ def test_every_batch_norm_of_upernet_can_be_synchronised():
 def test_training_upernet_on_a_single_frame_says_why_it_cannot():
     net = tiny_net_with(UPERNET).train()
     with pytest.raises(ValueError, match=r"at least 2 frames .*got 1"):
-        net.predict_classes(frames(1, 3, 64, 64))
+        predict_classes(net, frames(1, 3, 64, 64))
     net.segmentation_head.eval()
-    assert net.predict_classes(frames(1, 3, 64, 64)).shape == (1, 3, 16, 16)
+    assert predict_classes(net, frames(1, 3, 64, 64)).shape == (1, 3, 16, 16)
     no_pooling_to_one = {**UPERNET, "pool_scales": (2, 3)}
     net = tiny_net_with(no_pooling_to_one).train()
-    assert net.predict_classes(frames(1, 3, 64, 64)).shape == (1, 3, 16, 16)
+    assert predict_classes(net, frames(1, 3, 64, 64)).shape == (1, 3, 16, 16)
 
 
 def test_a_grid_that_no_neck_can_halve_is_refused():
     net = tiny_net_with(UPERNET)
     with pytest.raises(ValueError, match=r"at least 2 patches .* 1×4"):
-        net.predict_classes(frames(1, 3, 16, 64))
+        predict_classes(net, frames(1, 3, 16, 64))
 
 
 def test_a_transformers_without_upernet_is_named(monkeypatch):
@@ -202,13 +202,13 @@ def test_whole_frames_are_padded_by_their_edge_and_cropped_back(head):
     images = frames(1, 3, 37, 50)
     padded = torch.cat([images, images[..., -1:].expand(-1, -1, -1, 14)], 3)
     padded = torch.cat([padded, padded[..., -1:, :].expand(-1, -1, 11, -1)], 2)
-    logits = F.interpolate(net.predict_classes(padded), size=(48, 64), mode="bilinear", align_corners=False)
+    logits = F.interpolate(predict_classes(net, padded), size=(48, 64), mode="bilinear", align_corners=False)
     close(net.segment(images).logits, logits[..., :37, :50])
 
 
 def test_other_patch_sizes_change_nothing_but_the_grid():
     net = tiny_net_with(UPERNET, patch_size=8)
-    assert net.predict_classes(frames(1, 3, 32, 48)).shape == (1, 3, 16, 24)
+    assert predict_classes(net, frames(1, 3, 32, 48)).shape == (1, 3, 16, 24)
     assert net.segment(frames(1, 3, 30, 41)).logits.shape == (1, 3, 30, 41)
 
 
@@ -339,7 +339,7 @@ def test_a_frozen_readout_trains_the_head_alone(head):
     before = {key: value.clone() for key, value in net.state_dict().items()}
     optimizer = torch.optim.SGD([p for p in net.parameters() if p.requires_grad], lr=0.1)
     labels = torch.randint(0, 3, (2, 48, 64))
-    logits = F.interpolate(net.predict_classes(frames(2, 3, 48, 64)), size=(48, 64), mode="bilinear")
+    logits = F.interpolate(predict_classes(net, frames(2, 3, 48, 64)), size=(48, 64), mode="bilinear")
     F.cross_entropy(logits, labels).backward()
     assert all(p.grad is not None for p in net.segmentation_head.parameters())
     optimizer.step()
@@ -351,7 +351,7 @@ def test_a_frozen_readout_trains_the_head_alone(head):
 @BOTH
 def test_finetuning_reaches_a_shared_encoder(head):
     net = tiny_net_with(head, target_network="shared").train()
-    net.predict_classes(frames(2, 3, 48, 64)).square().mean().backward()
+    predict_classes(net, frames(2, 3, 48, 64)).square().mean().backward()
     assert net.student.patch_embed.proj.weight.grad.abs().sum() > 0
 
 

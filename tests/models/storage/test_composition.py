@@ -21,7 +21,7 @@ from midway_hub.checkpoints import resolve
 from midway_hub.checkpoints.verify import golden_outputs, save_golden, verify, weights_digest
 from midway_hub.hub import origin_of
 from midway_hub.hub.weight_files import WEIGHTS, hash_file
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.parts import IncompatibleHeadError
 from midway_hub.registry import HeadSource, bundled_folder, compose, get_entry, list_models, register_checkpoint
 
@@ -163,7 +163,7 @@ def test_feature_head_requires_its_encoder():
     with pytest.raises(IncompatibleHeadError, match="another encoder"):
         resolve("wrong")
     with pytest.raises(MissingHeadError, match="--model right"):
-        MidwayNetwork.from_pretrained("midway_pico_fast").require_segmentation_head()
+        MidwayNetwork.from_pretrained("midway_pico_fast").require_head("segmentation")
 
 
 @pytest.mark.whole

@@ -11,7 +11,7 @@ from evaluation_sets import InMemory, labelled_pictures
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.network import MissingHeadError
+from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.outputs import SegmentationOutput
 from midway_hub.training.data.segmentation.classes import class_list
 from midway_hub.training.data.segmentation.datasets import LabelledImage

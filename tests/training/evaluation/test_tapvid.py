@@ -418,7 +418,7 @@ def test_chained_exact_flow_matches_true_tracks(monkeypatch, both_ways):
     monkeypatch.setattr(trackers, "network_settings", lambda network: {})
     seen = np.flatnonzero(~truth.occluded[:, 2])
     queries = Queries(np.full(len(seen), 2), truth.points[seen, 2], both_ways)
-    found, hidden = trackers.FlowTracker(SimpleNamespace(require_flow_head=lambda: None), name="flow")(
+    found, hidden = trackers.FlowTracker(SimpleNamespace(require_head=lambda task: None), name="flow")(
         clip.frames.movedim(1, -1).numpy(), queries
     )
     error = np.linalg.norm(found - truth.points[seen], axis=2)

@@ -15,9 +15,11 @@ from tiny_networks import make_projected_net
 from tiny_networks import make_tiny_net as make_net
 
 from midway_hub import MidwayNetwork
+from midway_hub.models.flow_inference import predict_flow
 from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.heads.pyramid import PyramidHeadConfig
+from midway_hub.models.segmentation_inference import predict_classes
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods.losses import prediction_loss
 from midway_hub.training.methods.optimization import (
@@ -243,7 +245,7 @@ def test_flow_without_dynamics_needs_reinitialised(tmp_path):
     with pytest.raises(ValueError, match=r"has no dynamics.*start\.dynamics=reinitialised"):
         flow_network(tmp_path, net=str(tmp_path / "dino"))
     network = flow_network(tmp_path, net=str(tmp_path / "dino"), dynamics="reinitialised")
-    assert network.predict_flow(BATCH["source"], BATCH["target"]).shape == (2, 3, 32, 48)
+    assert predict_flow(network, BATCH["source"], BATCH["target"]).shape == (2, 3, 32, 48)
 
 
 def test_dry_run_reports_loaded_weights(tmp_path):
@@ -358,7 +360,7 @@ def test_cross_entropy_averages_over_all_pixels(tmp_path):
     labels = PICTURES["labels"].clone()
     labels[:, :10] = IGNORE
     task.network.eval()
-    logits = task.network.model.predict_classes(PICTURES["image"])
+    logits = predict_classes(task.network.model, PICTURES["image"])
     logits = F.interpolate(logits, size=(32, 48), mode="bilinear", align_corners=False).double()
     each = F.cross_entropy(logits, labels.long(), ignore_index=IGNORE, reduction="none")
     found = task.network({**PICTURES, "labels": labels}).losses["segmentation"]
@@ -550,8 +552,8 @@ def test_export_matches_the_trained_network(tmp_path):
     task.network.eval()
     exported = task.export()
     with torch.no_grad():
-        expected = task.network.model.predict_flow(BATCH["source"], BATCH["target"])
-        found = exported.predict_flow(BATCH["source"], BATCH["target"])
+        expected = predict_flow(task.network.model, BATCH["source"], BATCH["target"])
+        found = predict_flow(exported, BATCH["source"], BATCH["target"])
     np.testing.assert_allclose(found, expected, atol=1e-6)
 
 

@@ -10,6 +10,7 @@ from tiny_networks import make_tiny_net
 from training_runs import SMALL, command
 
 from midway_hub import MidwayConfig, MidwayNetwork
+from midway_hub.models.flow_inference import flow_sequence
 from midway_hub.models.heads.correlation import CorrelationHeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.training.engine.protocol import RunLength
@@ -75,7 +76,7 @@ def test_invalid_flow_changes_neither_loss_nor_gradient():
 def test_estimates_are_upsampled_to_pixels(saved):
     net = network(saved).eval()
     with torch.no_grad():
-        sequence, _, _ = net.flow_sequence(batch()["source"], batch()["target"])
+        sequence, _, _ = flow_sequence(net, batch()["source"], batch()["target"])
     estimates = upsample_estimates(sequence)
     assert len(estimates) == len(sequence.coarse) + len(sequence.fine)
     assert {tuple(estimate.shape) for estimate in estimates} == {(2, 2, 32, 48)}

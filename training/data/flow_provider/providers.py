@@ -21,7 +21,7 @@ from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.finding import kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_flow
 from midway_hub.models.devices import checked_device
-from midway_hub.models.flow_inference import DEFAULT_OVERLAP
+from midway_hub.models.flow_inference import DEFAULT_OVERLAP, check_options
 from midway_hub.models.flow_peers import RAFT, FlowPeer, padded_frames
 from midway_hub.training.data.views.transforms import normalise
 
@@ -155,8 +155,7 @@ class MidwayFlow(_FlowEstimator):
 
     def __init__(self, name: str, *, updates: int | None = None, device: torch.device | str = "cpu") -> None:
         self.network = MidwayNetwork.from_pretrained(name, device=device).requires_grad_(False)
-        self.network.require_flow_head()
-        self.network.check_flow_options(updates=updates)
+        check_options(self.network.require_head("flow"), updates=updates)
         self.updates = updates
         self.device = self.network.device
 

@@ -23,6 +23,7 @@ from midway_hub._utils.files import whole_file
 from midway_hub.media.bars import Bars, find_bars, sample_frames
 from midway_hub.media.video import FrameReader
 from midway_hub.models.parts import Trunk
+from midway_hub.models.segmentation_inference import segmentation_features
 from midway_hub.training.data.flow_provider import FlowProvider
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.experimental.guess_what_moves.sampling import OFFSETS, Sample, Selection, Videos
@@ -113,7 +114,7 @@ class FrameCache:
         pixels = torch.from_numpy(images).permute(0, 3, 1, 2).contiguous().to(self._net.device)
         frame = pixels[:1]
         neighbours = pixels[1:]
-        (features,) = self._net.segmentation_features(normalise(frame, self._net.image_processor.normalisation))
+        (features,) = segmentation_features(self._net, normalise(frame, self._net.image_processor.normalisation))
 
         # Averaging the flow within a cell would invent motions at the outlines of objects
         flow = self._flow(frame.expand_as(neighbours), neighbours)

@@ -27,6 +27,7 @@ from torch.optim import Optimizer
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.trainable import target_side
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.needs import Crops, Frames, Needs, ShareRange, Views, ViewSize
 from midway_hub.training.data.views.draw import ViewSettings
@@ -287,7 +288,7 @@ class DynamoWindowNetwork(nn.Module):
         )
 
     def follows(self) -> dict[nn.Module, nn.Module]:
-        return {**self.model.target_side()} if self.settings.target == "ema" else {}
+        return {**target_side(self.model)} if self.settings.target == "ema" else {}
 
     @staticmethod
     def owner(name: str) -> str:

@@ -1,0 +1,91 @@
+"""Which weights of a network are trained: unfreezing its encoder, and the modules that are moving averages."""
+
+from __future__ import annotations
+
+import copy
+from typing import TYPE_CHECKING, TypeVar
+
+import torch
+from torch import nn
+
+from midway_hub._utils.warnings import warn_user
+
+if TYPE_CHECKING:
+    from midway_hub.models.frames import Network
+    from midway_hub.models.network import MidwayNetwork
+
+Net = TypeVar("Net", bound="MidwayNetwork")
+
+
+def unfreeze(net: MidwayNetwork, blocks: int | None = None) -> None:
+    """Make the encoder trainable, without recording it in the configuration; see `MidwayNetwork.unfreeze_encoder`."""
+    if blocks is not None and (type(blocks) is not int or not 1 <= blocks <= net.config.depth):
+        raise ValueError(f"blocks must be from 1 to {net.config.depth}, or None for all; got {blocks!r}")
+
+    if net.precision == "int8":
+        raise ValueError("an int8 encoder cannot be trained; load the network with dtype='float32'")
+
+    # Gradients reach the encoder through both frames.
+    encoder = net.encoder()
+    if not net.config.has_one_encoder:
+        del net.teacher
+        net.student = encoder
+        net.config = copy.deepcopy(net.config)
+        net.config.target_network = "shared"
+        net.kept_teacher = True
+    if net.config.dynamics and (net.kept_teacher or net.config.target_network == "ema"):
+        net.dynamics.target_gradient = True
+
+    encoder.requires_grad_(blocks is None)
+    for module in () if blocks is None else (*encoder.blocks[-blocks:], encoder.norm):
+        module.requires_grad_(True)
+    encoder.is_unfrozen = True
+    encoder.train(net.training)
+
+
+def warn_if_frozen(net: MidwayNetwork) -> None:
+    """Warn that a published encoder stays frozen, unless a part of it is trainable."""
+    if not any(parameter.requires_grad for parameter in net.student.parameters()):
+        warn_user(f"The encoder {net.student.config.source} stays frozen; call net.unfreeze_encoder() to train it.")
+
+
+def shared_copy(net: Net, network: Network) -> Net:
+    """Copy a network with one of its encoders; see `MidwayNetwork.with_shared_encoder`."""
+    config = copy.deepcopy(net.config)
+    config.target_network = "shared"
+    if config.encoder is None:
+        shared = type(net)(config)
+        shared.student.head = copy.deepcopy(net.encoder(network).head)
+    else:
+        shared = net._build_with_encoder(config, copy.deepcopy(net.student))
+        warn_if_frozen(shared)
+    shared.to(device=net.device, dtype=net.dtype)
+
+    state = {key: value for key, value in net.state_dict().items() if not key.startswith(("student.", "teacher."))}
+    state.update({f"student.{key}": value for key, value in net.encoder(network).state_dict().items()})
+    shared.load_state_dict(state)
+    shared.image_processor = net.image_processor
+    shared.origins = net.origins
+    return shared.train(net.training)
+
+
+def target_side(net: MidwayNetwork) -> dict[nn.Module, nn.Module]:
+    """Map each target module to the source module of which it is a moving average."""
+    copies: dict[nn.Module, nn.Module] = net.dynamics.target_side() if net.config.dynamics else {}
+    if not net.config.has_one_encoder:
+        copies[net.teacher] = net.student
+    return copies
+
+
+@torch.no_grad()
+def copy_source_to_target(net: MidwayNetwork) -> None:
+    """Initialise the target modules (teacher, target embedding, backward layers) from their source modules."""
+    for copied, origin in target_side(net).items():
+        copied.load_state_dict(origin.state_dict())
+
+
+def has_trainable_ema(net: MidwayNetwork) -> bool:
+    """Return whether modules that gradients must not train have been made to require them."""
+    if net.config.has_one_encoder and (not net.config.dynamics or getattr(net.dynamics, "target_gradient", True)):
+        return False
+    return any(parameter.requires_grad for copied in target_side(net) for parameter in copied.parameters())
