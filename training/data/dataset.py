@@ -6,201 +6,82 @@ three payloads, depending on how much is left for the training device to do (see
 
 from __future__ import annotations
 
-import json
-import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, default_collate
 
 from midway_hub._utils.transfer import to_device
 from midway_hub.training.data.clip import Clip, ClipSource, SampleError
 from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.needs import Needs
-from midway_hub.training.data.sampler import Visit, candidate_items, generator
+from midway_hub.training.data.rejections import Rejection, TransientErrorLog, exceeds
+from midway_hub.training.data.sampler import Sampler, Visit, generator
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.synthetic import WorldSettings, WorldSource, render_moments
 from midway_hub.training.data.views import ViewDraw, apply_views, apply_views_batched, draw_views
 
-T = TypeVar("T")
 ViewBatch = dict[str, Tensor]
 """Views (B, V, 3, h, w) uint8 by group, together with their geometry and flow if these were requested."""
-
-MAX_LISTED_FILES = 10  # rejected files that an error message names
-
-
-# Unreadable items
-
-
-class Rejection(NamedTuple):
-    """An item that could not be read. `passing` marks a transient failure, as in `SampleError`."""
-
-    item: int
-    file: str
-    reason: str
-    passing: bool = False
-
-
-class TooManyRejectedError(RuntimeError):
-    """More items are unreadable than `data.max_rejected` allows, so the run would train on a different dataset."""
-
-
-class Quarantine:
-    """Records the files that this process could not read, and stops the run if there are too many.
-
-    A transient failure counts for one pass only. Otherwise short outages would add up and end a long run.
-
-    Args:
-        items: Number of items in the source.
-        max_rejected: Fraction of them that may be rejected.
-    """
-
-    def __init__(self, items: int, max_rejected: float) -> None:
-        self._num_items = items
-        self._max_rejected = max_rejected
-        self._rejections: dict[str, Rejection] = {}  # the first rejection of each file
-        self._expiry: dict[int, float] = {}  # by item, the number of passes at which its rejection stops counting
-
-    def add(self, rejections: Iterable[Rejection], passes: float = 0.0) -> None:
-        """Record rejected items; `passes` is the number of this process's visits so far, divided by the items.
-
-        Raises:
-            TooManyRejectedError: The limit is exceeded. The message lists the files.
-        """
-        for rejection in rejections:
-            self._rejections.setdefault(rejection.file, rejection)
-            self._expiry[rejection.item] = passes + 1 if rejection.passing else math.inf
-
-        num_rejected = sum(expiry > passes for expiry in self._expiry.values())
-        if exceeds(num_rejected, self._num_items, self._max_rejected):
-            raise TooManyRejectedError(
-                f"{num_rejected} of {self._num_items} items cannot be read, more than "
-                f"data.max_rejected={self._max_rejected:g} allows; raise the limit, or fix or remove them (a run "
-                "that has a checkpoint then needs a new directory):\n"
-                f"{self.format_files()}"
-            )
-
-    def records(self) -> list[dict[str, str]]:
-        """Return the `file` and `reason` of each rejected file."""
-        return [{"file": rejection.file, "reason": rejection.reason} for rejection in self._rejections.values()]
-
-    def format_files(self) -> str:
-        """List the first few rejected files, one per line, followed by the number of the others."""
-        lines = [f"  {rejection.file}: {rejection.reason}" for rejection in self._rejections.values()]
-        if len(lines) > MAX_LISTED_FILES:
-            lines = [*lines[:MAX_LISTED_FILES], f"  ... and {len(lines) - MAX_LISTED_FILES} more"]
-        return "\n".join(lines)
-
-
-def exceeds(rejected: int, items: int, max_rejected: float) -> bool:
-    """Return whether `rejected` out of `items` is more than the fraction `max_rejected`."""
-    return rejected > max_rejected * items + 1e-9
-
-
-class FallbackReader:
-    """Reads the item of a visit, and falls back on other items (`candidate_items`) if it cannot be read.
-
-    An item that has failed permanently is not opened again, but is still reported each time.
-    """
-
-    def __init__(
-        self, items: int, seed: int, max_rejected: float, near: Callable[[int], list[int]] | None = None
-    ) -> None:
-        self._num_items = items
-        self._seed = seed
-        self._max_rejected = max_rejected
-        self._nearby_items = near
-        self._permanent_errors: dict[int, SampleError] = {}
-
-    def read(self, visit: Visit, read: Callable[[int, int], T]) -> tuple[T | None, list[Rejection]]:
-        """Call `read(item, attempt)` on one candidate after another, until it raises no `SampleError`.
-
-        Returns:
-            Its result, and the items that failed before. The result is None if every attempt failed, or if more items
-            failed than `max_rejected` allows.
-        """
-        rejections: dict[int, Rejection] = {}
-        candidates = candidate_items(
-            visit.item, self._num_items, seed=self._seed, number=visit.number, near=self._nearby_items
-        )
-        for attempt, item in enumerate(candidates):
-            try:
-                if item in self._permanent_errors:
-                    raise self._permanent_errors[item]
-                return read(item, attempt), [*rejections.values()]
-            except SampleError as error:
-                if error.always:
-                    self._permanent_errors[item] = error.with_traceback(None)
-                rejections[item] = Rejection(item=item, file=error.file, reason=error.reason, passing=error.passing)
-                if exceeds(len(rejections), self._num_items, self._max_rejected):
-                    break
-        return None, [*rejections.values()]
-
-
-class TransientErrorLog:
-    """Records transient read errors by visit and attempt, so that a resumed run skips the same items.
-
-    Without it, a server that has recovered in the meantime would change the samples of a repeated step.
-
-    Args:
-        file: A JSON Lines file, to which several processes may append. If None, nothing is recorded.
-    """
-
-    def __init__(self, file: Path | None = None) -> None:
-        self._file = file
-        self._errors: dict[tuple[int, int], SampleError] = {}
-
-    def load(self) -> None:
-        """Read the errors that all processes have recorded so far."""
-        if self._file is None or not self._file.exists():
-            return
-        for line in self._file.read_text(encoding="utf-8").splitlines():
-            with suppress(ValueError):  # a line cut off by a killed process, whose visit was never trained on
-                visit, attempt, name, reason = json.loads(line)
-                self._errors[visit, attempt] = SampleError(name, reason, passing=True)
-
-    @contextmanager
-    def replay_or_record(self, visit: int, attempt: int) -> Iterator[None]:
-        """Raise the error recorded for this attempt, if any. Otherwise run the block, and record a transient error."""
-        recorded = self._errors.get((visit, attempt))
-        if recorded is not None:
-            raise recorded.with_traceback(None)
-
-        try:
-            yield
-        except SampleError as error:
-            if error.passing and self._file is not None:
-                self._file.parent.mkdir(parents=True, exist_ok=True)
-                with self._file.open("a", encoding="utf-8") as file:
-                    file.write(json.dumps([visit, attempt, error.file, error.reason]) + "\n")
-            raise
-
-
-# Datasets of visits
 
 
 class VisitResult(NamedTuple):
     """The samples of one visit.
 
     Attributes:
-        samples: One per clip; None if no item could be read.
+        samples: One per clip or example; empty if no item could be read.
         clips: For each clip, (name, *frame indices, duration in seconds).
         rejections: The items that were tried and failed.
     """
 
-    samples: list[Any] | None
-    clips: list[tuple[Any, ...]]
-    rejections: list[Rejection]
+    samples: Sequence[Any]
+    clips: Sequence[tuple[Any, ...]] = ()
+    rejections: Sequence[Rejection] = ()
 
 
-class VisitDataset(Dataset[VisitResult]):
+class VisitDataset(Dataset[VisitResult], ABC):
     """Maps a `Visit` to its samples. They depend only on the visit, not on what was read before.
+
+    If its item cannot be read, the sampler's substitutes are tried until more have failed than `max_rejected` allows.
+    An item that has failed permanently is not opened again, but is still reported each time.
+    """
+
+    def __init__(self, sampler: Sampler, max_rejected: float) -> None:
+        self.sampler = sampler
+        self.max_rejected = max_rejected
+        self._permanent_errors: dict[int, SampleError] = {}
+
+    def __getitem__(self, visit: Visit) -> VisitResult:
+        rejections: dict[int, Rejection] = {}
+        for attempt, item in enumerate(self.sampler.candidates(visit)):
+            try:
+                if item in self._permanent_errors:
+                    raise self._permanent_errors[item]
+                return self.read(visit, item, attempt)._replace(rejections=[*rejections.values()])
+            except SampleError as error:
+                if error.always:
+                    self._permanent_errors[item] = error.with_traceback(None)
+                rejections[item] = Rejection(item=item, file=error.file, reason=error.reason, passing=error.passing)
+                if exceeds(len(rejections), self.sampler.items, self.max_rejected):
+                    break
+        return VisitResult(samples=[], rejections=[*rejections.values()])
+
+    @abstractmethod
+    def read(self, visit: Visit, item: int, attempt: int) -> VisitResult:
+        """Read the samples of a visit from one item.
+
+        Raises:
+            SampleError: The item cannot provide them.
+        """
+
+
+class ClipDataset(VisitDataset):
+    """The clips of a source.
 
     With `data.augment=cpu`, a sample is a dict of finished views. With `device`, it is a clip and its `ViewDraw`, from
     which the training device makes the views.
@@ -209,46 +90,33 @@ class VisitDataset(Dataset[VisitResult]):
     def __init__(
         self,
         source: ClipSource,
+        sampler: Sampler,
         *,
         needs: Needs,
-        seed: int,
-        clips_per_visit: int,
         data: DataSettings,
-        flow: FlowAsked | None = None,
-        near: Callable[[int], list[int]] | None = None,
-        misses: TransientErrorLog | None = None,
+        flow: FlowAsked | None,
+        error_log: TransientErrorLog,
     ) -> None:
+        super().__init__(sampler, data.max_rejected)
         self._source = source
         self._needs = needs
         self._flow = flow
-        self._error_log = misses or TransientErrorLog()
-        self._seed = seed
-        self._clips_per_visit = clips_per_visit
+        self._error_log = error_log
         self._augment_on_cpu = data.augment == "cpu"
-        self._reader = FallbackReader(len(source), seed, data.max_rejected, near)
 
-    def __getitem__(self, visit: Visit) -> VisitResult:
-        def read(item: int, attempt: int) -> tuple[list[Clip], list[Any]]:
-            with self._error_log.replay_or_record(visit.number, attempt):
-                rng = generator(self._seed, "frames", visit.drawn_by, attempt)
-                clips = self._source.clips(item, self._clips_per_visit, rng)
-            first_sample = visit.drawn_by * self._clips_per_visit
-            return clips, [self._make_sample(clip, number) for number, clip in enumerate(clips, first_sample)]
-
-        result, rejections = self._reader.read(visit, read)
-        if result is None:
-            return VisitResult(samples=None, clips=[], rejections=rejections)
-
-        clips, samples = result
-        descriptions = [(clip.name, *clip.frames, clip.seconds) for clip in clips]
-        return VisitResult(samples=samples, clips=descriptions, rejections=rejections)
+    def read(self, visit: Visit, item: int, attempt: int) -> VisitResult:
+        count = self.sampler.pairs_per_visit
+        with self._error_log.replay_or_record(visit.number, attempt):
+            clips = self._source.clips(item, count, generator(self.sampler.seed, "frames", visit.drawn_by, attempt))
+        samples = [self._make_sample(clip, number) for number, clip in enumerate(clips, visit.drawn_by * count)]
+        return VisitResult(samples, clips=[(clip.name, *clip.frames, clip.seconds) for clip in clips])
 
     def _make_sample(self, clip: Clip, sample_number: int) -> Any:
         """Draw the augmentation of a clip, and apply it unless that is left to the device."""
         height, width = clip.first.shape[:2]
         if min(height, width) < 2:
             raise SampleError(clip.name, f"its frames are {width}x{height} pixels, too small to crop", always=True)
-        draw = draw_views(self._needs, (height, width), generator(self._seed, "views", sample_number))
+        draw = draw_views(self._needs, (height, width), generator(self.sampler.seed, "views", sample_number))
 
         # The device makes the views; only flow that is part of the data is loaded here
         if not self._augment_on_cpu and not clip.features:
@@ -262,40 +130,39 @@ class VisitDataset(Dataset[VisitResult]):
         return views
 
 
-class SceneSeedDataset(Dataset[VisitResult]):
-    """Maps a `Visit` to the seeds of the scenes that `WorldSource.clips` would render, for the device to render."""
+class SceneSeedDataset(VisitDataset):
+    """The seeds of the scenes that `WorldSource.clips` would render, for the device to render."""
 
-    def __init__(self, source: WorldSource, *, needs: Needs, seed: int, clips_per_visit: int) -> None:
+    def __init__(self, source: WorldSource, sampler: Sampler, needs: Needs) -> None:
+        super().__init__(sampler, max_rejected=0)
         self._source = source
         self._needs = needs
-        self._seed = seed
-        self._clips_per_visit = clips_per_visit
 
-    def __getitem__(self, visit: Visit) -> VisitResult:
-        rng = generator(self._seed, "frames", visit.drawn_by, 0)
-        seeds = self._source.seeds(visit.item, self._clips_per_visit, rng)
+    def read(self, visit: Visit, item: int, attempt: int) -> VisitResult:
+        count = self.sampler.pairs_per_visit
+        seeds = self._source.seeds(item, count, generator(self.sampler.seed, "frames", visit.drawn_by, attempt))
         settings = self._source.settings
         num_frames = self._needs.frames.count
 
         samples = []
-        for sample_number, seed in enumerate(seeds, visit.drawn_by * self._clips_per_visit):
-            draw = draw_views(self._needs, settings.size, generator(self._seed, "views", sample_number))
+        for sample_number, seed in enumerate(seeds, visit.drawn_by * count):
+            draw = draw_views(self._needs, settings.size, generator(self.sampler.seed, "views", sample_number))
             samples.append(SceneSeed(settings=settings, seed=seed, draw=draw, frames=num_frames))
-
-        descriptions = [(f"world {seed}", *range(num_frames), self._source.seconds) for seed in seeds]
-        return VisitResult(samples=samples, clips=descriptions, rejections=[])
+        return VisitResult(
+            samples, clips=[(f"world {seed}", *range(num_frames), self._source.seconds) for seed in seeds]
+        )
 
 
 def collate_visits(visited: Sequence[VisitResult]) -> dict[str, Any]:
     """Collate visits into a micro-batch: `payload` (None if a visit has no samples), `clips` and `rejected`."""
-    samples = [sample for visit in visited for sample in visit.samples or ()]
+    samples = [sample for visit in visited for sample in visit.samples]
     payload: Payload | None
-    if any(visit.samples is None for visit in visited):
+    if not all(visit.samples for visit in visited):
         payload = None
     elif isinstance(samples[0], SceneSeed):
         payload = UnrenderedScenes(samples)
     elif isinstance(samples[0], dict):
-        payload = FinishedViews({name: torch.stack([sample[name] for sample in samples]) for name in samples[0]})
+        payload = FinishedViews({name: _stack(sample[name] for sample in samples) for name in samples[0]})
     else:
         payload = RawFrames.from_samples(samples)
     return {
@@ -305,11 +172,16 @@ def collate_visits(visited: Sequence[VisitResult]) -> dict[str, Any]:
     }
 
 
+def _stack(arrays: Iterable[np.ndarray | Tensor]) -> Tensor:
+    """Stack arrays; in a worker, straight into shared memory. Each further copy of frames costs more than decoding."""
+    return default_collate([np.require(array, requirements=["C_CONTIGUOUS", "WRITEABLE"]) for array in arrays])
+
+
 # Payloads. They are named tuples, so that the DataLoader can pin their tensors.
 
 
 class FinishedViews(NamedTuple):
-    """Views that a worker has already made."""
+    """Views or labelled examples that a worker has already made."""
 
     views: ViewBatch
 
@@ -344,7 +216,7 @@ class RawFrames(NamedTuple):
             clips, draws = zip(*(samples[index] for index in indices), strict=True)
             part = SameSizeClips(
                 places=indices,
-                frames=torch.from_numpy(np.stack([clip.pictures for clip in clips])),
+                frames=_stack(image for clip in clips for image in clip.pictures).unflatten(0, (len(clips), -1)),
                 draws=[*draws],
                 clips=[replace(clip, pictures=()) for clip in clips],
             )

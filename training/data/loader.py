@@ -1,4 +1,4 @@
-"""The pretraining data loader. Workers read micro-batches by number, and the training device finishes them."""
+"""The data loader. Workers read micro-batches by number, and the training device finishes them."""
 
 from __future__ import annotations
 
@@ -10,108 +10,105 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, suppress
+from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import Any, Literal
 
 import torch
 from pydantic import Field, model_validator
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
 
 from midway_hub._utils.files import IS_WINDOWS
 from midway_hub.training.configuration.settings import Oddities, Settings
 from midway_hub.training.data.clip import ClipSource, FilteredSource, ShardedSource
-from midway_hub.training.data.dataset import (
-    Quarantine,
-    SceneSeedDataset,
-    TooManyRejectedError,
-    TransientErrorLog,
-    VisitDataset,
-    collate_visits,
-)
+from midway_hub.training.data.dataset import ClipDataset, SceneSeedDataset, VisitDataset, collate_visits
 from midway_hub.training.data.flow_provider import WORLD, FlowAsked
 from midway_hub.training.data.needs import Needs
+from midway_hub.training.data.rejections import Quarantine, TooManyRejectedError, TransientErrorLog, format_rejected
 from midway_hub.training.data.sampler import Sampler, generator
 from midway_hub.training.data.settings import DataLocation, DataSettings, GapSettings, check_location
 from midway_hub.training.data.synthetic import WorldSettings, WorldSource
 from midway_hub.training.data.views import normalise_views
 from midway_hub.training.engine.protocol import Batch, RunLength
 
-# Worker processes
+PREFETCH_THREADS = 4  # that download shards
 
 
 class ReadingProcessDiedError(RuntimeError):
     """A data loader worker died, usually because it ran out of memory."""
 
 
-def read_micro_batches(
-    dataset: Dataset[Any],
-    sampler: Sampler,
-    first: int,
-    last: int,
-    *,
-    join: Callable[[list[Any]], dict[str, Any]],
-    quarantine: Quarantine,
-    workers: int,
-    prefetch: int,
-    start_method: str | None = None,
-    pin_memory: bool = False,
-) -> Iterator[dict[str, Any]]:
-    """Yield micro-batches `first`, ..., `last - 1`. Workers start with the first one and exit when iteration ends.
+class Loader:
+    """Reads the micro-batches of a dataset. Each is a pure function of its number, whichever worker reads it.
 
     Args:
-        dataset: Maps a `Visit` to its samples.
-        sampler: Provides the visits of each micro-batch.
-        first: Number of the first micro-batch.
-        last: One past the number of the last.
-        join: Collates visits into a dict that lists the unreadable items under `rejected`. One of its values is None
-            if a visit has no samples.
-        quarantine: Collects the unreadable items.
+        dataset: Provides the visits of each micro-batch, and their samples.
         workers: Number of worker processes; 0 reads in this process.
         prefetch: Micro-batches that each worker reads ahead.
-        start_method: Multiprocessing start method; None: the platform's default.
         pin_memory: Whether to return tensors in pinned memory.
-
-    Raises:
-        TooManyRejectedError: More of the data is unreadable than allowed.
-        ReadingProcessDiedError: A worker died.
+        start_method: Multiprocessing start method; None: the platform's default.
     """
-    loader = DataLoader(
-        dataset,
-        batch_sampler=map(sampler.micro_batch, range(first, last)),  # type: ignore[arg-type]
-        num_workers=workers,
-        collate_fn=join,
-        pin_memory=pin_memory,
-        worker_init_fn=start_worker,
-        # Without a generator of its own, the loader would draw its workers' seeds from the global one.
-        generator=torch.Generator(),
-        multiprocessing_context=start_method if workers else None,
-        prefetch_factor=prefetch if workers else None,
-    )
-    if workers:
-        # Free unreachable video decoders now: a forked worker that frees one waits forever for the decoder's threads.
-        gc.collect()
 
-    try:
-        for number, batch in enumerate(_receive_batches(loader), first):
-            quarantine.add(batch["rejected"], number * sampler.visits_per_micro_batch / sampler.items)
-            if any(value is None for value in batch.values()):
-                files = quarantine.format_files()
-                raise TooManyRejectedError(
-                    f"no usable item was found for micro-batch {number}; fix or remove these:\n{files}"
-                )
-            yield batch
-    except RuntimeError as error:
-        if "DataLoader worker (pid" not in str(error):
-            raise
-        raise ReadingProcessDiedError(
-            f"a data loader worker died ({error}), probably out of memory; lower data.workers ({workers}) or "
-            f"data.prefetch ({prefetch}), or enlarge /dev/shm"
-        ) from error
+    def __init__(
+        self, dataset: VisitDataset, *, workers: int, prefetch: int, pin_memory: bool, start_method: str | None = None
+    ) -> None:
+        self._dataset = dataset
+        self._sampler = dataset.sampler
+        self._workers = workers
+        self._prefetch = prefetch
+        self._pin_memory = pin_memory
+        self._start_method = start_method
+        self._quarantine = Quarantine(dataset.sampler.items, dataset.max_rejected)
+
+    def iterate(self, first: int, last: int) -> Iterator[Batch]:
+        """Yield this process's micro-batches `first`, ..., `last - 1`. The workers exit when iteration ends.
+
+        Raises:
+            TooManyRejectedError: More of the data is unreadable than allowed.
+            ReadingProcessDiedError: A worker died.
+        """
+        sampler = self._sampler
+        loader = DataLoader(
+            self._dataset,
+            batch_sampler=map(sampler.micro_batch, range(first, last)),  # type: ignore[arg-type]
+            num_workers=self._workers,
+            collate_fn=collate_visits,
+            pin_memory=self._pin_memory,
+            worker_init_fn=start_worker,
+            # Without a generator of its own, the loader would draw its workers' seeds from the global one.
+            generator=torch.Generator(),
+            multiprocessing_context=self._start_method if self._workers else None,
+            prefetch_factor=self._prefetch if self._workers else None,
+        )
+        if self._workers:
+            # Free unreachable video decoders now: a forked worker that frees one waits forever for their threads.
+            gc.collect()
+
+        try:
+            for number, batch in enumerate(_receive_batches(loader), first):
+                self._quarantine.add(batch["rejected"], number * sampler.visits_per_micro_batch / sampler.items)
+                if batch["payload"] is None:
+                    files = format_rejected(self._quarantine.reasons.items())
+                    raise TooManyRejectedError(
+                        f"no usable item was found for micro-batch {number}; fix or remove these:\n{files}"
+                    )
+                yield batch
+        except RuntimeError as error:
+            if "DataLoader worker (pid" not in str(error):
+                raise
+            raise ReadingProcessDiedError(
+                f"a data loader worker died ({error}), probably out of memory; lower data.workers ({self._workers}) or "
+                f"data.prefetch ({self._prefetch}), or enlarge /dev/shm"
+            ) from error
+
+    def rejected(self) -> list[dict[str, str]]:
+        """Return the `file` and `reason` of everything that could not be read so far."""
+        return [{"file": file, "reason": reason} for file, reason in self._quarantine.reasons.items()]
 
 
 def _receive_batches(loader: DataLoader[Any]) -> Iterator[dict[str, Any]]:
@@ -161,68 +158,48 @@ def _exit_on_parent_death(sentinel: int) -> None:
     os._exit(1)
 
 
-# Shards
+# Clips
 
 
-class ShardPrefetcher:
-    """Downloads the shards of upcoming micro-batches in background threads.
+def _prefetching(
+    batches: Iterator[Batch], source: ShardedSource, shards: Iterator[list[int]], ahead: int
+) -> Iterator[Batch]:
+    """Yield micro-batches, while background threads download the shards of the following ones.
 
     Args:
-        source: The source whose shards are downloaded.
-        items: Maps the number of a micro-batch to its items.
-        numbers: The micro-batches that will be read.
-        reach: Number of micro-batches to look ahead.
+        shards: The shards that each of the micro-batches needs.
+        ahead: Number of micro-batches to look ahead.
     """
+    queue: SimpleQueue[int | None] = SimpleQueue()  # shards to download; None stops a thread
+    is_finished = threading.Event()
+    last_use: dict[int, int] = {}  # by shard, the latest micro-batch so far that needs it
+    upcoming = enumerate(shards)
 
-    THREADS = 4
+    def download() -> None:
+        while (shard := queue.get()) is not None and not is_finished.is_set():
+            source.fetch(shard)
 
-    def __init__(
-        self, source: ShardedSource, items: Callable[[int], Iterable[int]], numbers: range, reach: int
-    ) -> None:
-        self._source = source
-        self._items_of_batch = items
-        self._batch_numbers = numbers
-        self._lookahead = reach
-        self._queue: SimpleQueue[int | None] = SimpleQueue()  # shards to download; None stops a thread
-        self._next_batch = numbers.start  # the first micro-batch whose shards have not been queued
-        self._last_use: dict[int, int] = {}  # by shard, the latest micro-batch so far that needs it
+    try:
+        for index, batch in enumerate(batches):
+            if not index:  # only now, so that the worker processes are not forked with threads
+                for _ in range(PREFETCH_THREADS):
+                    threading.Thread(target=download, name="prefetch", daemon=True).start()
 
-    def advance(self, number: int) -> None:
-        """Queue the shards of the micro-batches up to `number + reach`."""
-        # The threads start on the first call, that is, after the worker processes
-        if self._next_batch == self._batch_numbers.start:
-            for _ in range(self.THREADS):
-                threading.Thread(target=self._download_queued, name="prefetch", daemon=True).start()
-
-        while self._next_batch < min(self._batch_numbers.stop, number + self._lookahead + 1):
-            for shard in map(self._source.shard_of, self._items_of_batch(self._next_batch)):
-                # Skip a shard that a recent micro-batch needs as well
-                last_use = self._last_use.get(shard)
-                if last_use is None or self._next_batch - last_use > self._lookahead:
-                    self._queue.put(shard)
-                self._last_use[shard] = self._next_batch
-            self._next_batch += 1
-
-    def stop(self) -> None:
-        """Discard the queued shards and stop the threads. Downloads in progress are completed."""
-        with suppress(Empty):
-            while True:
-                self._queue.get_nowait()
-        for _ in range(self.THREADS):
-            self._queue.put(None)
-
-    def _download_queued(self) -> None:
-        while (shard := self._queue.get()) is not None:
-            self._source.fetch(shard)
+            # Skip a shard that a recent micro-batch needs as well
+            for number, needed in islice(upcoming, 1 if index else ahead + 1):
+                for shard in needed:
+                    if number - last_use.get(shard, -math.inf) > ahead:
+                        queue.put(shard)
+                    last_use[shard] = number
+            yield batch
+    finally:
+        is_finished.set()
+        for _ in range(PREFETCH_THREADS):
+            queue.put(None)
 
 
-# Batches
-
-
-class ClipBatches:
+class ClipBatches(Loader):
     """Micro-batches of augmented clips; implements the engine's `Batches`.
-
-    Each micro-batch is a pure function of its number, whichever worker reads it.
 
     Args:
         source: Where the clips come from.
@@ -262,10 +239,8 @@ class ClipBatches:
         compat = compat or Oddities()
         self.source = source
         self._data = data
-        self._pin_memory = pin_memory
-        self._sharded_source = source if isinstance(source, ShardedSource) else None
         self._error_log = TransientErrorLog(misses)
-        self._sampler = Sampler(
+        sampler = Sampler(
             len(source),
             seed=seed,
             run_length=run_length,
@@ -274,9 +249,8 @@ class ClipBatches:
             accumulate=accumulate,
             repeats_order=compat.sampler_repeats_order,
             same_draws_on_every_rank=compat.same_seed_on_every_rank,
-            order=self._sharded_source.order if self._sharded_source else None,
+            order=source.order if isinstance(source, ShardedSource) else None,
         )
-        clips_per_visit = self._sampler.pairs_per_visit
         augment_on_cpu = data.augment == "cpu"
 
         # Open the flow provider now, so that errors are reported before the run starts. Rendered flow needs none.
@@ -286,47 +260,30 @@ class ClipBatches:
             self._flow.provider  # noqa: B018
 
         # If the device renders the scenes, workers only draw their seeds
-        self._dataset: VisitDataset | SceneSeedDataset
+        dataset: VisitDataset
         if isinstance(source, WorldSource) and flow_is_rendered and not augment_on_cpu:
-            self._dataset = SceneSeedDataset(source, needs=needs, seed=seed, clips_per_visit=clips_per_visit)
+            dataset = SceneSeedDataset(source, sampler, needs)
         else:
-            self._dataset = VisitDataset(
-                source,
-                needs=needs,
-                seed=seed,
-                clips_per_visit=clips_per_visit,
-                data=data,
-                flow=self._flow,
-                near=self._sampler.upcoming_items if self._sharded_source else None,
-                misses=self._error_log,
-            )
-        self._quarantine = Quarantine(len(source), data.max_rejected)
+            dataset = ClipDataset(source, sampler, needs=needs, data=data, flow=self._flow, error_log=self._error_log)
+        super().__init__(
+            dataset, workers=data.workers, prefetch=data.prefetch, pin_memory=pin_memory, start_method=data.start_method
+        )
 
     def iterate(self, first: int, last: int) -> Iterator[Batch]:
-        """Yield this process's micro-batches `first`, ..., `last - 1`; see `read_micro_batches` for the errors."""
         self._error_log.load()
-        batches = read_micro_batches(
-            self._dataset,
-            self._sampler,
-            first,
-            last,
-            join=collate_visits,
-            quarantine=self._quarantine,
-            workers=self._data.workers,
-            prefetch=self._data.prefetch,
-            start_method=self._data.start_method,
-            pin_memory=self._pin_memory,
-        )
-        prefetcher = self._build_prefetcher(self._sharded_source, range(first, last)) if self._sharded_source else None
+        batches = super().iterate(first, last)
+        source = self.source
+        if not isinstance(source, ShardedSource):
+            return batches
 
-        try:
-            for number, batch in enumerate(batches, first):
-                if prefetcher is not None:
-                    prefetcher.advance(number)
-                yield batch
-        finally:
-            if prefetcher is not None:
-                prefetcher.stop()
+        # Stay ahead of the workers, and look ahead by at least the items of two average shards
+        items_per_shard = len(source) / (source.shard_of(len(source) - 1) + 1)
+        batches_in_two_shards = math.ceil(2 * items_per_shard / self._sampler.micro_batch_stride)
+        ahead = max(self._workers * self._prefetch, batches_in_two_shards) + 1
+        visits = map(self._sampler.micro_batch, range(first, last))
+        return _prefetching(
+            batches, source, ([source.shard_of(visit.item) for visit in each] for each in visits), ahead
+        )
 
     def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
         """Return normalised views (B, V, 3, h, w) float32 on `device` by group, with their geometry and flow."""
@@ -340,19 +297,8 @@ class ClipBatches:
         return {**self.source.fingerprint(), **sampling}
 
     def rejected(self) -> list[dict[str, str]]:
-        """Return the `file` and `reason` of everything that could not be read so far."""
         missing = self.source.left_out if isinstance(self.source, FilteredSource) else ()
-        return [*({"file": file, "reason": reason} for file, reason in missing), *self._quarantine.records()]
-
-    def _build_prefetcher(self, source: ShardedSource, batch_numbers: range) -> ShardPrefetcher:
-        def items_of_batch(number: int) -> list[int]:
-            return [visit.item for visit in self._sampler.micro_batch(number)]
-
-        # Stay ahead of the workers, and look ahead by at least the items of two average shards
-        items_per_shard = len(source) / (source.shard_of(len(source) - 1) + 1)
-        batches_in_two_shards = math.ceil(2 * items_per_shard / self._sampler.micro_batch_stride)
-        lookahead = max(self._data.workers * self._data.prefetch, batches_in_two_shards) + 1
-        return ShardPrefetcher(source, items_of_batch, batch_numbers, lookahead)
+        return [*({"file": file, "reason": reason} for file, reason in missing), *super().rejected()]
 
 
 # Replay: old data is mixed into the new data to prevent forgetting

@@ -12,7 +12,7 @@ from midway_hub.training.engine.protocol import RunLength
 DrawOrder = Callable[[np.random.Generator], np.ndarray]
 """Draws the permutation of the items for one pass."""
 
-LOOKAHEAD = 32  # visits whose items `Sampler.upcoming_items` returns
+LOOKAHEAD = 32  # following visits whose items are the first substitutes, in a sharded source
 EXTRA_ATTEMPTS = 10  # after every item was tried once; a partly damaged item may succeed with other frames
 
 
@@ -118,9 +118,21 @@ class Sampler:
         order = _order_of_pass(self.items, self.seed, 0 if self._repeats_order else pass_index, self._draw_order)
         return int(order[position])
 
-    def upcoming_items(self, visit: int) -> list[int]:
-        """Return the items of the next `LOOKAHEAD` visits."""
-        return [self.item(visit + offset) for offset in range(1, LOOKAHEAD + 1)]
+    def candidates(self, visit: Visit) -> Iterator[int]:
+        """Yield the item of a visit, then the substitutes to try if it cannot be read."""
+        yield visit.item
+
+        # The items of the next visits are in shards that are needed anyway
+        if self._draw_order is not None:
+            offsets = generator(self.seed, "near substitute", visit.number).permutation(LOOKAHEAD)
+            yield from (self.item(visit.number + 1 + offset) for offset in offsets.tolist())
+
+        # Cycle through all items in random order, with the one that already failed last
+        order = generator(self.seed, "substitute", visit.number).permutation(self.items).tolist()
+        order.remove(visit.item)
+        order.append(visit.item)
+        for attempt in range(self.items - 1 + EXTRA_ATTEMPTS):
+            yield order[attempt % self.items]
 
 
 @lru_cache(maxsize=4)
@@ -147,29 +159,3 @@ def mixed_order(sizes: Sequence[int], at_once: int, generator: np.random.Generat
     starts = np.repeat(generator.permutation(num_shards), sizes)
     times = (starts + min(at_once, num_shards) * generator.random(len(starts))) % num_shards
     return np.argsort(times, kind="stable")
-
-
-def candidate_items(
-    item: int, items: int, *, seed: int, number: int, near: Callable[[int], list[int]] | None = None
-) -> Iterator[int]:
-    """Yield the item of a visit, then the substitutes to try if it cannot be read.
-
-    Args:
-        item: The item that the visit should read.
-        items: Number of items in the source.
-        seed: The seed of the run.
-        number: Number of the visit, which seeds the order of the substitutes.
-        near: Maps the number of a visit to items that are cheap to read; these are tried first.
-    """
-    yield item
-
-    if near is not None:
-        nearby = near(number)
-        yield from (nearby[index] for index in generator(seed, "near substitute", number).permutation(len(nearby)))
-
-    # Cycle through all items in random order, with the one that already failed last
-    order = generator(seed, "substitute", number).permutation(items).tolist()
-    order.remove(item)
-    order.append(item)
-    for attempt in range(items - 1 + EXTRA_ATTEMPTS):
-        yield order[attempt % items]

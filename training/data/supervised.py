@@ -7,12 +7,11 @@ import numpy as np
 import torch
 from pydantic import Field
 from torch import Tensor
-from torch.utils.data import Dataset
 
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import Settings
-from midway_hub.training.data.dataset import FallbackReader, Quarantine
-from midway_hub.training.data.loader import read_micro_batches
+from midway_hub.training.data.dataset import VisitDataset, VisitResult
+from midway_hub.training.data.loader import Loader
 from midway_hub.training.data.sampler import Sampler, Visit, generator
 from midway_hub.training.data.synthetic.drawing import FIRST_HELD_OUT
 from midway_hub.training.data.synthetic.scenes import WorldPairs
@@ -62,7 +61,7 @@ class LoadingSettings(Settings):
     """Fraction of the examples that may be unreadable before the run stops."""
 
 
-class SupervisedBatches:
+class SupervisedBatches(Loader):
     """Micro-batches of labelled examples, reshuffled in every pass; implements the engine's `Batches`.
 
     An unreadable example is replaced by another one, and reported by `rejected`.
@@ -85,39 +84,19 @@ class SupervisedBatches:
         normalisation: Normalisation = IMAGENET,
     ) -> None:
         self.examples = examples
-        self._loading = loading
-        self._seed = seed
-        self._pin_memory = pin_memory
         self._normalisation = normalisation
-        self._sampler = Sampler(
+        sampler = Sampler(
             len(examples), seed=seed, run_length=run_length, rank=rank, world_size=world_size, accumulate=accumulate
         )
-        self._quarantine = Quarantine(len(examples), loading.max_rejected)
-
-    def iterate(self, first: int, last: int) -> Iterator[Batch]:
-        """Yield this process's micro-batches `first`, ..., `last - 1`; see `read_micro_batches` for the errors."""
-        return read_micro_batches(
-            _ExampleDataset(self.examples, self._seed, self._loading.max_rejected),
-            self._sampler,
-            first,
-            last,
-            join=_collate,
-            quarantine=self._quarantine,
-            workers=self._loading.workers,
-            prefetch=self._loading.prefetch,
-            pin_memory=self._pin_memory,
-        )
+        dataset = _ExampleDataset(examples, sampler, loading.max_rejected)
+        super().__init__(dataset, workers=loading.workers, prefetch=loading.prefetch, pin_memory=pin_memory)
 
     def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
         """Copy the arrays to `device`, and normalise those that are frames (B, 3, H, W)."""
-        arrays = {name: array.to(device, non_blocking=True) for name, array in batch["arrays"].items()}
-        return self._normalise_frames(arrays)
+        return self._normalise_frames(batch["payload"].views_on(device))
 
     def fingerprint(self) -> dict[str, Any]:
         return dict(self.examples.fingerprint())
-
-    def rejected(self) -> list[dict[str, str]]:
-        return self._quarantine.records()
 
     def _normalise_frames(self, arrays: dict[str, Tensor]) -> dict[str, Tensor]:
         def are_frames(array: Tensor) -> bool:
@@ -129,30 +108,15 @@ class SupervisedBatches:
         }
 
 
-class _ExampleDataset(Dataset[dict[str, Any]]):
-    """Maps a `Visit` to the `arrays` of an example (None if none could be read) and the `rejected` items."""
+class _ExampleDataset(VisitDataset):
+    """Reads one labelled example per visit."""
 
-    def __init__(self, examples: Examples, seed: int, max_rejected: float) -> None:
+    def __init__(self, examples: Examples, sampler: Sampler, max_rejected: float) -> None:
+        super().__init__(sampler, max_rejected)
         self._examples = examples
-        self._seed = seed
-        self._reader = FallbackReader(len(examples), seed, max_rejected)
 
-    def __getitem__(self, visit: Visit) -> dict[str, Any]:
-        def read(item: int, attempt: int) -> Example:
-            return self._examples.example(item, generator(self._seed, "example", visit.number))
-
-        arrays, rejected = self._reader.read(visit, read)
-        return {"arrays": arrays, "rejected": rejected}
-
-
-def _collate(samples: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    rejected = [rejection for sample in samples for rejection in sample["rejected"]]
-    examples = [sample["arrays"] for sample in samples]
-    if any(example is None for example in examples):
-        return {"arrays": None, "rejected": rejected}
-
-    arrays = {name: torch.from_numpy(np.stack([example[name] for example in examples])) for name in examples[0]}
-    return {"arrays": arrays, "rejected": rejected}
+    def read(self, visit: Visit, item: int, attempt: int) -> VisitResult:
+        return VisitResult([self._examples.example(item, generator(self.sampler.seed, "example", visit.number))])
 
 
 # Synthetic scenes as labelled examples, rendered either by the workers or in batches on the training device
@@ -235,7 +199,7 @@ class WorldBatches(SupervisedBatches):
         """Yield the scene seeds of this process's micro-batches `first`, ..., `last - 1`."""
         for number in range(first, last):
             visits = self._sampler.micro_batch(number)
-            yield {"seeds": [world_seed(generator(self._seed, "example", visit.number)) for visit in visits]}
+            yield {"seeds": [world_seed(generator(self._sampler.seed, "example", visit.number)) for visit in visits]}
 
     def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
         """Render the scenes on `device`, and normalise their frames."""

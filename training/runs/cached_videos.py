@@ -20,7 +20,6 @@ from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features
 from midway_hub.training.data.clip import ClipSource
-from midway_hub.training.data.dataset import Quarantine, Rejection, TooManyRejectedError
 from midway_hub.training.data.flow_provider.providers import FILES, WORLD
 from midway_hub.training.data.footage import (
     MIN_FRAMES_PER_VIDEO,
@@ -30,6 +29,7 @@ from midway_hub.training.data.footage import (
     footage_of_earlier_release,
 )
 from midway_hub.training.data.packs.forecast import check_room, free_bytes
+from midway_hub.training.data.rejections import TooManyRejectedError, check_rejected, format_rejected
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.shots import Scan, scan_frames
 from midway_hub.training.data.sources.decoded import (
@@ -375,12 +375,6 @@ def _delete_caches(run_dir: Path, videos: Iterable[str], *, has_features: bool) 
         lock.release()
 
 
-def _quarantine(reasons: Iterable[tuple[str, str]], num_videos: int, max_rejected: float = 1) -> Quarantine:
-    quarantine = Quarantine(num_videos, max_rejected)
-    quarantine.add(Rejection(item, *entry) for item, entry in enumerate(reasons))
-    return quarantine
-
-
 def _check_rejected(config: RunConfig, footage: Footage, num_videos: int) -> None:
     """Raise an error if no video is left, or if too many are unusable. Still ones do not count towards that limit."""
     data = config.data
@@ -388,9 +382,9 @@ def _check_rejected(config: RunConfig, footage: Footage, num_videos: int) -> Non
     if not footage.training and not unusable:
         raise ConfigError(f"nothing moves in {data.path} within {data.gap}; use other footage, or raise data.gap")
     if not footage.training:
-        files = _quarantine(footage.left_out, num_videos).format_files()
+        files = format_rejected(footage.left_out)
         raise TooManyRejectedError(f"no video in {data.path} can be used:\n{files}")
-    _quarantine(unusable, num_videos, data.max_rejected)
+    check_rejected(len(unusable), num_videos, data.max_rejected, unusable)
 
 
 def _check_length(config: RunConfig, plan: Footage, footage: Footage, min_frames: int) -> None:
@@ -407,7 +401,7 @@ def _check_length(config: RunConfig, plan: Footage, footage: Footage, min_frames
         advice = f"Raise frame_cache.max_frames, which is {max_frames}"
     elif config.data.source == "frames" and config.data.frame_times is None:
         advice += f". If the images were not taken at {config.data.frame_rate:g} per second, set data.frame_rate"
-    files = _quarantine(footage.left_out, len(footage.left_out)).format_files()
+    files = format_rejected(footage.left_out)
     raise ConfigError(
         f"{config.data.path} has only {count} usable frames at frame_cache.fps={config.frame_cache.fps or 'null'}, and "
         f"at least {MIN_FRAMES} are needed. {advice}\n{files}".rstrip()
@@ -417,7 +411,7 @@ def _check_length(config: RunConfig, plan: Footage, footage: Footage, min_frames
 def _report(footage: Footage, num_videos: int, section: str) -> None:
     """Log what is left out of the videos, and what is changed."""
     if footage.left_out:
-        files = _quarantine(footage.left_out, num_videos).format_files()
+        files = format_rejected(footage.left_out)
         logger.warning("skipping %d of %d videos, in whole or in part:\n%s", len(footage.left_out), num_videos, files)
     if footage.stretched:
         logger.info("stretching the contrast of %d videos, such as %s", len(footage.stretched), footage.stretched[0])

@@ -30,8 +30,9 @@ from video_clips import write_clip
 
 from midway_hub.training.configuration.settings import Compat
 from midway_hub.training.data.clip import Clip
-from midway_hub.training.data.dataset import TooManyRejectedError, VisitDataset
+from midway_hub.training.data.dataset import VisitDataset
 from midway_hub.training.data.loader import ClipBatches, ReadingProcessDiedError
+from midway_hub.training.data.rejections import TooManyRejectedError
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.sources import build_source
 from midway_hub.training.data.synthetic import WorldSettings, WorldSource

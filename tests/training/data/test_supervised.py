@@ -7,7 +7,7 @@ from small_scenes import FEW_TILES
 
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 from midway_hub.training.data.clip import SampleError
-from midway_hub.training.data.dataset import TooManyRejectedError
+from midway_hub.training.data.rejections import TooManyRejectedError
 from midway_hub.training.data.supervised import LoadingSettings, SupervisedBatches, WorldBatches, WorldExamples
 from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds
 from midway_hub.training.engine.protocol import RunLength
@@ -42,11 +42,11 @@ def make(examples=None, *, batch_size=4, **options):
 
 
 def numbers(batch):
-    return batch["arrays"]["image"][:, 0, 0, 0].tolist()
+    return batch["payload"].views["image"][:, 0, 0, 0].tolist()
 
 
 def draws(batch):
-    return batch["arrays"]["draw"].tolist()
+    return batch["payload"].views["draw"].tolist()
 
 
 def test_each_example_once_per_pass():
@@ -95,10 +95,10 @@ def test_only_frames_are_normalised():
     batches = make()
     (batch,) = batches.iterate(0, 1)
     finished = batches.finish(batch, CPU)
-    grey = batch["arrays"]["image"].double() / 255
+    grey = batch["payload"].views["image"].double() / 255
     mean, std = (torch.tensor(v, dtype=torch.double).view(3, 1, 1) for v in (IMAGENET_MEAN, IMAGENET_STD))
     torch.testing.assert_close(finished["image"].double(), (grey - mean) / std, atol=1e-5, rtol=0)
-    assert torch.equal(finished["draw"], batch["arrays"]["draw"])
+    assert torch.equal(finished["draw"], batch["payload"].views["draw"])
 
 
 @pytest.mark.whole

@@ -14,9 +14,9 @@ from video_clips import write_clip
 from midway_hub import MidwayNetwork
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.data.dataset import TooManyRejectedError
 from midway_hub.training.data.examples import MovingPairs
 from midway_hub.training.data.features import FeatureSource
+from midway_hub.training.data.rejections import TooManyRejectedError
 from midway_hub.training.engine.run_directory import Lock, RunDirectoryInUseError
 from midway_hub.training.runs.cached_videos import cache_videos, read_footage
 from midway_hub.training.runs.pretraining import Pretraining, build_parts, pretrain

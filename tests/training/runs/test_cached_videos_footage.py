@@ -15,10 +15,10 @@ from midway_hub.media.edits import shows_motion
 from midway_hub.media.video import VideoError
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.data.dataset import TooManyRejectedError
 from midway_hub.training.data.footage import choose_held_out
 from midway_hub.training.data.needs import Frames
 from midway_hub.training.data.packs import PackSettings, pack
+from midway_hub.training.data.rejections import TooManyRejectedError
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.runs.cached_videos import cache_frames, cache_videos, decoded_sources, read_footage
 from midway_hub.training.runs.chain import initialise

@@ -26,8 +26,8 @@ from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import one_series
 from midway_hub.media.splits import SPLITS, find_splits
 from midway_hub.training.data.clip import Clip, SampleError
-from midway_hub.training.data.dataset import exceeds
 from midway_hub.training.data.needs import PAIR, Frames
+from midway_hub.training.data.rejections import exceeds
 from midway_hub.training.data.sampler import mixed_order
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.shards.addresses import (

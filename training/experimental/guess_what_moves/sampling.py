@@ -10,9 +10,9 @@ import numpy as np
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.media.video import FrameReader
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.data.dataset import Quarantine, Rejection
 from midway_hub.training.data.footage import MIN_RUN_LENGTH, STILL, Footage, FootageChooser
 from midway_hub.training.data.needs import Frames
+from midway_hub.training.data.rejections import format_rejected
 from midway_hub.training.data.settings import DataSettings, GapSettings
 from midway_hub.training.data.shots import MOTION_SIZE, Scan, scan_frames
 from midway_hub.training.data.sources.decoded import DecodedFrame, decode_frames
@@ -140,7 +140,7 @@ class Videos:
                 f"nothing moves in {data.path} within data.gap={data.gap} frames; use other footage, or raise data.gap"
             )
         if not footage.training:
-            raise ConfigError(f"no video in {data.path} can be used:\n{self._list_left_out(footage)}")
+            raise ConfigError(f"no video in {data.path} can be used:\n{format_rejected(footage.left_out)}")
         if not footage.held_out:
             raise ConfigError(
                 f"{data.path} has too few usable frames to hold out data.held_out={data.held_out:g} of them; add "
@@ -149,17 +149,12 @@ class Videos:
 
     def _report(self, footage: Footage) -> None:
         if footage.left_out:
-            files = self._list_left_out(footage)
+            files = format_rejected(footage.left_out)
             logger.warning(
                 "skipping %d of %d videos, in whole or in part:\n%s", len(footage.left_out), len(self), files
             )
         if len(footage.frames) + len(footage.rejected) < len(self):
             logger.warning("using %d of %d videos; for more, raise data.max_frames", len(footage.frames), len(self))
-
-    def _list_left_out(self, footage: Footage) -> str:
-        quarantine = Quarantine(len(self), max_rejected=1)
-        quarantine.add(Rejection(item, *entry) for item, entry in enumerate(footage.left_out))
-        return quarantine.format_files()
 
 
 def _samples(frames: Mapping[str, Sequence[int]], cuts: Mapping[str, Sequence[int]], gap: int) -> list[Sample]:
