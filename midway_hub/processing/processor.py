@@ -11,28 +11,25 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any, TypedDict, overload
 
-import torch
 from torch import Tensor
 from transformers.image_processing_utils import BaseImageProcessor, BatchFeature
 
 from midway_hub.outputs import FlowOutput
 from midway_hub.processing.arrays import pixels_from_array
+from midway_hub.processing.description import fit_in_words, placement_in_words
 from midway_hub.processing.frames import load_clips, load_frames, nesting, stack
 from midway_hub.processing.geometry import (
     FITS,
-    UNDO_MODES,
     Geometry,
-    Placement,
     Size,
     by,
-    from_model,
     nearest_from_model,
     place,
     to_model,
 )
 from midway_hub.processing.label_maps import fit_label_maps
 from midway_hub.processing.normalisation import IMAGENET, Normalisation
-from midway_hub.processing.validation import FLOATS, check_dense_tensor
+from midway_hub.processing.undoing import undo_dense, undo_flow, undo_flow_output
 from midway_hub.registry import DEFAULT_SIDE, IMAGENET_MEAN, IMAGENET_STD
 
 RESAMPLES = ("bicubic", "bilinear")
@@ -296,7 +293,7 @@ class MidwayImageProcessor(BaseImageProcessor):
 
     @overload
     def undo(
-        self, dense: Tensor, geometry: Geometry, *, mode: str = ..., fill: float = ..., vectors: bool = ...
+        self, dense: Tensor, geometry: Geometry, *, mode: str = ..., fill: float = ...
     ) -> Tensor | list[Tensor]: ...
 
     def undo(
@@ -306,7 +303,6 @@ class MidwayImageProcessor(BaseImageProcessor):
         *,
         mode: str = "bilinear",
         fill: float = math.nan,
-        vectors: bool = False,
     ) -> Tensor | FlowOutput | list[Tensor] | list[FlowOutput]:
         """Bring dense outputs back to the original size of each image or clip.
 
@@ -321,7 +317,6 @@ class MidwayImageProcessor(BaseImageProcessor):
                 image.
             mode: "bilinear" or "bicubic" for floats, "nearest" for any type, such as labels.
             fill: Value for pixels that fit="crop" cut away. Integer tensors have no NaN and need one, such as 255.
-            vectors: A bare tensor's two channels are flow in pixels, to be rescaled as `undo_flow` does.
 
         Returns:
             (B, ..., H, W) at the original size; a list of (..., H, W) where the frames of the batch differ in size.
@@ -332,11 +327,8 @@ class MidwayImageProcessor(BaseImageProcessor):
             ValueError: The shape does not match `geometry`, or the dtype does not allow `mode` or `fill`.
         """
         if isinstance(dense, FlowOutput):
-            return self._undo_flow_output(dense, geometry, mode, fill)
-        if vectors:
-            return self.undo_flow(dense, geometry, mode=mode, fill=fill)
-        _check_dense(dense, geometry, mode, fill)
-        return self._undo(dense, geometry, mode, fill)
+            return undo_flow_output(dense, geometry, mode, fill)
+        return undo_dense(dense, geometry, mode, fill)
 
     def undo_flow(
         self, flow: Tensor, geometry: Geometry, *, mode: str = "bilinear", fill: float = math.nan
@@ -356,12 +348,7 @@ class MidwayImageProcessor(BaseImageProcessor):
             TypeError: As for `undo`.
             ValueError: As for `undo`, or `flow` does not have two channels.
         """
-        _check_dense(flow, geometry, mode, fill)
-        if flow.ndim < 4 or flow.shape[-3] != 2:
-            raise ValueError(f"flow must have shape (B, ..., 2, h, w), got {tuple(flow.shape)}")
-        scale = _pixels_of_the_frame(flow, geometry)
-        scaled = flow * scale.view(len(scale), *[1] * (flow.ndim - 4), 2, 1, 1)
-        return self._undo(scaled.to(flow.dtype), geometry, mode, fill)
+        return undo_flow(flow, geometry, mode, fill)
 
     def post_process_semantic_segmentation(
         self, outputs: Any, target_sizes: Sequence[Sequence[int]] | None = None
@@ -396,38 +383,6 @@ class MidwayImageProcessor(BaseImageProcessor):
             restored.append(nearest_from_model(label_map, placement, (labels.shape[-2], labels.shape[-1])))
         return restored
 
-    def _undo_flow_output(
-        self, output: FlowOutput, geometry: Geometry, mode: str, fill: float
-    ) -> FlowOutput | list[FlowOutput]:
-        """Bring every field back to the original size. Pixels that were cropped away count as occluded."""
-        fields: dict[str, Any] = {}
-        for name in ("flow", "backward"):
-            if (flow := getattr(output, name)) is not None:
-                fields[name] = self.undo_flow(flow, geometry, mode=mode, fill=fill)
-        for name in ("occluded", "backward_occluded"):
-            if (mask := getattr(output, name)) is not None:
-                fields[name] = self._undo(mask, geometry, "nearest", True)
-
-        # The uncertainty is the logarithm of a length, which changes by the mean scale factor of x and y.
-        log_scale = _pixels_of_the_frame(output.uncertainty, geometry).log().mean(dim=1)
-        fields["uncertainty"] = self._undo(output.uncertainty + log_scale.view(-1, 1, 1), geometry, mode, fill)
-
-        if isinstance(fields["flow"], Tensor):
-            return FlowOutput(**fields)
-        return [
-            FlowOutput(**{name: values[index][None] for name, values in fields.items()})
-            for index in range(len(geometry))
-        ]
-
-    def _undo(self, dense: Tensor, geometry: Geometry, mode: str, fill: float) -> Tensor | list[Tensor]:
-        first = geometry.placements[0]
-        if all(placement == first for placement in geometry.placements):
-            return from_model(dense, first, geometry.model_size, mode, fill)
-        return [
-            from_model(item, placement, geometry.model_size, mode, fill)
-            for item, placement in zip(dense, geometry.placements, strict=True)
-        ]
-
     def describe(self, size: Sequence[int] | None = None) -> str:
         """Describe in plain English what happens to frames.
 
@@ -440,9 +395,9 @@ class MidwayImageProcessor(BaseImageProcessor):
         Raises:
             ValueError: `size` is not two positive integers.
         """
-        sentences = [_fit_in_words(self.fit, self.size, self.multiple, self.resample)]
+        sentences = [fit_in_words(self.fit, self.size, self.multiple, self.resample)]
         if size is not None:
-            sentences.append(_placement_in_words(*place(_pair("size", size), self.fit, self._target(), self.multiple)))
+            sentences.append(placement_in_words(*place(_pair("size", size), self.fit, self._target(), self.multiple)))
         mean, std = (", ".join(f"{value:g}" for value in values) for values in (self.image_mean, self.image_std))
         sentences.append(f"Pixels in [0, 1] minus ({mean}), divided by ({std}), per RGB channel, are the model input.")
         return " ".join(sentences)
@@ -468,12 +423,6 @@ class MidwayImageProcessor(BaseImageProcessor):
 
     def _target(self) -> Size | None:
         return (self.size, self.size) if isinstance(self.size, int) else self.size
-
-
-def _pixels_of_the_frame(like: Tensor, geometry: Geometry) -> Tensor:
-    """How many of a frame's own pixels, across and down, a pixel of the model input is: (B, 2)."""
-    scales = [(p.source[1] / p.resized[1], p.source[0] / p.resized[0]) for p in geometry.placements]
-    return torch.tensor(scales, dtype=torch.promote_types(like.dtype, torch.float32), device=like.device)
 
 
 def register_image_processor(auto_class: Any, config_class: type) -> None:
@@ -535,7 +484,7 @@ def _same_numbers(values: Mapping[str, Any]) -> str:
     return f"image_mean={numbers.mean}, image_std={numbers.std}" if numbers else "image_mean=..., image_std=..."
 
 
-# Checks: each error says what was seen, what was wanted, what to do
+# Checks
 
 
 def _refuse_unknown(keywords: Iterable[str]) -> None:
@@ -598,62 +547,3 @@ def _three_numbers(name: str, values: Any) -> tuple[float, float, float]:
     if len(numbers) != 3 or not all(map(math.isfinite, numbers)):
         raise ValueError(f"{name} must be three finite numbers, one per RGB channel, got {values!r}")
     return numbers[0], numbers[1], numbers[2]
-
-
-def _check_dense(dense: Any, geometry: Any, mode: str, fill: float) -> None:
-    """Refuse what cannot be brought back from the model input of `geometry`."""
-    if not isinstance(dense, Tensor):
-        raise TypeError(f"dense must be a tensor or the result of net.flow(), got {type(dense).__name__}")
-    if not isinstance(geometry, Geometry):
-        raise TypeError(f"geometry must be the inputs.geometry of a processed batch, got {type(geometry).__name__}")
-    check_dense_tensor(dense, "dense")
-    _choice("mode", mode, UNDO_MODES)
-    shape, items, (height, width) = tuple(dense.shape), len(geometry), geometry.model_size
-    if dense.ndim < 3 or 0 in shape:
-        raise ValueError(f"dense must have shape (B, ..., h, w) and not be empty, got {shape}")
-    if shape[0] != items:
-        raise ValueError(f"dense of shape {shape} has {shape[0]} items along its first axis, but the batch had {items}")
-    if height % shape[-2] or width % shape[-1] or height // shape[-2] != width // shape[-1]:
-        raise ValueError(
-            f"dense is {by((shape[-2], shape[-1]))}, which does not evenly divide the model input "
-            f"{by((height, width))}; was it computed from this batch?"
-        )
-    if dense.dtype not in FLOATS:
-        if mode != "nearest":
-            raise ValueError(f"dense of dtype {dense.dtype} cannot be interpolated: use mode='nearest', or floats")
-        if math.isnan(fill) and any(placement.cropped for placement in geometry.placements):
-            raise ValueError(f"dtype {dense.dtype} has no NaN for the cropped-away pixels: pass fill, such as fill=255")
-
-
-# In plain English
-
-
-def _fit_in_words(fit: str, size: int | Size | None, multiple: int, resample: str) -> str:
-    target = by(size) if isinstance(size, tuple) else size
-    short_side = f"until their short side is {target}, and " if size else ""
-    how = {
-        "patches": f"are resized {short_side}to the next multiples of {multiple}",
-        "pad": "keep their size" + (f" and are padded to at least {target}" if size else ""),
-        "resize": f"are resized to {target}, whatever their aspect ratio",
-        "shortest": f"are resized until their short side is {target}, keeping the aspect ratio",
-        "contain": f"are resized to fit into {target}, keeping the aspect ratio, and padded to it",
-        "crop": f"are resized to cover {target}, keeping the aspect ratio, and cropped to its centre",
-    }[fit]
-    padding = f" Padding repeats the edge on the right and at the bottom, up to multiples of {multiple}."
-    resizing = "" if fit == "pad" else f" Resizing is {resample} and antialiased."
-    return f"Frames {how}.{'' if fit == 'patches' else padding}{resizing}"
-
-
-def _placement_in_words(placement: Placement, model_size: Size) -> str:
-    source, resized, kept = placement.source, placement.resized, placement.kept
-    steps = ["keeps its size" if source == resized else f"is resized to {by(resized)}"]
-    if placement.cropped:
-        top, left = placement.offset
-        steps.append(f"is cropped to {by(kept)} from row {top} and column {left}")
-    bottom, right = model_size[0] - kept[0], model_size[1] - kept[1]
-    steps.append(f"is padded by {bottom} rows and {right} columns" if bottom or right else "is not padded")
-    outside = ", NaN in what was cropped away" if placement.cropped else ""
-    return (
-        f"A frame of {by(source)} pixels (height×width) {', '.join(steps)}: the model sees "
-        f"{by(model_size)}. undo() brings dense outputs back to {by(source)}{outside}."
-    )

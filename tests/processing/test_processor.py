@@ -449,9 +449,7 @@ def test_two_channels_are_values_such_as_logits_unless_it_is_said_that_they_are_
     processor = MidwayImageProcessor(fit="resize", size=(32, 32))
     geometry = processor(picture(64, 96)).geometry
     assert (processor.undo(torch.ones(shape), geometry) == 1).all()
-    rescaled = processor.undo(torch.ones(shape), geometry, vectors=True)
-    assert torch.equal(rescaled, processor.undo_flow(torch.ones(shape), geometry))
-    assert rescaled.amax() == 3
+    assert processor.undo_flow(torch.ones(shape), geometry).amax() == 3
 
 
 def test_the_geometry_of_a_part_of_a_batch_is_that_of_the_part() -> None:

@@ -11,7 +11,13 @@ from training_runs import SMALL, command
 
 from midway_hub import sample_clip
 from midway_hub.models.heads.dpt import FlowHeadConfig
-from midway_hub.models.layers.flow_losses import (
+from midway_hub.processing import IMAGENET
+from midway_hub.training.engine.protocol import RunLength
+from midway_hub.training.recipes.configuration import ConfigError
+from midway_hub.training.tasks.base import StartSettings, starting_network
+from midway_hub.training.tasks.config import load_task_config
+from midway_hub.training.tasks.flow import FlowSettings, FlowTask
+from midway_hub.training.tasks.photometric_losses import (
     cut_border,
     photometric,
     photometric_at_scales,
@@ -19,12 +25,6 @@ from midway_hub.models.layers.flow_losses import (
     self_supervision,
     visibility,
 )
-from midway_hub.processing import IMAGENET
-from midway_hub.training.engine.protocol import RunLength
-from midway_hub.training.recipes.configuration import ConfigError
-from midway_hub.training.tasks.base import StartSettings, starting_network
-from midway_hub.training.tasks.config import load_task_config
-from midway_hub.training.tasks.flow import FlowSettings, FlowTask
 from midway_hub.training.tasks.unsupervised import UnsupervisedLosses, UnsupervisedSettings
 
 LINE = RunLength(steps=100, steps_per_epoch=10, batch_size=2, visits_per_step=2)

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from midway_hub._utils.records import TensorRecord
 from midway_hub.models.encoders.base import FeatureInfo
+from midway_hub.models.heads.all_pairs.cost_volume import SHARPNESS
 from midway_hub.models.heads.all_pairs.matching import Evidence, MatchEncoder, MatchingNetwork
 from midway_hub.models.heads.all_pairs.refinement import CELL, LevelFeatures, RefinementNetwork, grey
 from midway_hub.models.heads.all_pairs.semantics import TokenReader
@@ -20,7 +21,6 @@ from midway_hub.models.heads.all_pairs.state import FlowState
 from midway_hub.models.heads.base import HeadInput, register_head
 from midway_hub.models.heads.flow import FlowSequence, Matching, RecurrentHead, RecurrentHeadConfig, Tile, encoder_size
 from midway_hub.models.layers.candidates import normed
-from midway_hub.models.layers.cost_volume import SHARPNESS
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, latent_flow, resize_flow
 from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.rules import LARGEST, SWITCH, Rule, between, one_of

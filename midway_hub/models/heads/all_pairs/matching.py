@@ -16,11 +16,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from midway_hub.models.heads.all_pairs.blocks import Block, CueReader, Stem, WideBlock
+from midway_hub.models.heads.all_pairs.cost_volume import CostVolume
 from midway_hub.models.layers.affine_attention import MESSAGE_DIM, SIGMAS, AffineAttention
 from midway_hub.models.layers.candidates import Readout, leaving, normed
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.correlation import unit
-from midway_hub.models.layers.cost_volume import CostVolume
 from midway_hub.models.layers.flow import constant, halved, splat, warp
 from midway_hub.models.layers.modes import stop_gradient, without_gradients
 from midway_hub.models.layers.neighbours import ADJACENT, shifted, stacked

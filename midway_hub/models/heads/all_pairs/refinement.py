@@ -14,12 +14,12 @@ from torch import Tensor, nn
 from midway_hub._utils.records import TensorRecord
 from midway_hub.models.heads.all_pairs.blocks import CueReader, LightBlock, Stem, WideBlock, doubled_to
 from midway_hub.models.heads.all_pairs.state import FlowState
+from midway_hub.models.heads.all_pairs.variational import brightness_moments, solve_flow
 from midway_hub.models.layers.candidates import NEIGHBOURS, Readout, matching_cost, normed, soft_peak
 from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import doubled, upsample_convex, warp
 from midway_hub.models.layers.modes import stop_gradient, without_gradients
 from midway_hub.models.layers.neighbours import ADJACENT, box_mean, shifted, stacked
-from midway_hub.models.layers.variational import brightness_moments, solve_flow
 
 CELL = 4  # pixels
 MATCH_DIM = 16

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
+from midway_hub.models.heads.all_pairs.cost_volume import CostVolume
 from midway_hub.models.layers.correlation import unit
-from midway_hub.models.layers.cost_volume import CostVolume
 
 
 @pytest.fixture

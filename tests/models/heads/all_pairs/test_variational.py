@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from midway_hub.models.layers import variational
+from midway_hub.models.heads.all_pairs import variational
+from midway_hub.models.heads.all_pairs.variational import brightness_moments, solve_flow
 from midway_hub.models.layers.flow import places
-from midway_hub.models.layers.variational import brightness_moments, solve_flow
 
 
 def texture(shift_x=0.0, shift_y=0.0):

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from midway_hub.models.layers.flow_losses import census_distance, photometric, smoothness
+from midway_hub.training.tasks.photometric_losses import census_distance, photometric, smoothness
 
 
 def frames(seed=0, size=(24, 32)):
