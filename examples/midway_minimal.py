@@ -1,15 +1,26 @@
 """The Midway Network (Hoang & Ren, ICLR 2026, arXiv 2510.05558) in one file, to be read and copied.
 
 It needs only torch and safetensors. Start reading at `Dynamics.forward`, which is the paper's Figure 2, and at
-`Pretraining.step`. In the package midway_hub, `net.save_pretrained(folder)` writes the folder of a checkpoint.
+`Pretraining.step`.
 
-    net = Midway.from_folder("midway_vits")
+    net = Midway(Config())
     tokens = net.encode(frame)                                  # (B, 1+N, D)
     latents, predictions = net.infer_motion(frame, next_frame)  # (B, M, Dm) and (B, 1+N, D), by encoder block
 
-    pretraining = Pretraining(Midway(Config()), epochs=300, steps_per_epoch=350, batch_size=200)
+    pretraining = Pretraining(net, epochs=300, steps_per_epoch=350, batch_size=200)
     for global_crops, local_crops, pairs in loader:
         losses = pretraining.step(global_crops, local_crops, pairs)
+    torch.save(pretraining.state_dict(), "checkpoint.pt")       # with the optimizer and the step, to resume
+
+    net.save_folder("my-network")
+    net = Midway.from_folder("my-network")
+
+The package midway_hub reads and writes the same folders. To get the authors' weights as one, call
+`MidwayNetwork.from_pretrained("midway_vits").save_pretrained("midway_vits")`.
+
+The recipe is the paper's, and needs the paper's scale: days on two GPUs. A small network learns only to blur with it.
+The package's recipe `nano` learns on a CPU:
+https://github.com/org/midway/blob/main/docs/training.md#learn-from-random-weights
 
 Frames are (B, 3, H, W), normalised with ImageNet's mean and standard deviation. A frame has N patches and a CLS token,
 which comes first. The encoder has the width D, and the M motion latents have the width Dm. The paper's symbols are:
@@ -25,13 +36,13 @@ SPDX-License-Identifier: Apache-2.0
 import copy
 import json
 import math
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import torch
 import torch.nn.functional as F
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 Tokens = dict[int, Tensor]  # by encoder block
@@ -335,6 +346,13 @@ class Midway(nn.Module):
         net.load_state_dict(state)
         return net.eval()
 
+    def save_folder(self, folder: str | Path) -> None:
+        """Write config.json and model.safetensors, for `from_folder` and for `MidwayNetwork.from_pretrained`."""
+        Path(folder).mkdir(parents=True, exist_ok=True)
+        values = {**PAPER_ARCHITECTURE, **asdict(self.config)}
+        Path(folder, "config.json").write_text(json.dumps(values, indent=2), encoding="utf-8")
+        save_file(self.state_dict(), Path(folder, "model.safetensors"), metadata={"format": "pt"})
+
     def moving_averages(self) -> list[tuple[nn.Module, nn.Module]]:
         """Pair each module that reads the target frame with the trained module whose moving average it is."""
         pairs = [(self.teacher, self.student), (self.dynamics.target_embed, self.dynamics.source_embed)]
@@ -398,7 +416,7 @@ def cosine_schedule(start: float, end: float, progress: float) -> float:
 
 
 class Pretraining(nn.Module):
-    """The network with DINO's heads, and the optimizer. Move it to its device before the first step."""
+    """The network with DINO's heads, and the optimizer. Move it to its device before you load a state or step."""
 
     def __init__(
         self, net: Midway, epochs: int, steps_per_epoch: int, batch_size: int, head: DinoHead | None = None
@@ -416,6 +434,14 @@ class Pretraining(nn.Module):
         matrices = [parameter for parameter in self.parameters() if parameter.requires_grad and parameter.ndim > 1]
         vectors = [parameter for parameter in self.parameters() if parameter.requires_grad and parameter.ndim == 1]
         self.optimizer = torch.optim.AdamW([{"params": matrices}, {"params": vectors, "weight_decay": 0.0}])
+
+    def get_extra_state(self) -> dict[str, Any]:
+        """Add what resuming needs to `state_dict()`."""
+        return {"steps_done": self.steps_done, "optimizer": self.optimizer.state_dict()}
+
+    def set_extra_state(self, state: dict[str, Any]) -> None:
+        self.steps_done = state["steps_done"]
+        self.optimizer.load_state_dict(copy.deepcopy(state["optimizer"]))  # it would share the tensors
 
     def forward(self, global_crops: Tensor, local_crops: Tensor, pairs: Tensor) -> tuple[dict[str, Tensor], Tensor]:
         """Return the losses, and the teacher's logits (B, Q, K). The arguments are those of `step`."""

@@ -263,8 +263,8 @@ class _Results:
         self._save(scale_bar(f"{top:.2f}"), "scale.png")
 
         caption = (
-            f"Frames {numbers[0]} and {numbers[1]}, one over the other. Each box is a patch of the first that is "
-            "perturbed. Its ring marks where the prediction of the second responds most. "
+            f"Frames {numbers[0]} and {numbers[1]}, one over the other. Each box is a small part of the first frame. "
+            "Its ring marks where the network expects that part in the second. "
             f"{figures.synthetic_note(self.model)}"
         )
         points = _rounded(figures.to_pixels(places, self.clip.own_size))
@@ -278,7 +278,7 @@ class _Results:
             self._save(strip(panels), f"features_{number}.png")
 
         caption = (
-            f"The first three principal components of the features of frame {self.numbers[0]}, as red, green and blue. "
+            f"Parts of frame {self.numbers[0]} that look alike to the network have similar colours. "
             f"{figures.synthetic_note(self.model)}"
         )
         options = {**_slice(self.numbers[:1]), "size": figures.INPUT_SIDE}

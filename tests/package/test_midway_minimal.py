@@ -7,6 +7,7 @@ import inspect
 import json
 import subprocess
 import sys
+from functools import partial
 
 import numpy as np
 import pytest
@@ -147,9 +148,13 @@ def both_trainings(minimal, epochs):
     return method, minimal.Pretraining(net, epochs=epochs, steps_per_epoch=1, batch_size=256, head=head)
 
 
+def weights_of(pretraining):
+    return {key: value for key, value in pretraining.state_dict().items() if key != "_extra_state"}
+
+
 def test_initial_weights_have_the_packages_distribution(minimal):
     method, pretraining = both_trainings(minimal, epochs=1)
-    states = pretraining.state_dict(), method.network.state_dict()
+    states = weights_of(pretraining), method.network.state_dict()
     moments = [{key: torch.stack(torch.std_mean(value)) for key, value in state.items()} for state in states]
     torch.testing.assert_close(*moments, rtol=0.25, atol=0.009)
     for average, trained in pretraining.model.moving_averages():
@@ -163,7 +168,7 @@ def test_steps_have_the_packages_losses_gradients_and_updates(minimal):
     with torch.no_grad():
         for parameter in network.parameters():  # so that no bias is zero, and no average equals its source
             parameter += 0.02 * torch.randn_like(parameter)
-    pretraining.double().load_state_dict(network.state_dict())
+    pretraining.double().load_state_dict(pretraining.state_dict() | network.state_dict())
     optimizer = method.make_optimizer()
 
     clipped = 0
@@ -185,7 +190,42 @@ def test_steps_have_the_packages_losses_gradients_and_updates(minimal):
         gradients = [{name: each.grad for name, each in net.named_parameters()} for net in (pretraining, network)]
         torch.testing.assert_close(*gradients, rtol=1e-4, atol=1e-6)
     assert clipped > 0
-    torch.testing.assert_close(pretraining.state_dict(), network.state_dict(), rtol=1e-5, atol=1e-7)
+    torch.testing.assert_close(weights_of(pretraining), network.state_dict(), rtol=1e-5, atol=1e-7)
+
+
+def random_batch():
+    return torch.randn(2, 4, 3, 32, 32), torch.randn(2, 2, 3, 16, 16), torch.randn(2, 2, 3, 32, 32)
+
+
+def test_resuming_is_exact(minimal, tmp_path):
+    _, first = both_trainings(minimal, epochs=13)
+    _, resumed = both_trainings(minimal, epochs=13)
+    for _ in range(3):
+        first.step(*random_batch())
+    torch.save(first.state_dict(), tmp_path / "checkpoint.pt")
+    resumed.load_state_dict(torch.load(tmp_path / "checkpoint.pt"))
+    for pretraining in (first, resumed):
+        torch.manual_seed(0)
+        pretraining.step(*random_batch())
+    assert resumed.steps_done == 4
+    torch.testing.assert_close(weights_of(resumed), weights_of(first), rtol=0, atol=0)
+
+
+@pytest.mark.whole
+def test_docstring_runs_and_the_package_loads_its_folder(minimal, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    code = "\n".join(
+        line[4:] for line in minimal.__doc__.partition("The package")[0].splitlines() if line[:4].isspace()
+    )
+    frame, next_frame = torch.randn(2, 1, 3, 32, 48)
+    names = {**vars(minimal), "frame": frame, "next_frame": next_frame, "loader": [random_batch()]}
+    monkeypatch.setattr(minimal, "DinoHead", partial(minimal.DinoHead, **HEAD))
+    exec(code.replace("Config()", "Config(**TINY)"), names | {"TINY": TINY})
+
+    net = minimal.Midway.from_folder("my-network")
+    loaded = MidwayNetwork.from_pretrained("my-network")
+    latents, _ = net.infer_motion(frame, next_frame)
+    torch.testing.assert_close(loaded.infer_motion(frame, next_frame).latents, (*latents.values(),))
 
 
 @pytest.mark.parametrize("name", ["saved", "midway_pico", "midway_pico_untrained"])
