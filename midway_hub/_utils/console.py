@@ -31,6 +31,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, ProgressColum
 from rich.progress import TimeElapsedColumn as Elapsed
 from rich.table import Table
 from rich.text import Text
+from safetensors import SafetensorError
 from typer.core import TyperCommand
 
 from midway_hub._utils.memory import is_out_of_memory
@@ -49,6 +50,7 @@ PAPER_PANEL = "The paper's tracker (--method dynamics)"
 PROTOCOL_PANEL = "Published protocols"
 ADVANCED_PANELS = (PAPER_PANEL, PROTOCOL_PANEL)
 
+EXPECTED_ERRORS = (OSError, ValueError, TypeError, RuntimeError, ImportError, MemoryError, SafetensorError)
 OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or fewer points"
 
 
@@ -124,7 +126,7 @@ def command(
             except KeyboardInterrupt:
                 error("interrupted; finished files are kept, and a resumable job continues when you run it again")
                 raise typer.Exit(130) from None
-            except (OSError, ValueError, TypeError, RuntimeError, ImportError, MemoryError) as problem:
+            except EXPECTED_ERRORS as problem:
                 if os.environ.get("MIDWAY_HUB_DEBUG"):
                     raise
                 reason = OUT_OF_MEMORY if is_out_of_memory(problem) else explained(problem)

@@ -12,9 +12,9 @@ from pathlib import Path
 
 OWN_HIDDEN_NAME = re.compile(
     r"""
-    \..*\.[0-9a-f]{8}\.(old|partial(\.[^.]*)?)  # of `whole_file` and `whole_folder`
+    \..*\.[0-9a-f]{8}\.(old|partial(\.[^.]*)?)  # of `whole_folder` and `apply_umask`
     | \.\w+\.partial                            # a checkpoint that is being saved or pruned
-    | \.midway-hub-.+                           # a `Spool`
+    | \.(.*\.)?midway-hub-.+                    # a `scratch_folder`
     | \.parts                                   # the unfinished files of a pack
     """,
     re.DOTALL | re.VERBOSE,

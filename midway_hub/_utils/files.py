@@ -4,6 +4,7 @@ import errno
 import hashlib
 import json
 import os
+import re
 import secrets
 import shutil
 import stat
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from midway_hub._utils.deletion import OWN_HIDDEN_NAME, delete_tree
+from midway_hub._utils.scratch import scratch_folder
 
 IS_WINDOWS = os.name == "nt"  # where a file that is open or mapped cannot be replaced, renamed or deleted
 
@@ -197,14 +199,23 @@ def explain_full_disk(folder: Path) -> Iterator[None]:
     """Turn an error that means a lack of space in `folder` into a `DiskFullError` that says what to do."""
     try:
         yield
-    except OSError as error:
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) or isinstance(error, DiskFullError):
+    except Exception as error:
+        code = _lack_of_space(error)
+        if code is None or isinstance(error, DiskFullError):
             raise
         raise DiskFullError(
-            error.errno,
-            f"{error.strerror}: {folder} has {shutil.disk_usage(folder).free / 2**20:.0f} MiB free. Free space there "
-            "(or raise the quota or file size limit) and run the same command again",
+            code,
+            f"{os.strerror(code)}: {folder} has {shutil.disk_usage(folder).free / 2**20:.0f} MiB free. Free space "
+            "there (or raise the quota or file size limit) and run the same command again",
         ) from error
+
+
+def _lack_of_space(error: Exception) -> int | None:
+    """Return the error number if an error means a lack of space. safetensors says so only in its text."""
+    code = error.errno if isinstance(error, OSError) else None
+    if stated := re.search(r"\(os error (\d+)\)", str(error)):
+        code = int(stated[1])
+    return code if code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else None
 
 
 def sync(path: Path) -> None:
@@ -253,7 +264,7 @@ def no_empty_folder(path: Path) -> Iterator[None]:
 def apply_umask(path: Path) -> None:
     """Give a new `.safetensors` file the permissions of any new file. Its library lets only the owner read it."""
     with suppress(OSError):  # not every file system has permissions
-        if path.suffix != ".safetensors" or stat.S_IMODE(path.lstat().st_mode) != stat.S_IRUSR | stat.S_IWUSR:
+        if stat.S_IMODE(path.lstat().st_mode) != stat.S_IRUSR | stat.S_IWUSR:
             return
         probe = path.with_name(f".mode.{secrets.token_hex(4)}.partial")  # reading the umask would change it
         probe.touch()
@@ -272,33 +283,37 @@ def publish(partial: Path, path: Path) -> None:
 
 @contextmanager
 def whole_file(path: Path, *, durable: bool = True) -> Iterator[Path]:
-    """Yield a hidden path of the same ending to write to; it replaces `path` if the block succeeds, else it is deleted.
+    """Yield a path in a `scratch_folder` to write to; it replaces `path` if the block succeeds, else it is deleted.
 
-    Files of a cache that notices damage need not be `durable`, that is, flushed to the disk.
+    It has no extension, so that no pattern finds an unfinished file: tell libraries the format. Files of a cache that
+    notices damage need not be `durable`, that is, flushed to the disk.
     """
     need_folder(path)
-    partial = path.with_name(fitting(f".{path.stem}", f".{secrets.token_hex(4)}.partial{path.suffix}", path.parent))
-    try:
-        with explain_full_disk(path.parent):
+    with explain_full_disk(path.parent):
+        with scratch_folder(path) as scratch:
+            partial = scratch / "unfinished"
             yield partial
-            apply_umask(partial)
-            (publish if durable else Path.replace)(partial, path)
-    finally:
-        partial.unlink(missing_ok=True)
+            if path.suffix == ".safetensors":
+                apply_umask(partial)
+            if durable:
+                sync(partial)
+            partial.replace(path)
+        if durable:
+            sync(path.parent)
 
 
 @contextmanager
 def whole_folder(path: Path) -> Iterator[Path]:
     """Yield a hidden folder to write files into; it replaces `path` if the block succeeds, else it is deleted."""
     path = Path(os.path.realpath(path))  # a link to a folder stays one
-    partial = path.with_name(f".{path.name}.{secrets.token_hex(4)}.partial")
-    old = partial.with_suffix(".old")
+    old = path.with_name(f".{path.name}.{secrets.token_hex(4)}.old")
+    path.parent.mkdir(parents=True, exist_ok=True)
     try:
-        with explain_full_disk(path.parent):
-            partial.mkdir(parents=True)
+        with explain_full_disk(path.parent), scratch_folder(path) as partial:
             yield partial
             for file in partial.iterdir():
-                apply_umask(file)
+                if file.suffix == ".safetensors":
+                    apply_umask(file)
                 sync(file)
             if path.exists():
                 path.rename(old)
@@ -306,8 +321,7 @@ def whole_folder(path: Path) -> Iterator[Path]:
     finally:
         if old.exists() and not path.exists():
             old.rename(path)
-        for folder in (partial, old):
-            delete_tree(folder)
+        delete_tree(old)
 
 
 def remove_partials(folder: Path, name: str = ".*", *, older_than: float | None = None) -> None:

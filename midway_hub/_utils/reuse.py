@@ -24,7 +24,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
-from midway_hub._utils.files import as_json, changes, read_json, some_of, whole_file, write_json
+from midway_hub._utils.array_files import save_npy
+from midway_hub._utils.files import as_json, changes, read_json, some_of, write_json
 from midway_hub.media.finding import entries, files_in
 
 if TYPE_CHECKING:
@@ -295,8 +296,7 @@ def store_cached(entry: Path, identity: Mapping[str, Any], result: Any) -> None:
     with suppress(OSError):
         file.parent.mkdir(parents=True, exist_ok=True)
         if file.suffix == ".npy":
-            with whole_file(file) as partial:
-                np.save(partial, result)
+            save_npy(file, result)
         else:
             write_json(file, result)
 

@@ -15,7 +15,7 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import no_empty_folder
+from midway_hub._utils.files import no_empty_folder, whole_file, write_text
 from midway_hub._utils.parallel import submit_or_defer
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.shared_paths import with_relative_paths
@@ -121,7 +121,7 @@ def run_demo(
             files=results.files,
             command=shlex.join(["midway-hub", "demo", "your_video.mp4", *([] if model is None else ["--model", name])]),
         )
-        page.write_text(text, encoding="utf-8")
+        write_text(page, text)
         return page
 
 
@@ -195,7 +195,8 @@ class _Results:
         self._features(feature_frames)
 
     def _save(self, image: Image.Image, name: str) -> str:
-        image.save(self.out / name, compress_level=1)  # much faster than the default, and hardly larger
+        with whole_file(self.out / name) as partial:
+            image.save(partial, "PNG", compress_level=1)  # much faster than the default, and hardly larger
         self.files.append(name)
         return name
 

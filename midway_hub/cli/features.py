@@ -369,5 +369,4 @@ def _report(result: Any, out: Path, *, model: str, unit: str, as_json: bool, is_
                 console.warning(f"{item.source.name}: {item.note}")
         for failure in result.failed:
             console.error(f"{failure.source.name}: {failure.reason}")
-    if result.failed:
-        exit_after_failures()
+    exit_after_failures(len(result.failed), result.shares)

@@ -208,7 +208,8 @@ def flow(
 
             formats = [each.strip() for each in format.split(",")]
             job: dict[str, Any] = {"formats": formats, "look": look, "overwrite": overwrite, "progress": bars}
-            facts = run_flow_job(net, sources, out, options, reading, **job, **opt.share_of(shard)).facts()
+            folder = run_flow_job(net, sources, out, options, reading, **job, **opt.share_of(shard))
+            facts = folder.facts()
         elif clip is None:
             pair = open_source(source, reading)
             if compare is None:
@@ -227,7 +228,11 @@ def flow(
                 facts = Comparison(nets, options).write_video(video, out, largest=max_flow, progress=bars)
 
     compared = None if as_json else facts.pop("compared", None)
-    show({"model": name_with_default_heads(net, name), **facts}, as_json=as_json)
+    show(
+        {"model": name_with_default_heads(net, name), **facts},
+        as_json=as_json,
+        shares=folder.shares if to_folder else None,
+    )
     if compared:
         rows = [[estimator, *map(str, figures.values())] for estimator, figures in compared.items()]
         console.table("Comparison", COMPARISON_HEADER, rows)

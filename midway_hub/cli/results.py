@@ -1,12 +1,15 @@
 """Printing a command's result as text or JSON."""
 
+import sys
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 
 from midway_hub._utils import console
-from midway_hub._utils.launch import current_launch
+
+if TYPE_CHECKING:
+    from midway_hub.inference.jobs.sharing import Shares
 
 UNFINISHED = "the last shard to finish writes the table"
 
@@ -43,7 +46,7 @@ LABELS = {
 }
 
 
-def show(facts: Mapping[str, Any], *, as_json: bool) -> None:
+def show(facts: Mapping[str, Any], *, as_json: bool, shares: "Shares | None" = None) -> None:
     """Print a result to stdout, and its `note` and `failed` inputs to stderr; failures set the exit status."""
     failed = facts.get("failed", {})
     if as_json:
@@ -57,8 +60,7 @@ def show(facts: Mapping[str, Any], *, as_json: bool) -> None:
             console.warning(note)
         for name, reason in failed.items():
             console.error(f"{name}: {reason}")
-    if failed:
-        exit_after_failures()
+    exit_after_failures(len(failed), shares)
 
 
 def labelled(facts: Mapping[str, Any]) -> dict[str, Any]:
@@ -66,10 +68,13 @@ def labelled(facts: Mapping[str, Any]) -> dict[str, Any]:
     return {LABELS.get(key, key.replace("_", " ")): value for key, value in facts.items()}
 
 
-def exit_after_failures() -> None:
-    """Exit with status 1, except under torchrun or among several tasks of srun, which may then stop the others."""
-    launch = current_launch()
-    if launch.launcher != "torchrun" and not (launch.launcher == "srun" and launch.world_size > 1):
+def exit_after_failures(failures: int, shares: "Shares | None") -> None:
+    """Exit with status 1 if inputs have failed. Of the processes that have `shares`, the last one does so for all."""
+    sys.stdout.flush()  # the launcher may stop this process once its share has ended
+    total = failures if shares is None else shares.end(failures)
+    if total > failures:
+        console.error(f"{counted(total, 'input')} failed in all processes together; their errors are above")
+    if total:
         raise typer.Exit(1)
 
 

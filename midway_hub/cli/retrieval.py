@@ -94,8 +94,7 @@ def index(
         console.say("; ".join(filter(None, (line, result.share, str(result.left_out), f"model {name}"))))
         for item in failed:
             console.error(f"{item['video']}: {item['reason']}")
-    if failed:
-        exit_after_failures()
+    exit_after_failures(len(failed), result.shares)
 
 
 def search(

@@ -160,10 +160,11 @@ def segment(
         output: dict[str, Any] = {"labels_out": labels, "look": look, "progress": bars}
         if to_folder:
             output |= opt.share_of(shard)
-            facts = run_segmentation_job(net, sources, out, options, reading, overwrite=overwrite, **output).facts()
+            folder = run_segmentation_job(net, sources, out, options, reading, overwrite=overwrite, **output)
+            facts = folder.facts()
         else:
             facts = write_segmentation(net, sources[0], out, options, reading, **output)
-    show({**used, **facts}, as_json=as_json)
+    show({**used, **facts}, as_json=as_json, shares=folder.shares if to_folder else None)
 
 
 def propagate(

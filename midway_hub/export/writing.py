@@ -1,8 +1,8 @@
 """Export parts of a network to ONNX, OpenVINO and torch.export, and compare their outputs with PyTorch."""
 
+import io
 import logging
 import warnings
-from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -68,8 +68,8 @@ def export_part(
     disable_telemetry()  # torch's exporter may import ONNX Runtime too
     about = describe(module, size, source)
     files = [out, out.with_suffix(".bin")] if form == "openvino" else [out]
-    with torch.no_grad(), warnings.catch_warnings(), whole_file(out) as partial, ExitStack() as cleanup:
-        cleanup.callback((weights := partial.with_suffix(".bin")).unlink, missing_ok=True)  # OpenVINO's second file
+    with torch.no_grad(), warnings.catch_warnings(), whole_file(out) as finished:
+        partial = finished.with_suffix(out.suffix)  # the runtimes choose the format by it
         warnings.simplefilter("ignore")  # of torch's own code
         progress("exporting", 0, 3)
         program = _program(module, patch, size)
@@ -90,7 +90,8 @@ def export_part(
             )
             raise ValueError(f"{why}: the error is {off:.2g} of the largest output value")
         if form == "openvino":
-            publish(weights, files[1])
+            publish(partial.with_suffix(".bin"), files[1])
+        partial.rename(finished)
         progress("exporting", 3, 3)
     return {
         "out": str(out),
@@ -160,7 +161,9 @@ def _write_program(program: ExportedProgram, about: About, path: Path) -> None:
     for node in program.graph.nodes:
         for key in DEBUG_METADATA:
             node.meta.pop(key, None)
-    torch.export.save(program, path, extra_files={KEY: about.to_json()})
+    buffer = io.BytesIO()  # torch's own writer does not report a full disk
+    torch.export.save(program, buffer, extra_files={KEY: about.to_json()})
+    path.write_bytes(buffer.getbuffer())
 
 
 def _write_onnx(program: ExportedProgram, about: About, path: Path) -> None:
@@ -185,11 +188,8 @@ def _write_openvino(program: ExportedProgram, about: About, path: Path) -> None:
     import openvino
 
     between = path.with_suffix(".onnx")
-    try:
-        _write_onnx(program, about, between)
-        model = openvino.convert_model(between)
-    finally:
-        between.unlink(missing_ok=True)
+    _write_onnx(program, about, between)
+    model = openvino.convert_model(between)
     model.set_rt_info(about.to_json(), KEY)
     openvino.save_model(model, path, compress_to_fp16=False)
 

@@ -2,14 +2,9 @@
 
 import contextlib
 import json
-import logging
 import math
-import os
 import re
-import secrets
 import shutil
-import socket
-import tempfile
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -17,16 +12,15 @@ from pathlib import Path
 from typing import IO, Any, Literal, Self, get_args
 
 import numpy as np
-import psutil
 
-from midway_hub._utils.deletion import delete_tree
+from midway_hub._utils.array_files import write_npy
 from midway_hub._utils.files import load_json, publish, safetensors_header, some_of, whole_file
+from midway_hub._utils.scratch import remove_leftovers as remove_leftovers
+from midway_hub._utils.scratch import scratch_folder
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum
 from midway_hub.media.finding import files_below
 from midway_hub.media.sources import StrPath
 from midway_hub.media.tables import write_csv
-
-logger = logging.getLogger("midway_hub")
 
 Format = Literal["safetensors", "npz", "parquet"]
 FORMATS: tuple[Format, ...] = get_args(Format)
@@ -34,10 +28,6 @@ FileFormat = Format | Literal["npy"]  # a .npy file has one array and no metadat
 
 _BLOCK = 1 << 22
 ROW_GROUP_BYTES = 1 << 26  # about as much as readers of a parquet file take at a time
-_PREFIX = ".midway-hub"
-_HOST = re.sub(r"[^A-Za-z0-9.-]", "_", socket.gethostname()) or "host"
-_PROCESS = secrets.token_hex(4)  # tells this process from an earlier one of the same number, as containers have them
-_WORKING = re.compile(re.escape(_PREFIX) + r"-(?P<host>.+)-(?P<pid>\d+)-(?P<process>[0-9a-f]{8})-[^-]+")
 _OWN_COLUMN = re.compile(r"sources?|frames?|seconds|timestamps|features|feature_\d+")  # of a saved `FeatureTable`
 _CODES = {"float16": "F16", "float32": "F32", "float64": "F64", "int64": "I64", "uint8": "U8"}
 
@@ -49,29 +39,25 @@ class StorageError(OSError):
 
 
 class Spool:
-    """Arrays that grow along their first axis in a temporary folder beside the outputs.
-
-    The folder carries the host and the number of the process, so that a later run can tell the leftovers of a killed
-    one (`remove_leftovers`). It is removed on leaving the `with` block, whatever happened.
-    """
+    """Arrays that grow along their first axis in a `scratch_folder` beside the outputs."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self._scratch = contextlib.ExitStack()
         self._files: dict[str, IO[bytes]] = {}
         self._rows: dict[str, int] = {}
         self._row: dict[str, tuple[tuple[int, ...], np.dtype]] = {}
 
     def __enter__(self) -> Self:
         with _storage(self._folder):
-            prefix = f"{_PREFIX}-{_HOST}-{os.getpid()}-{_PROCESS}-"
-            self._working = Path(tempfile.mkdtemp(prefix=prefix, dir=self._folder))
+            self._working = self._scratch.enter_context(scratch_folder(self._folder / "spool"))
         return self
 
     def __exit__(self, *error: object) -> None:
         for file in self._files.values():
             with contextlib.suppress(OSError):  # a full disk shows again when what is buffered is written out
                 file.close()
-        delete_tree(self._working)
+        self._scratch.close()
 
     def append(self, name: str, rows: np.ndarray) -> None:
         """Add rows to the array `name`; a ValueError refuses rows of another shape or dtype than its first."""
@@ -95,11 +81,11 @@ class Spool:
         if not self._files:
             raise ValueError("there is nothing to save: no frames were read")
         with _storage(self._folder):
-            assembled = self._working / f"assembled.{format}"
+            assembled = self._working / "assembled"
             with assembled.open("x+b") as file:
                 getattr(self, f"_write_{format}")(file, metadata)
             if INPUT_CHECKSUM in metadata:
-                fill_checksum(assembled)
+                fill_checksum(assembled, f".{format}")
             path.parent.mkdir(parents=True, exist_ok=True)
             publish(assembled, path)
 
@@ -135,7 +121,7 @@ class Spool:
                 archive.comment = BLANK.encode()
 
     def _write_npy(self, file: IO[bytes], metadata: Mapping[str, str]) -> None:
-        np.save(file, self._mapped(next(iter(self._files))))
+        write_npy(file, self._mapped(next(iter(self._files))))
 
     def _write_parquet(self, file: IO[bytes], metadata: Mapping[str, str]) -> None:
         """Write a column per array; its rows are numbers, or lists of them whose `shape` the field's metadata tell."""
@@ -169,25 +155,6 @@ def _arrow(rows: np.ndarray) -> Any:
 
     values = pa.array(np.ascontiguousarray(rows).reshape(-1))
     return values if rows.ndim == 1 else pa.FixedSizeListArray.from_arrays(values, math.prod(rows.shape[1:]))
-
-
-def remove_leftovers(folder: Path, *, warn: bool = True) -> None:
-    """Remove the temporary folders of processes that were killed; those of live ones and of other hosts stay.
-
-    With `warn`, a warning names those of other hosts.
-    """
-    for path in folder.glob(f"{_PREFIX}-*"):
-        name = _WORKING.fullmatch(path.name)
-        if name is None:
-            continue
-        if name["host"] == _HOST and not _lives(int(name["pid"]), name["process"]):
-            delete_tree(path)
-        elif name["host"] != _HOST and warn:
-            logger.warning("%s belongs to a process on %s; delete it if that process has ended", path, name["host"])
-
-
-def _lives(pid: int, process: str) -> bool:
-    return process == _PROCESS if pid == os.getpid() else psutil.pid_exists(pid)
 
 
 @contextlib.contextmanager

@@ -703,6 +703,7 @@ def features(
     model: Model = None,
     size: Size = None,
     layer: int = -1,
+    layers: int | Sequence[int] = (),
     motion: bool = False,
     gap: int | None = None,
     batch: int | None = None,
@@ -726,7 +727,8 @@ def features(
         model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224. Both sides are then resized to
             whole patches.
-        layer: The encoder block, from 0; negatives count from the last.
+        layer: The encoder block of `features`, from 0; negatives count from the last.
+        layers: Also return these blocks, as the command's `--layers` does.
         motion: Also return the `latents` of `midway_hub.motion`, from the same pass of the encoder.
         gap: With `motion`, as for `midway_hub.motion`.
 
@@ -745,7 +747,10 @@ def features(
     from midway_hub.inference.patch_results import FeatureResult, with_first_colours
 
     if not isinstance(layer, Integral):
-        raise ValueError(f"layer must be one block index, such as 8 or -1, got {layer!r}; net.encode takes several")
+        raise ValueError(f"layer must be one block index, such as 8 or -1, got {layer!r}; layers= takes several")
+    blocks = np.atleast_1d(layers).tolist()
+    if not all(isinstance(block, int) for block in blocks):
+        raise ValueError(f"layers must be block indices, such as [2, 5, 8], got {layers!r}")
     if gap is not None and not motion:
         raise ValueError(f"gap={gap!r} applies to motion latents; add motion=True")
     short_side(size)  # refuses a wrong size before the model is loaded
@@ -761,7 +766,9 @@ def features(
 
     def result_of(frame: Frame, rows: "FrameRows") -> FeatureResult:
         layout = None if rows.latents is None else _latent_layout(net, processor, frame, stretch)
+        further = [rows.features[f"layer_{block}"] for block in blocks]
         return FeatureResult(
+            layers=np.concatenate(further) if further else None,
             features=np.asarray(_row(frame, rows.features, "the feature map", name)),
             latents=None if rows.latents is None else _row(frame, rows.latents, "the motion", name, layout),
             model=name,
@@ -771,7 +778,7 @@ def features(
             _has_time_axis=False,
         )
 
-    options = FeatureOptions(keep=(), layers=(layer,))
+    options = FeatureOptions(keep=(), layers=tuple(dict.fromkeys([layer, *blocks])))
     batcher = Batcher.for_frames(clip, net.device, batch)
     frames = features_of_clips(net, processor, options, batcher, clips, pairing if motion else None)
     results = _reported(starmap(result_of, frames), clip, "features", progress)

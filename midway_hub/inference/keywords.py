@@ -48,6 +48,7 @@ class Motion(Network, total=False):
 
 class Features(Motion, total=False):
     layer: int
+    layers: int | Sequence[int]
     motion: bool
 
 

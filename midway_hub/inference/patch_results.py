@@ -11,9 +11,10 @@ import numpy as np
 import torch
 from PIL import Image, ImageDraw
 
+from midway_hub._utils.array_files import save_npy
 from midway_hub.analysis.pca import PcaBasis
 from midway_hub.inference.pictures import SAMPLES, Query, perturbation_picture
-from midway_hub.inference.results import ArrayResult, Result, _save_npy
+from midway_hub.inference.results import ArrayResult, Result
 from midway_hub.media.clip import Clip, Frame, as_pixels, size_of
 from midway_hub.media.drawing import MARK, mark_box, mark_ring
 from midway_hub.media.edits import Opening, without_blank
@@ -21,7 +22,7 @@ from midway_hub.media.video import VideoError
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.processing.geometry import Size, nearest_from_model, place
 
-LATENTS_ENDING = "_latents"  # of the stems of their files in a folder
+COMPANIONS = ("layers", "latents")  # arrays that have files of their own in a folder
 
 
 class SharedColours:
@@ -53,8 +54,8 @@ class SharedColours:
 class FeatureResult(Result):
     """The patch features of an image, of several images or of a video.
 
-    `save` writes them as .npy or .npz, or to a folder as one .npy per frame. Latents go into an .npz, or beside a
-    frame's file as NAME_latents.npy.
+    `save` writes them as .npy or .npz, or to a folder as one .npy per frame. Further layers and latents go into an
+    .npz, or beside a frame's file as NAME_layers.npy and NAME_latents.npy.
 
     `plot` shows the first three principal components of the features as red, green and blue, with one basis for all
     frames and slices; a stream has that of its first frame that is not blank. The drawing option is `side_by_side`
@@ -62,19 +63,21 @@ class FeatureResult(Result):
 
     Attributes:
         features: (D, h, w) or (T, D, h, w) float32, after the encoder's final norm; a list if the grids differ.
+        layers: With `layers=`, (L, D, h, w) or (T, L, D, h, w) float32, the features of these blocks in their order.
         latents: With `motion=True`, what `midway_hub.motion` returns: (P, M, D) for the pairs that start in these
             frames. The last frames of a video start no pair. For one frame they are (M, D), or None.
         model: The name of the model that ran.
     """
 
     features: np.ndarray | list[np.ndarray]
+    layers: np.ndarray | list[np.ndarray] | None = None
     latents: ArrayResult | None = None
     _has_latents: np.ndarray | None = None  # (T,) bool, the frames that start a pair
     _patch_size: int
     _fit: tuple[str, Size | None] = ("patches", None)  # of the processor, as `place` takes it
     _inherited_colours: SharedColours | None = None  # of the result or the stream that this is a part of
 
-    _ARRAYS = ("features",)
+    _ARRAYS = ("features", "layers")
     _FORMATS = (".npz", "")
 
     def __getitem__(self, index: int | slice) -> Self:
@@ -110,11 +113,12 @@ class FeatureResult(Result):
         if suffix:
             super()._save_arrays(out, suffix, look)
             return
-        companions = [] if self.latents is None else [LATENTS_ENDING]
+        companions = [f"_{name}" for name in COMPANIONS if getattr(self, name) is not None]
         for row, file in zip(self, self._files(out, ".npy", digits=5, companions=companions), strict=True):
-            _save_npy(file, np.asarray(row.features))
-            if row.latents is not None:
-                _save_npy(file.with_stem(file.stem + LATENTS_ENDING), np.asarray(row.latents))
+            save_npy(file, np.asarray(row.features))
+            for name in COMPANIONS:
+                if (array := getattr(row, name)) is not None:
+                    save_npy(file.with_stem(f"{file.stem}_{name}"), np.asarray(array))
 
     def _draw(self, position: int, look: bool) -> Image.Image:
         return Image.fromarray(self._colours(self[position], side_by_side=look))

@@ -1,6 +1,7 @@
 """What the tasks return: NumPy arrays that know their frames, and that can be drawn and saved."""
 
 import copyreg
+import inspect
 import io
 import operator
 import os
@@ -18,7 +19,8 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub._utils.files import need_folder, whole_file
+from midway_hub._utils.array_files import save_npy, save_npz
+from midway_hub._utils.files import need_folder
 from midway_hub._utils.warnings import warn_user
 from midway_hub.inference import writers
 from midway_hub.inference.feature_files import TABLES, FeatureTable
@@ -109,7 +111,7 @@ class Result(ABC):
         Raises:
             IndexError: There is no such frame.
         """
-        return self._draw(self._position(self._DEFAULT_FRAME if frame is None else frame), self._look(**style))
+        return self._draw(self._position(self._DEFAULT_FRAME if frame is None else frame), self._checked_look(style))
 
     def save(self, path: str | os.PathLike[str], **style: Any) -> Path:
         """Write the result as the command does; the extension selects the format.
@@ -130,7 +132,7 @@ class Result(ABC):
         """
         out = Path(path).expanduser()
         check_places(self._source.files, [out])
-        look = self._look(**style)
+        look = self._checked_look(style)
         suffix = output_suffix(path)
         if suffix in self._formats():
             self._save_arrays(out, suffix, look)
@@ -139,7 +141,7 @@ class Result(ABC):
         elif suffix in VIDEO_ENDINGS and isinstance(self._source, Clip):
             self._write_video(map(self._row, range(len(self)), self._source), self._source, out, look)
         elif suffix == ".npy":
-            _save_npy(out, self._stacked()[self._ARRAYS[0]])
+            save_npy(out, self._stacked()[self._ARRAYS[0]])
         else:
             videos = VIDEO_ENDINGS if self._has_time_axis else ()
             formats = [each or "or a folder" for each in (*PICTURE_SUFFIXES, *videos, ".npy", *self._formats())]
@@ -158,6 +160,15 @@ class Result(ABC):
         image.save(file, "PNG")
         return file.getvalue()
 
+    def _checked_look(self, style: Mapping[str, Any]) -> Any:
+        """Do as `_look`; a TypeError for an unknown option lists the known ones."""
+        options = inspect.signature(self._look).parameters
+        if unknown := [name for name in style if name not in options]:
+            raise TypeError(
+                f"a {type(self).__name__} has no option {unknown[0]!r}; its options are: {', '.join(options) or 'none'}"
+            )
+        return self._look(**style)
+
     @staticmethod
     @abstractmethod
     def _look() -> Any:
@@ -173,7 +184,7 @@ class Result(ABC):
 
     def _save_arrays(self, out: Path, suffix: str, look: Any) -> None:
         """Write the arrays in one of `_formats`."""
-        _save_npz(out, **self._stacked())
+        save_npz(out, **self._stacked())
 
     def _formats(self) -> Sequence[str]:
         return self._FORMATS
@@ -271,7 +282,7 @@ class FlowResult(Result):
     def _save_arrays(self, out: Path, suffix: str, look: FlowStyle) -> None:
         bidirectional = self.backward is not None
         if suffix == ".npz":
-            _save_npz(out, **self._stacked())
+            save_npz(out, **self._stacked())
         elif suffix:
             writers.write_flow_pair([self], self._source.files, out, look, bidirectional=bidirectional)
         else:
@@ -377,7 +388,7 @@ class SegmentationResult(Result):
                 )
             deque(writers.with_object_files(self, [ObjectFile(out)]), maxlen=0)
         elif suffix:
-            _save_npz(out, **self._stacked(), names=np.array(self._head.classes))
+            save_npz(out, **self._stacked(), names=np.array(self._head.classes))
         else:
             deque(writers.with_label_maps(self, self._files(out, ".png", self._head.digits)), maxlen=0)
 
@@ -515,7 +526,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         is_table = self.ndim in (1, 2) and len(np.atleast_2d(self)) == len(self.origins)
         self.check_path(out, table=is_table)
         if out.suffix == ".npy":
-            _save_npy(out, np.asarray(self))
+            save_npy(out, np.asarray(self))
             return out
 
         files = [origin.file for origin in self.origins if origin.file]
@@ -571,16 +582,6 @@ def _restore_array(
 ) -> ArrayResult:
     """Unpickle an `ArrayResult`."""
     return ArrayResult.of(array, origins, model, layout)
-
-
-def _save_npy(out: Path, array: np.ndarray) -> None:
-    with whole_file(out) as partial, partial.open("wb") as file:
-        np.save(file, array, allow_pickle=False)
-
-
-def _save_npz(out: Path, **arrays: Any) -> None:
-    with whole_file(out) as partial, partial.open("wb") as file:
-        np.savez_compressed(file, **arrays)
 
 
 def _describe(array: np.ndarray | list[np.ndarray]) -> str:

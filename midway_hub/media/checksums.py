@@ -39,9 +39,9 @@ class Checksum(NamedTuple):
 # Files of arrays
 
 
-def fill_checksum(path: Path) -> None:
-    """Replace `BLANK` in a .safetensors, .parquet or .npz file that has just been written."""
-    blank = read_checksum(path)
+def fill_checksum(path: Path, suffix: str) -> None:
+    """Replace `BLANK` in a file that has just been written in the format .safetensors, .parquet or .npz."""
+    blank = read_checksum(path, suffix)
     if blank is None:
         raise ValueError(f"{path} was written without room for its checksum")
     text = TEMPLATE.format(_crc_around(path, blank.offset), path.stat().st_size)
@@ -50,10 +50,10 @@ def fill_checksum(path: Path) -> None:
         file.write(text.encode())
 
 
-def read_checksum(path: Path) -> Checksum | None:
+def read_checksum(path: Path, suffix: str | None = None) -> Checksum | None:
     """Return a file's stored checksum, without reading its data; None if it has none or cannot be read."""
     with suppress(OSError), path.open("rb") as file:
-        length = _seek_metadata(file, path.suffix)
+        length = _seek_metadata(file, suffix or path.suffix)
         start = file.tell()
         if length <= MAX_METADATA_BYTES and (match := PATTERN.search(file.read(length))):
             return Checksum(offset=start + match.start(), crc=int(match[1], 16), size=int(match[2]))
@@ -112,7 +112,7 @@ def save_label_map(image: Image.Image, path: Path) -> None:
     info = PngInfo()
     info.add_text(CHECKSUM, _image_crc(image))
     with whole_file(path) as partial:
-        image.save(partial, pnginfo=info)
+        image.save(partial, "PNG", pnginfo=info)
 
 
 def can_replace_label_map(path: Path, replacement: Image.Image | None = None) -> bool:

@@ -1,5 +1,6 @@
 """Output files and folders: the checks that come before any work, and writing images."""
 
+import io
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -94,5 +95,7 @@ def checked_picture(path: str | Path) -> Path:
 
 def save_picture(picture: Image.Image, path: Path) -> None:
     """Write an image atomically."""
+    buffer = io.BytesIO()  # Pillow does not notice a full disk in the last block of a JPEG file
+    picture.save(buffer, Image.registered_extensions()[path.suffix.lower()])
     with whole_file(path) as partial:
-        picture.save(partial)
+        partial.write_bytes(buffer.getbuffer())

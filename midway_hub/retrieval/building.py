@@ -154,7 +154,8 @@ def _write_table(
     count = sum(map(len, seconds))
     halves, whitening = (1, CLIP_WHITENING) if "descriptor" in about["request"] else (2, WHITENING)
     variances, motion_axes = _principal(_moments(parts, "motion")[1], halves * count, 2 * MOTION_AXES // halves)
-    motion_axes = (motion_axes * (variances + whitening * variances[-1]).clamp_min(1e-12).rsqrt()).float()
+    floor = (whitening * variances[-1]).clamp_min(1e-12)
+    motion_axes = (motion_axes * (variances + floor).rsqrt()).float()
     centre, products = _moments(parts, "looks")
     if count == 1:
         centre = torch.zeros_like(centre)  # else nothing of it would be left
@@ -174,6 +175,10 @@ def _write_table(
         "looks_axes": looks_axes.contiguous(),
         "looks_centre": centre,
     }
+    if halves * count < len(motion_axes):
+        table["motion_rest"] = floor.rsqrt().float()
+    if count < len(looks_axes):
+        table["looks_rest"] = torch.tensor(1.0)
     metadata = {"videos": [videos[name] for name in outputs], **about}
     save_file(
         table,
@@ -205,7 +210,7 @@ def _moments(parts: Iterable[Path], name: str) -> tuple[Tensor, Tensor]:
 
 
 def _principal(products: Tensor, count: int, most: int) -> tuple[Tensor, Tensor]:
-    """Return the variances (C,) along principal axes (D, C), the strongest last; all axes if there are few vectors."""
+    """Return the variances (C,) along principal axes (D, C), the strongest last; of few vectors, all that they span."""
     variances, axes = torch.linalg.eigh(products)
-    kept = slice(-most if count > len(products) else 0, None)
+    kept = slice(-most if count > len(products) else -count, None)
     return variances[kept].clamp_min(0), axes[:, kept]

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, get_args
 
+import torch
 import torch.nn.functional as F
 from torch import Tensor
 
@@ -27,6 +28,7 @@ RECORD = "index.json"
 TABLE = "windows.safetensors"
 PARTS = "videos"  # the folder with one file per video
 COLUMNS = ("video", "seconds", "strength", "motion", "looks", "motion_axes", "looks_axes", "looks_centre")
+OPTIONAL_COLUMNS = frozenset({"motion_rest", "looks_rest"})
 REMEDY = "delete it and run `midway-hub index` again; finished videos are not processed twice"
 
 
@@ -54,6 +56,9 @@ class MomentIndex:
     looks_axes: Tensor  # (D, C)
     looks_centre: Tensor  # (D,)
     about: Mapping[str, Any]  # how it was made
+    # Few windows span few axes. A query's part outside them counts towards its norm, multiplied by these factors.
+    motion_rest: Tensor | float = 0.0
+    looks_rest: Tensor | float = 0.0
 
     def __len__(self) -> int:
         return len(self.video)
@@ -79,6 +84,7 @@ class MomentIndex:
             about["model"] = located_model(about["model"], Path(folder))
             with safe_open(path, framework="pt") as file:
                 tensors = {name: file.get_tensor(name) for name in COLUMNS}
+                tensors |= {name: file.get_tensor(name) for name in OPTIONAL_COLUMNS.intersection(file.keys())}
             if IS_WINDOWS:  # a mapped table could not be extended
                 tensors = {name: tensor.clone() for name, tensor in tensors.items()}
         except (ValueError, KeyError) as error:
@@ -101,10 +107,10 @@ class MomentIndex:
                     "(by='looks' in Python)"
                 )
             query = wanted.indexed_motion("descriptor" in self.about.get("request", {}))
-            motion = self.motion @ project_motion(query, self.motion_axes)
+            motion = self.motion @ project_motion(query, self.motion_axes, self.motion_rest)
             if by == "motion":
                 return motion
-        looks = self.looks @ project_appearance(wanted.looks, self.looks_centre, self.looks_axes)
+        looks = self.looks @ project_appearance(wanted.looks, self.looks_centre, self.looks_axes, self.looks_rest)
         return looks if by == "looks" else (motion + looks) / 2
 
     def nearest(
@@ -134,14 +140,27 @@ class MomentIndex:
             num_candidates *= 8
 
 
-def project_motion(halves: Tensor, axes: Tensor) -> Tensor:
-    """Project the motion of windows (..., 2, K) onto the index's axes, (..., 2·A), with norm 1."""
-    return unit((halves.float() @ axes).flatten(-2))
+def project_motion(halves: Tensor, axes: Tensor, rest: Tensor | float = 0.0) -> Tensor:
+    """Project the motion of windows (..., 2, K) onto the index's axes, (..., 2·A); see `_project`."""
+    return _project(halves.float(), axes, rest)
 
 
-def project_appearance(looks: Tensor, centre: Tensor, axes: Tensor) -> Tensor:
-    """Project the appearance of windows (..., D) onto the index's axes, (..., C), with norm 1."""
-    return unit((looks.float() - centre) @ axes)
+def project_appearance(looks: Tensor, centre: Tensor, axes: Tensor, rest: Tensor | float = 0.0) -> Tensor:
+    """Project the appearance of windows (..., D) onto the index's axes, (..., C); see `_project`."""
+    return _project((looks.float() - centre)[..., None, :], axes, rest)
+
+
+def _project(parts: Tensor, axes: Tensor, rest: Tensor | float) -> Tensor:
+    """Project vectors (..., P, D) onto orthogonal axes (D, A), and join them to (..., P·A).
+
+    The result has norm 1 together with the part outside the axes, which is multiplied by `rest`.
+    """
+    inside = (parts @ axes).flatten(-2)
+    if not rest:
+        return unit(inside)
+    directions = F.normalize(axes, dim=0)
+    outside = (parts - parts @ directions @ directions.T).flatten(-2)
+    return unit(torch.cat([inside, rest * outside], dim=-1))[..., : inside.shape[-1]]
 
 
 def unit(vectors: Tensor) -> Tensor:

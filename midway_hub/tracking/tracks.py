@@ -8,7 +8,8 @@ from typing import Any, Self
 
 import numpy as np
 
-from midway_hub._utils.files import load_json, refuse_irregular, shown, whole_file
+from midway_hub._utils.array_files import save_npz
+from midway_hub._utils.files import load_json, refuse_irregular, shown, write_text
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.tables import write_csv
@@ -92,17 +93,15 @@ class Tracks:
             write_csv(path, CSV_HEADER, self._rows())
             return
         header: dict[str, Any] = {"format": FORMAT, "about": without_folders(self.about)}
-        with whole_file(path) as partial:
-            if path.suffix.lower() == ".json":
-                points = [
-                    {name: getattr(self, name)[:, point].tolist() for name in COLUMNS}
-                    for point in range(self.lost.shape[1])
-                ]
-                document = {**header, "frames": self.frames.tolist(), "points": points}
-                partial.write_text(json.dumps(document, allow_nan=False), encoding="utf-8")
-            else:
-                arrays = {name: getattr(self, name) for name in (*COLUMNS, "frames")}
-                np.savez_compressed(partial, allow_pickle=False, header=np.array(json.dumps(header)), **arrays)
+        if path.suffix.lower() == ".json":
+            points = [
+                {name: getattr(self, name)[:, point].tolist() for name in COLUMNS}
+                for point in range(self.lost.shape[1])
+            ]
+            write_text(path, json.dumps({**header, "frames": self.frames.tolist(), "points": points}, allow_nan=False))
+        else:
+            arrays = {name: getattr(self, name) for name in (*COLUMNS, "frames")}
+            save_npz(path, header=np.array(json.dumps(header)), **arrays)
 
     def _rows(self) -> Iterator[tuple[object, ...]]:
         """Yield the rows of the CSV file."""

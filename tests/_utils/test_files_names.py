@@ -77,10 +77,11 @@ def test_what_is_written_whole_may_have_the_longest_name_there_is(tmp_path, stem
     assert {path.name for path in tmp_path.iterdir()} == {f"{stem}{ending}", f"{stem}.png"}
 
 
-def test_a_long_name_is_beside_while_it_is_written_with_its_ending(tmp_path):
+def test_unfinished_file_has_no_extension(tmp_path):
     with whole_file(tmp_path / ("x" * 251 + ".mp4")) as beside:
-        assert beside.suffix == ".mp4"
         beside.write_bytes(b"x")
+        assert not [*tmp_path.rglob("*.mp4")]
+    assert [path.suffix for path in tmp_path.iterdir()] == [".mp4"]
 
 
 @pytest.mark.parametrize("name", ["走" * 200, "é" * 130, "x" * 300, "day/clip 走走"])

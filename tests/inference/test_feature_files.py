@@ -12,8 +12,9 @@ from full_disk import file_size_limit
 from pyarrow import parquet
 from safetensors import safe_open
 
+from midway_hub._utils.scratch import remove_leftovers
 from midway_hub.inference import read_metadata
-from midway_hub.inference.feature_files import FORMATS, Spool, StorageError, remove_leftovers
+from midway_hub.inference.feature_files import FORMATS, Spool, StorageError
 
 METADATA = {"kind": "features", "note": "größer"}
 
@@ -193,6 +194,6 @@ def test_leftovers_of_another_host_stay_and_are_mentioned(tmp_path, caplog):
     other = tmp_path / ".midway-hub-far.away-1-00000000-abc"
     other.mkdir()
     with caplog.at_level("WARNING", logger="midway_hub"):
-        remove_leftovers(tmp_path)
+        remove_leftovers(tmp_path, warn=True)
     assert other.is_dir()
     assert "belongs to a process on far.away" in caplog.text

@@ -66,6 +66,20 @@ def test_layer_is_any_single_integer(shifted):
         mh.features(shifted, layer=[0, 1], **TINY)
 
 
+def test_layers_are_returned_and_saved(shifted, tmp_path):
+    result = mh.features(shifted, layers=[1, -1], **TINY)
+    np.testing.assert_array_equal(result.layers[:, 0], mh.features(shifted, layer=1, **TINY).features)
+    np.testing.assert_array_equal(result.layers[:, 1], result.features)
+    np.testing.assert_array_equal(np.load(result.save(tmp_path / "out") / "00001_layers.npy"), result[1].layers)
+    with pytest.raises(ValueError, match="'2,5'"):
+        mh.features(shifted, layers="2,5", **TINY)
+
+
+def test_unknown_option_lists_the_known(shifted, tmp_path):
+    with pytest.raises(TypeError, match=r"'alpha'.*side_by_side"):
+        mh.features(shifted, **TINY).save(tmp_path / "a.png", alpha=True)
+
+
 def test_other_options_take_numpy_integers(shifted):
     two = np.int64(2)
     net = mh.MidwayNetwork.from_pretrained("midway_pico")

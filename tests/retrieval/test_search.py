@@ -21,6 +21,7 @@ from midway_hub.media.drawing import strip
 from midway_hub.media.sources import find_sources
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
+from midway_hub.retrieval import building
 from midway_hub.retrieval.building import build_index
 from midway_hub.retrieval.curation import curate, farthest_first
 from midway_hub.retrieval.descriptors import (
@@ -272,13 +273,31 @@ def test_only_the_last_process_writes_the_table(net, tmp_path, monkeypatch):
 
     def index(rank):
         monkeypatch.setenv("RANK", str(rank))
-        facts = told("index", *clips, "-o", tmp_path / "index", "-m", "in memory", "--size", 32)
-        return facts["complete"], facts["videos"], len(facts["failed"])
+        ran = run("index", *clips, "-o", tmp_path / "index", "-m", "in memory", "--size", 32, "--json")
+        facts = json.loads(ran.stdout)
+        return facts["complete"], facts["videos"], len(facts["failed"]), ran.exit_code
 
-    assert [index(0), index(1)] == [(False, 0, 1), (True, 2, 0)]
+    assert [index(0), index(1)] == [(False, 0, 1, 0), (True, 2, 0, 1)]
     written = (tmp_path / "index" / TABLE).stat().st_mtime_ns
-    assert index(0) == (True, 2, 1)
+    assert index(0) == (True, 2, 1, 0)
     assert (tmp_path / "index" / TABLE).stat().st_mtime_ns == written
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_few_windows_store_few_axes(net, tmp_path, monkeypatch, count):
+    clips = [write_clip(tmp_path / f"{frames}.mp4", frames, rate=2) for frames in range(2, 3 + count)]
+    build_index(net, clips[1:], tmp_path / "few")
+    principal = building._principal
+    monkeypatch.setattr(building, "_principal", lambda products, _, most: principal(products, len(products), most))
+    build_index(net, clips[1:], tmp_path / "all")
+    few, every = (MomentIndex.open(tmp_path / name) for name in ("few", "all"))
+    assert few.motion_axes.shape[1] == few.looks_axes.shape[1] == count < every.looks_axes.shape[1]
+
+    query, _, _ = describe_moment(net, clips[0], windows=WindowSettings(), processor=index_processor(net))
+    for by in ("motion", "looks"):
+        torch.testing.assert_close(
+            *(each.scores(query._replace(strength=1), by) for each in (few, every)), atol=1e-3, rtol=0
+        )
 
 
 KILLED = """

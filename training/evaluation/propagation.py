@@ -13,7 +13,7 @@ from PIL import Image
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork, propagate
-from midway_hub._utils.files import whole_file
+from midway_hub._utils.array_files import save_npy
 from midway_hub._utils.reuse import IDENTITY, network_identity
 from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.inference.keyframes import propagate_by_keyframes
@@ -368,8 +368,7 @@ def measure_joints(video: VideoPropagation) -> dict[str, Any]:
     predicted = np.stack(list(keypoints))
 
     if video.folder is not None:
-        with whole_file(video.folder / "joints.npy") as partial:
-            np.save(partial, predicted.astype(np.float32))
+        save_npy(video.folder / "joints.npy", predicted.astype(np.float32))
     for number, joints in enumerate(predicted):
         video.add_preview(number, len(predicted), joints, draw_keypoints)
     return {"frames": len(frames), "distances": normalised_distances(predicted, truth)}

@@ -1,5 +1,6 @@
 """Train a `TrackField` to predict each of its tracks from the others, with exact resume."""
 
+import io
 import math
 from dataclasses import dataclass
 from pathlib import Path
@@ -138,8 +139,10 @@ class Fit:
             "step": self.step,
             "error": self.error,
         }
+        buffer = io.BytesIO()  # torch's own writer does not report a full disk
+        torch.save(state, buffer)
         with whole_file(self._state_path) as partial:
-            torch.save(state, partial)
+            partial.write_bytes(buffer.getbuffer())
 
     def _resume(self) -> None:
         try:

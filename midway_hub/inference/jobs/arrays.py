@@ -16,9 +16,10 @@ from midway_hub._utils.backups import Backup
 from midway_hub._utils.batching import CONSECUTIVE, Batcher, Pairing, check_batch
 from midway_hub._utils.files import as_json, changes, fitting, load_json
 from midway_hub._utils.reuse import IDENTITY, describe_mismatch, files_identity, is_sample_proof, network_identity
+from midway_hub._utils.scratch import remove_leftovers
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub._utils.version import __version__
-from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata, remove_leftovers
+from midway_hub.inference.feature_files import FORMATS, FileFormat, Format, Spool, read_metadata
 from midway_hub.inference.features import Rows
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.jobs.pipeline import batched_outcomes

@@ -21,6 +21,7 @@ from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt, describe_edits
 from midway_hub.inference.jobs.records import ADVICE, LOOK, OutputExistsError, claim_sources, read_record
 from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
+from midway_hub.inference.jobs.sharing import Shares
 from midway_hub.inference.jobs.truncation import is_readable
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.stored_models import name_to_store
@@ -58,6 +59,7 @@ class FlowFolder:
         reach: The maximum displacement that the network finds, in pixels of the last frames.
         notes: Remarks on single sources, such as where a video is cut off.
         share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
+        shares: As in `Extraction`.
     """
 
     out: Path
@@ -68,6 +70,7 @@ class FlowFolder:
     reach: float | None = None
     notes: list[str] = field(default_factory=list)
     share: str = ""
+    shares: Shares | None = None
 
     def count(self, estimate: FlowEstimate) -> None:
         """Count a pair that was written."""
@@ -162,6 +165,7 @@ def run_flow_job(
         notes=job.result.notes + [f"{source}: {each['note']}" for source, each in finished.items() if each["note"]],
         failed={failure.source.name: failure.reason for failure in ran.failed},
         share=ran.share,
+        shares=ran.shares,
     )
 
 

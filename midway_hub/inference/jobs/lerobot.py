@@ -313,7 +313,7 @@ def _write_like(held: Any, table: Any, path: Path) -> None:
             writer.write_table(table.slice(first, rows), row_group_size=max(1, rows))
             first += rows
         writer.add_key_value_metadata({CHECKSUM: BLANK})
-    fill_checksum(path)
+    fill_checksum(path, ".parquet")
 
 
 def _frames_at(video: FrameReader, seconds: np.ndarray) -> np.ndarray:

@@ -77,7 +77,7 @@ def merge_outputs(
 
         with job.backup() as backup, whole_file(table) as partial:
             write(partial, {name: outputs[name] for name in stamps}, {STATE: state, INPUT_CHECKSUM: state})
-            fill_checksum(partial)
+            fill_checksum(partial, table.suffix)
             if table.exists() and verify_checksum(table) != "intact":
                 backup.move(table)
         _remember(table, job, state)

@@ -18,7 +18,7 @@ from midway_hub._utils.memory import is_out_of_memory
 from midway_hub.inference.feature_files import StorageError
 from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt
-from midway_hub.inference.jobs.sharing import may_be_alone, ranks_to_do, remove_markers
+from midway_hub.inference.jobs.sharing import Shares, launched_ranks, may_be_alone, ranks_to_do, remove_markers
 from midway_hub.media.outputs import output_folder, resumable_folder
 from midway_hub.media.sources import LeftOut, Source
 from midway_hub.media.video import VideoError
@@ -69,6 +69,7 @@ class Extraction:
     failed: list[Failure] = field(default_factory=list)  # sources that could not be processed
     left_out: LeftOut = field(default_factory=LeftOut)  # what the inputs contain and was not taken
     share: str = ""  # which part of the sources this process worked on, such as "share 1 of 2"; empty: all
+    shares: Shares | None = None  # if other processes of torchrun or srun work on the job too
     table: Path | None = None  # for jobs that end in one table; None until all processes have finished
 
     @property
@@ -193,13 +194,17 @@ def run_job(
     with no_empty_folder(job.folder) if world_size == 1 else nullcontext():
         resumable_folder(job.folder)
         ranks: Iterable[int] = [rank]
+        work = repr([job.request, job.names, job.overwrite]) if world_size > 1 else ""
+        if len(launched := launched_ranks(rank, world_size, len(job.names))) > 1:
+            result.shares = Shares(job.folder, work, launched)
         if is_srun and world_size > 1:
-            work = repr([job.request, job.names, job.overwrite])
             ranks = ranks_to_do(job.folder, work, rank, shares=min(world_size, len(job.names)))
         elif not is_srun:
             remove_markers(job.folder)
         done = []
         for each in ranks:
+            if result.shares:
+                result.shares.begin(each)
             _run_tasks(job, job.plan(slice(each, None, world_size)), result, progress)
             job.receipts.fold(is_shared=min(world_size, len(job.names)) > 1)
             done.append(str(each + 1))

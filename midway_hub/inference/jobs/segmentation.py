@@ -18,6 +18,7 @@ from midway_hub.inference.jobs.receipt_store import ReceiptStore
 from midway_hub.inference.jobs.receipts import Receipt, describe_edits
 from midway_hub.inference.jobs.records import LOOK, claim_sources, read_record
 from midway_hub.inference.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
+from midway_hub.inference.jobs.sharing import Shares
 from midway_hub.inference.keyframes import keyframe_interval
 from midway_hub.inference.labels import SegmentOptions, caps_size
 from midway_hub.inference.results import SegmentationResult
@@ -46,6 +47,7 @@ class LabelFolder:
         failed: Why a source has no output, by its name.
         notes: Remarks on single sources, such as where a video is cut off.
         share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
+        shares: As in `Extraction`.
     """
 
     out: Path
@@ -55,6 +57,7 @@ class LabelFolder:
     failed: dict[str, str] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     share: str = ""
+    shares: Shares | None = None
 
     def facts(self) -> dict[str, Any]:
         """Return what to tell the user, as plain data."""
@@ -133,6 +136,7 @@ def run_segmentation_job(
         failed={failure.source.name: failure.reason for failure in ran.failed},
         notes=[f"{written.source}: {written.note}" for written in ran.done if written.note],
         share=ran.share,
+        shares=ran.shares,
     )
 
 

@@ -88,7 +88,7 @@ def write_video(
     if shown_at is not None and not callable(shown_at) and _are_even(shown_at, fps):
         shown_at = None
     with whole_file(path) as partial:
-        return _encode(partial, frames, _as_ratio(fps), crf, progress, shown_at, pixel_aspect)
+        return _encode(partial, path.suffix.lower(), frames, _as_ratio(fps), crf, progress, shown_at, pixel_aspect)
 
 
 def check_video_ending(path: Path) -> None:
@@ -116,6 +116,7 @@ def _are_even(times: Sequence[float] | np.ndarray, fps: float) -> bool:
 
 def _encode(
     path: Path,
+    suffix: str,
     frames: Iterable[np.ndarray],
     rate: Fraction,
     crf: int,
@@ -124,7 +125,8 @@ def _encode(
     pixel_aspect: Fraction,
 ) -> int:
     shape: tuple[int, ...] | None = None
-    done, last, suffix = 0, -1, path.suffix.lower()
+    done = 0
+    last = -1
     lasting: dict[int, int] = {}
 
     def mux(packets: Iterable[Any]) -> None:
@@ -132,7 +134,8 @@ def _encode(
             packet.duration = lasting.pop(packet.pts, packet.duration)  # of the last frame nothing else tells it
             container.mux(packet)
 
-    with av.open(str(path), "w", options={"movflags": "+faststart"} if suffix == ".mp4" else {}) as container:
+    options = {"movflags": "+faststart"} if suffix == ".mp4" else {}
+    with av.open(str(path), "w", format=suffix[1:], options=options) as container:
         for frame in frames:
             _check(frame, done, shape)
             if shape is None:

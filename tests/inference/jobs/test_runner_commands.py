@@ -89,13 +89,31 @@ def test_every_process_does_its_share_and_a_later_run_finds_all_done(run, videos
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("under_torchrun", [False, True])
 def test_a_failure_is_reported_and_stops_no_other_source(run, videos, tmp_path, monkeypatch, command, under_torchrun):
-    if under_torchrun:  # which stops all processes when one exits with an error
+    if under_torchrun:  # as its only process
         monkeypatch.setenv("TORCHELASTIC_RUN_ID", "test")
     (videos / "b.mp4").write_bytes(b"no video" * 50)
     code, facts, _ = run(command, videos, "-o", tmp_path / "out")
-    assert (code, len(facts["failed"])) == (0 if under_torchrun else 1, 1)
+    assert (code, len(facts["failed"])) == (1, 1)
     assert "b.mp4" in json.dumps(facts["failed"])
     assert {name[0] for name in outputs(tmp_path / "out")} == {"a", "c"}
+
+
+@pytest.mark.matrix(keep=4)
+@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize(("order", "shard"), [((0, 1), ()), ((1, 0), ()), ((0, 1), ("--shard", "0/2"))])
+def test_the_last_process_reports_failures(run, videos, tmp_path, monkeypatch, command, order, shard):
+    def launch():
+        for rank in order:
+            monkeypatch.setenv("RANK", str(rank))
+            yield run(command, videos, "-o", tmp_path / "out", *shard)[0]
+
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "test")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    (videos / "a.mp4").write_bytes(b"no video" * 50)
+    assert [*launch()] == [0, 1]
+    write_clip(videos / "a.mp4", frames=3)
+    assert [*launch()] == [0, 0]
+    assert not (tmp_path / "out" / ".receipts").exists()
 
 
 @pytest.mark.parametrize("command", COMMANDS)

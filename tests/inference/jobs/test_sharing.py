@@ -47,3 +47,10 @@ def test_batch_job_ignores_the_step_that_submitted_it(monkeypatch):
     assert current_launch().world_size == 3
     monkeypatch.setenv("SLURM_NTASKS", "1")
     assert current_launch().world_size == 1
+
+
+def test_lone_task_reports_all_shares(minimal_net):
+    make_video(Path("videos/a.mp4"), frames=2)
+    Path("videos/b.mp4").write_bytes(b"no video")
+    result = extract_features(minimal_net, "videos", "out", **SMALL)
+    assert result.shares.end(len(result.failed)) == 1
