@@ -15,7 +15,7 @@ from midway_hub.inference.sizes import check_size
 from midway_hub.media.bars import NO_BARS, Bars, next_bars
 from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.flow_stream import FlowStream
-from midway_hub.models.frames import EncodedFrame, Frames
+from midway_hub.models.frames import EncodedFrame, Frames, as_frame
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.outputs import Features, Motion
 from midway_hub.processing import Geometry, MidwayImageProcessor, load_frame
@@ -55,7 +55,7 @@ class MotionEncoder:
     def encode(self, frames: Frames) -> tuple[Features, MotionFrames]:
         """Return the teacher's features of normalised frames (n, 3, H, W), and what `motion` needs of them."""
         net = self.net
-        frames = net._frame(frames, "frames")
+        frames = as_frame(net, frames, "frames")
         grid = frames.grid
         tokens = net.dynamics_tokens(frames, "teacher")
         target = self._inputs(tokens, grid)
