@@ -14,10 +14,7 @@ from midway_hub.app import figures
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.visualization.latents import draw_latent_grids, plot_trajectories
 
-GRID_CAPTION = (
-    "Each cell is one latent. Its arrow is the displacement that it encodes, and its colour shows its principal "
-    "components."
-)
+GRID_CAPTION = "Each cell is one motion latent. Its arrow shows its motion, and similar latents have similar colours."
 PATH_CAPTION = "Each dot is the motion between two frames. Dots that lie close together stand for similar motion."
 
 
