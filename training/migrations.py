@@ -60,7 +60,7 @@ REVISED = {
 """Values that bundled recipes have changed: the earlier one and the present one."""
 
 EARLIER_DEFAULTS: dict[str, dict[str, Any]] = {
-    "pretrain": {"data.frame_rate": 30.0},
+    "pretrain": {"data.augment": "cpu", "data.frame_rate": 30.0},
     "flow": {"start.initial.patch_embedding": "normal", "task.unsupervised.ignore_large_occlusion": True},
     "segmentation": {"start.initial.patch_embedding": "normal"},
     "moving_objects": {"data.skip_label_maps": False},

@@ -13,6 +13,7 @@ import sys
 import traceback
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -37,9 +38,11 @@ from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.tracking.mask_refiner import refine_moving
 from midway_hub.training.__main__ import app as training_commands
+from midway_hub.training.data.dataset import RawFrames
 from midway_hub.training.engine.numerics import preserved_numerics
 from midway_hub.training.engine.processes import make_fabric
-from midway_hub.training.engine.step import Feed, OptimizerStep
+from midway_hub.training.engine.resources import USABLE_FRACTION
+from midway_hub.training.engine.step import Feed, OptimizerStep, _Forward
 from midway_hub.training.evaluation.audit.page import write_audit
 from midway_hub.training.methods import METHODS
 from midway_hub.training.recipes import kind_of
@@ -47,7 +50,7 @@ from midway_hub.training.runs.run import kind
 
 ENGINE = "engine.accelerator=cuda engine.devices=1 engine.progress=false data.workers=0"
 SCENES = "data.world.size=[64,64] data.world.textures.tiles=4 data.world.textures.tile_size=64"
-PAIRS = "data.visits_per_step=1 data.pairs_per_visit=2"
+PAIRS = "data.visits_per_step=1 data.pairs_per_visit=2 data.augment=cpu"  # as on MPS
 DYNAMICS = "model.levels=[0] model.midway_depth=1 model.predictor_depth=1"
 NETWORK = f"model.embed_dim=48 model.depth=2 model.num_heads=4 {DYNAMICS}"
 PAPER = (
@@ -214,6 +217,50 @@ def pretrain_and_resume():
     torch.testing.assert_close(load_file(last / "network.safetensors"), expected, rtol=0, atol=0)
 
 
+def on_card(memory, line):
+    """Run a training command on a GPU with so many bytes; returns the samples of each forward pass of its steps."""
+    with (
+        patch("midway_hub.training.engine.loop.device_memory", return_value=memory),
+        patch.object(_Forward, "forward", autospec=True, side_effect=_Forward.forward) as forward,
+    ):
+        run(training_commands, line)
+    return [len(call.args[1]["dense"]) for call in forward.call_args_list]
+
+
+def small_card():
+    """A step is divided until it fits. It equals the whole step, and resumes on another card as it began."""
+    options = (
+        f"{PAPER} data.augment=auto data.pairs_per_visit=6 method.drop_path=0 method.warmup_epochs=0 epochs=null "
+        "steps=2 validation.every_steps=0 engine.precision=fp32 engine.checkpoint_every_steps=1"
+    )
+    stepper, feed = prepare_step("paper/bdd_vits", options)
+    assert isinstance(feed.peek()["payload"], RawFrames)
+    memory = stepper.estimate_memory(feed.peek(), 1)
+    start = f"pretrain paper/bdd_vits {ENGINE} {options} -o"
+    assert on_card(2**40, f"{start} whole") == [6, 6]
+    assert on_card(memory.needed(4) / USABLE_FRACTION + 1, f"{start} divided") == [3, 3, 3, 3]
+
+    # After one step, AdamW's moments are those of its gradients.
+    whole, divided = (torch.load(f"{name}/checkpoints/step_1/optimizer.pt") for name in ("whole", "divided"))
+    assert all(group["fused"] for group in divided["param_groups"])
+    torch.testing.assert_close(divided["state"], whole["state"], rtol=1e-3, atol=1e-6)
+
+    last = Path("divided/checkpoints/step_2")
+    expected = load_file(last / "network.safetensors")
+    shutil.rmtree(last)
+    assert on_card(2**40, f"{start} divided") == [3, 3]
+    torch.testing.assert_close(load_file(last / "network.safetensors"), expected, rtol=0, atol=0)
+
+    # Passes that cannot fit are divided further.
+    shutil.rmtree("whole/checkpoints/step_2")
+    assert on_card(memory.needed(1), f"{start} whole") == [1] * 6
+
+    # A run that began without the fused optimizer stays without it.
+    unfused = [{**group, "fused": None} for group in whole["param_groups"]]
+    stepper.optimizer.load_state_dict({**whole, "param_groups": unfused})
+    assert not any(group["fused"] for group in stepper.optimizer.param_groups)
+
+
 def nano(recipe="nano", overrides="method.shift_only_steps=1"):
     """A whole run from random weights, with its cache of frames, its validation and its report."""
     with open_video(sample_clip()) as video:
@@ -252,7 +299,7 @@ EVALUATE_ON = "--dataset world --scenes 1 --scene-size 32x32 -s textures.tiles=2
 STEPS = {
     **{name: (f"small/{name}", f"{SCENES} {PAIRS} {OWN_SETTINGS.get(name, NETWORK)}") for name in sorted(METHODS)},
     "paper": ("paper/bdd_vits", PAPER),
-    "paper, augmented on the device": ("paper/bdd_vits", f"{PAPER} data.augment=device"),
+    "paper, augmented on the device": ("paper/bdd_vits", f"{PAPER} data.augment=auto"),
     "flow": ("paper/flow_vits", f"{UNTRAINED} data.parts=[] data.crop=[64,64]"),
     "segmentation": ("paper/segmentation_bdd_linear_vits", f"{UNTRAINED} data.dataset=null"),
     "unsupervised flow": ("small/flow_unsupervised", f"{FINETUNING} task.unsupervised.occlusion_from=0"),
@@ -280,6 +327,7 @@ SCENARIOS = {
     **{f"step {name}": partial(step, *arguments) for name, arguments in STEPS.items()},
     "numerics": numerics,
     "pretrain and resume": pretrain_and_resume,
+    "small card": small_card,
     "nano": nano,
     "finetune flow": partial(finetune, "flow", "small/flow"),
     "finetune segmentation": partial(

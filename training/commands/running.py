@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 app = typer.Typer()
 more = typer.Typer()  # the commands that --help lists last
 
+Scale = Annotated[
+    str | None, typer.Option(help="Size of a chain's run: cpu for two cores, or smoke for two steps per stage.")
+]
+
 MAX_MISSING_IMAGES = 10  # of about 700; `complete` trains without a few that are no longer at their source
 TRACKER_THINGS = Path("data/coco133")
 THING_CLASSES = 80  # the first of its classes
@@ -211,17 +215,18 @@ def reproduce(
     name: Annotated[str, typer.Argument(help="Checkpoint to train, e.g. midway_vits, or a YAML file of kind chain.")],
     overrides: Overrides = None,
     out: Annotated[Path | None, typer.Option("--out", "-o", help="Output folder. Default: runs/NAME.")] = None,
-    scale: Annotated[
-        str | None, typer.Option(help="Size of the run: cpu for two cores, or smoke for two steps per stage.")
-    ] = None,
+    scale: Scale = None,
 ) -> None:
     """Run the stages that made a released checkpoint: pretraining, then its heads.
 
     The result is exported with a model card and verified. If interrupted, run the same command to resume; a folder
-    that was made with other settings or data is refused. Overrides apply to every stage that trains. NAME=PATH says
-    where the data are: `recipes --show NAME` lists the stages and their inputs, and `prepare-data NAME` gets the data.
+    that was made with other settings or data is refused. An override applies to the stages that have its key, and
+    STAGE.key=value to one stage. NAME=PATH says where the data are: `recipes --show NAME` lists the stages and their
+    inputs, and `prepare-data NAME` gets the data.
 
     Examples: reproduce midway_vits --scale smoke
+
+    reproduce midway_vits videos=/data/bdd_pack pretrain.data.workers=4
 
     reproduce midway_pico --scale cpu
 
@@ -471,6 +476,7 @@ def submit(
         Path,
         typer.Option("--run-dir", "--out", "-o", help="Folder for checkpoints, logs and results, shared by all nodes."),
     ] = Path("runs/job"),
+    scale: Scale = None,
     nodes: Annotated[int, typer.Option(help="Number of nodes.")] = 1,
     processes: Annotated[int, typer.Option(help="Training processes per node, one GPU each.")] = 1,
     gpus: Annotated[bool, typer.Option(help="Request a GPU for each process.")] = True,
@@ -487,14 +493,27 @@ def submit(
     cluster: Annotated[str, typer.Option(help="slurm, or local to run on this machine.")] = "slurm",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the sbatch script.")] = False,
 ) -> None:
-    """Submit a run to Slurm, with automatic requeueing and resuming."""
+    """Submit a run, or the chain of `reproduce`, to Slurm. It is requeued and resumed until it has finished.
+
+    Examples: submit midway_vits videos=/data/bdd_pack --processes 2 -o runs/midway_vits
+
+    submit paper/bdd_vits data.path=/data/bdd100k/videos/train --nodes 2 --processes 4 -o runs/bdd
+    """
     from midway_hub.training.recipes import command_of, kind_of
+    from midway_hub.training.runs import chain as chains
     from midway_hub.training.runs import submit as jobs
     from midway_hub.training.runs.run import kind
 
-    name = kind_of(recipe)
+    # Report errors now, and not after the wait in the queue.
+    name = kind_of(chains.recipe_name(recipe))
     wanted = [*(overrides or ()), f"engine.devices={processes}", f"engine.nodes={nodes}"]
-    kind(name).load(recipe, wanted)  # errors now, not in the queue
+    if name == "chain":
+        chains.configure(chains.chain_for(chains.read_chain(recipe), run_dir, wanted), run_dir, scale, wanted)
+    elif scale is not None:
+        raise ValueError(f"--scale {scale} needs a chain, but {recipe} is a recipe of kind {name}; use steps=N")
+    else:
+        kind(name).load(recipe, wanted)
+
     resources = jobs.Resources(
         nodes=nodes,
         processes=processes,
@@ -511,7 +530,7 @@ def submit(
     if dry_run:
         console.say(jobs.sbatch_script(run_dir, resources))
         return
-    arguments = (command_of(name), recipe, *wanted, "--run-dir", str(run_dir))
+    arguments = (command_of(name), recipe, *wanted, *(["--scale", scale] if scale else []), "--out", str(run_dir))
     job = jobs.submit(arguments, run_dir=run_dir, resources=resources, cluster=cluster)  # type: ignore[arg-type]
     console.say(f"submitted job {job.job_id}; log: {job.paths.stdout}")
 

@@ -11,7 +11,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -25,16 +25,19 @@ from torch.utils.data import DataLoader
 
 from midway_hub._utils.files import IS_WINDOWS
 from midway_hub.training.configuration.settings import Oddities, Settings
-from midway_hub.training.data.clip import ClipSource, FilteredSource, ShardedSource
+from midway_hub.training.data.clip import ClipSource, FilteredSource, SampleError, ShardedSource
 from midway_hub.training.data.dataset import ClipDataset, SceneSeedDataset, VisitDataset, collate_visits
 from midway_hub.training.data.flow_provider import WORLD, FlowAsked
 from midway_hub.training.data.needs import Needs
 from midway_hub.training.data.rejections import Quarantine, TooManyRejectedError, TransientErrorLog, format_rejected
 from midway_hub.training.data.sampler import Sampler, generator
-from midway_hub.training.data.settings import DataLocation, DataSettings, GapSettings, check_location
+from midway_hub.training.data.settings import DataLocation, DataSettings, GapSettings, check_location, recognise_pack
 from midway_hub.training.data.synthetic import WorldSettings, WorldSource
 from midway_hub.training.data.views import normalise_views
 from midway_hub.training.engine.protocol import Batch, RunLength
+
+MAX_DEVICE_PIXELS = 1280 * 720  # per frame, up to which `data.augment=auto` augments on a GPU
+ITEMS_TRIED = 20  # to find a readable one, whose frames stand for all
 
 PREFETCH_THREADS = 4  # that download shards
 
@@ -237,6 +240,9 @@ class ClipBatches(Loader):
         misses: Path | None = None,
     ) -> None:
         compat = compat or Oddities()
+        if data.augment == "auto":
+            on_device = torch.device(device).type == "cuda" and _suits_the_device(source, data, needs)
+            data = data.model_copy(update={"augment": "device" if on_device else "cpu"})
         self.source = source
         self._data = data
         self._error_log = TransientErrorLog(misses)
@@ -301,6 +307,23 @@ class ClipBatches(Loader):
         return [*({"file": file, "reason": reason} for file, reason in missing), *super().rejected()]
 
 
+def _suits_the_device(source: ClipSource, data: DataSettings, needs: Needs) -> bool:
+    """Return whether augmentation is better left to a GPU.
+
+    The workers then pass on whole frames, so large ones would fill the main memory. Flow would move to the training
+    process too, where a provider that runs on the CPU has only one core.
+    """
+    if needs.flow or data.source in ("webdataset", "huggingface"):
+        return False
+    if isinstance(source, ShardedSource):  # a remote pack, which is not downloaded for this
+        return True
+    for item in range(min(len(source), ITEMS_TRIED)):
+        with suppress(SampleError):
+            height, width, _ = source.clips(item, 1, generator(0, "frame size"))[0].first.shape
+            return height * width <= MAX_DEVICE_PIXELS
+    return False
+
+
 # Replay: old data is mixed into the new data to prevent forgetting
 
 
@@ -324,6 +347,8 @@ class ReplaySettings(Settings):
 
     world: WorldSettings | None = None
     """Like `data.world`; null: the same as `data.world`."""
+
+    _recognise_pack = model_validator(mode="before")(recognise_pack)
 
     @model_validator(mode="after")
     def _check_source(self) -> ReplaySettings:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -50,6 +51,16 @@ def check_location(section: str, source: str, path: Path | str | None) -> None:
         )
 
 
+def recognise_pack(values: Any) -> Any:
+    """Return the values of a section with `source` set to `pack`, if the videos that it names are a pack."""
+    if not isinstance(values, Mapping) or values.get("source") != "videos":
+        return values
+    from midway_hub.training.data.packs.layout import INFO_FILE
+
+    is_pack = Path(os.path.expanduser(str(values.get("path"))), INFO_FILE).is_file()  # noqa: PTH111  # never raises
+    return {**values, "source": "pack"} if is_pack else values
+
+
 class GapSettings(Settings):
     """The gap between the two frames of a pair, in either frames or seconds."""
 
@@ -91,8 +102,9 @@ class DataSettings(Settings):
     """The source of the frame pairs, how they are sampled, and how they are loaded."""
 
     source: Literal["synthetic", "videos", "frames", "pack", "features", "webdataset", "huggingface"] = "synthetic"
-    """`synthetic` (scenes rendered on the fly), `videos`, `frames` (image files), `pack` (from the pack command),
-    `features` (from cache-features), `webdataset` (tar shards) or `huggingface` (a dataset).
+    """`synthetic` (scenes rendered on the fly), `videos`, `frames` (image files), `pack` (from the pack command;
+    also recognised as `videos`), `features` (from cache-features), `webdataset` (tar shards) or `huggingface` (a
+    dataset).
     """
 
     path: DataLocation | None = None
@@ -163,8 +175,10 @@ class DataSettings(Settings):
     reader: Literal["auto", "pyav", "torchcodec", "decord"] = "auto"
     """Video reader; `auto` picks the fastest one that is frame-accurate for the file."""
 
-    augment: Literal["cpu", "device"] = "cpu"
-    """Where augmentation runs: in the data loader workers (`cpu`) or on the training `device`."""
+    augment: Literal["auto", "cpu", "device"] = "auto"
+    """Where augmentation runs: in the data loader workers (`cpu`) or on the training `device`. `auto` is the device on
+    CUDA, unless the method needs flow, or the frames are larger than 720p or come from shards.
+    """
 
     max_rejected: float = Field(default=0.05, ge=0, le=1)
     """Fraction of the items that may be unreadable before the run stops."""
@@ -174,6 +188,8 @@ class DataSettings(Settings):
 
     flow: FlowProviderSettings = FlowProviderSettings()
     """Source of optical flow, for methods that need it."""
+
+    _recognise_pack = model_validator(mode="before")(recognise_pack)
 
     @field_validator("pattern")
     @classmethod

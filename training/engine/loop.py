@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import socket
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -15,7 +16,8 @@ from torch import Tensor
 from midway_hub.models.states import without_published_weights
 from midway_hub.training.engine.checkpoint import Best, Checkpoint
 from midway_hub.training.engine.processes import EXIT_CODE, Cancelled, Collectives, Interrupt
-from midway_hub.training.engine.protocol import Monitor, Probe, Run, Trainable
+from midway_hub.training.engine.protocol import Batch, Monitor, Probe, Run, Trainable
+from midway_hub.training.engine.resources import describe_gpu, describe_host, device_memory
 from midway_hub.training.engine.run_directory import RunDirectory, check_shared, device_name
 from midway_hub.training.engine.run_log import RunLog, check_writers
 from midway_hub.training.engine.step import Feed, Guard, OptimizerStep, RandomState, Step, preserved, seed_all
@@ -189,6 +191,9 @@ class _Loop:
             self.collectives.on_rank_zero(lambda: self.log.sync())
             self._save_checkpoint()
 
+        if self.steps_done < total_steps:
+            self._plan_resources(feed.peek())
+
         checked_step = max(self.steps_done, min(self.run.trainable.detached_steps, total_steps - 1))
         for step in range(self.steps_done, total_steps):
             # Take the step. It also shares each process's requests to stop or save with all others.
@@ -222,6 +227,40 @@ class _Loop:
             if stop:
                 return "interrupted"
         return "finished"
+
+    def _plan_resources(self, batch: Batch) -> None:
+        """Divide the micro-batches as far as the GPU's memory needs, and say what the run needs and has."""
+        run = self.run
+        data = run.values().get("data", {})
+        lines = describe_host(
+            batch,
+            workers=data.get("workers", 0),
+            prefetch=data.get("prefetch", 0),
+            processes=self.collectives.gather(socket.gethostname()).count(socket.gethostname()),
+        )
+        if run.fabric.device.type == "cuda":
+            lines.append(self._fit_on_gpu(batch))
+        if run.fabric.is_global_zero:
+            for line in lines:
+                _log.info("%s", line)
+
+    def _fit_on_gpu(self, batch: Batch) -> str:
+        """Choose the samples per pass of a new run, and describe them. A resumed run keeps its own if they can fit."""
+        stepper = self.stepper
+        estimates = self.collectives.gather(stepper.estimate_memory(batch, self.run.run_length.steps - 1))
+        memory = max(estimates, key=lambda estimate: estimate.needed())
+        capacity = min(self.collectives.gather(device_memory(self.run.fabric.device)))
+
+        if not self.steps_done:
+            stepper.limit = memory.limit_for(capacity)
+        elif memory.needed(stepper.limit) > capacity:
+            stepper.limit = memory.limit_for(capacity)
+            _log.warning(
+                "the run's passes do not fit on this GPU, so it resumes with %s samples in each: weights and samples "
+                "are the same, dropout masks will differ",
+                stepper.limit,
+            )
+        return describe_gpu(memory, stepper.limit, capacity)
 
     def _open_log(self, devices: list[str], cleanup: contextlib.ExitStack) -> None:
         run = self.run
@@ -337,12 +376,13 @@ class _Loop:
             best_metadata = self.best.facts if self.best else None
             best_weights = self.best.network if self.best else {}
             pending = {"probes_pending": True} if self.probes_pending else {}
+            limit = {"samples_per_pass": stepper.limit} if stepper.limit else {}
             self.directory.checkpoints.save(
                 Checkpoint(
                     step=self.steps_done,
                     network=without_published_weights(self.run.trainable.network),
                     optimizer=stepper.optimizer.state_dict(),
-                    engine={"guard": self.guard.counts, "scaler": scaler, "best": best_metadata, **pending},
+                    engine={"guard": self.guard.counts, "scaler": scaler, "best": best_metadata, **pending, **limit},
                     ranks=rank_states,
                     best=best_weights,
                 )
@@ -358,6 +398,7 @@ class _Loop:
         self.stepper.optimizer.load_state_dict(checkpoint.optimizer)
         self.guard.counts |= checkpoint.engine["guard"]
         self.probes_pending = checkpoint.engine.get("probes_pending", False)
+        self.stepper.limit = checkpoint.engine.get("samples_per_pass")
         if self.best is not None:
             self.best.load(checkpoint.engine.get("best"), checkpoint.best)
         if self.stepper.scaler and checkpoint.engine["scaler"]:

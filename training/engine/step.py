@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,8 @@ from torch import Tensor, nn
 from midway_hub.models.layers.products import fast_products
 from midway_hub.training.engine.gradients import check_gradients, refuse_own_layers
 from midway_hub.training.engine.protocol import Batch, Batches, Run, StepOutput
-from midway_hub.training.engine.settings import EngineSettings
+from midway_hub.training.engine.resources import StepMemory, estimate_memory
+from midway_hub.training.engine.settings import CUDA_GRAPH_MODES, EngineSettings
 
 _RESERVED_NAMES = {"loss", "grad_norm"}  # logged by the engine, so no loss may use them
 _NAME_SEPARATOR = "|"  # joins metric names into a checkpoint key
@@ -43,7 +45,8 @@ class Feed:
     """
 
     def __init__(self, batches: Batches, first: int, last: int) -> None:
-        self._iterator = iter(batches.iterate(first, last))
+        self._source = iter(batches.iterate(first, last))
+        self._iterator: Iterator[Batch] = self._source
         self._index = first
         self._last = last
         self.waited = 0.0
@@ -67,9 +70,16 @@ class Feed:
         self.waited += time.perf_counter() - start_time
         return batch
 
+    def peek(self) -> Batch:
+        """Return the next micro-batch, which `next` then returns again."""
+        batch = self.next()
+        self._iterator = chain(iter([batch]), self._iterator)
+        self._index -= 1
+        return batch
+
     def close(self) -> None:
-        if hasattr(self._iterator, "close"):
-            self._iterator.close()
+        if hasattr(self._source, "close"):
+            self._source.close()
 
 
 @dataclass(frozen=True)
@@ -108,19 +118,31 @@ class Step:
 
 
 class OptimizerStep:
-    """Owns the optimizer and the loss scaler, and takes optimizer steps. Call `wrap` before the first `take`."""
+    """Owns the optimizer and the loss scaler, and takes optimizer steps. Call `wrap` before the first `take`.
+
+    Attributes:
+        limit: The most samples in one forward pass; the gradients of the parts of a larger micro-batch are accumulated.
+            None: no limit.
+    """
 
     def __init__(self, run: Run) -> None:
         self.trainable = run.trainable
         self.batches = run.batches
         self.fabric = run.fabric
         self.accumulate = run.engine.accumulate
+        self.limit: int | None = None
+        self._uses_cuda_graphs = run.engine.compile in CUDA_GRAPH_MODES
         run.trainable.network.to(run.fabric.device)
         self.optimizer = run.trainable.make_optimizer()
         self.parameters = [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
         self.scaler: torch.amp.GradScaler | None = getattr(run.fabric.strategy.precision, "scaler", None)
         self.averages = Averages(run.fabric.device)
         self._buffers = BufferBackup(run.trainable.network)
+
+        # A checkpoint restores this option with the groups, so a run keeps the implementation that it began with.
+        if run.fabric.device.type == "cuda" and type(self.optimizer) is torch.optim.AdamW:
+            for group in self.optimizer.param_groups:
+                group.update(fused=True, foreach=None)
 
     def wrap(self, compile: bool | str) -> None:
         """Wrap the network for torch.compile, autocast and DDP. Call this after loading its weights."""
@@ -129,6 +151,25 @@ class OptimizerStep:
             forward = torch.compile(forward, mode=None if compile is True else compile)
         self.forward = self.fabric.setup_module(forward)
         self.trainable.network.train()
+
+    def estimate_memory(self, batch: Batch, step: int) -> StepMemory:
+        """Estimate the memory of a step on micro-batches like `batch`. Like a skipped step, this changes no state.
+
+        Every process must call this. Early steps may leave out a part of the network, so pass the run's last step.
+        """
+        network = self.trainable.network
+
+        def forward(inputs: dict[str, Tensor]) -> None:
+            with self.fabric.autocast():
+                network(inputs)
+
+        self.trainable.schedule(self.optimizer, step)
+        self._buffers.save()
+        with preserved(self.fabric.device):
+            memory = estimate_memory(network, forward, self.batches.finish(batch, self.fabric.device))
+        self._buffers.restore()
+        self.trainable.after_rejection(step)
+        return replace(memory, divisible=memory.divisible and not self._uses_cuda_graphs)
 
     def take(self, step: int, feed: Feed, *, stop: bool, save: bool, read: bool, check: bool = False) -> Step:
         """Take an optimizer step, or skip the update if the loss or gradient is not finite on any rank.
@@ -154,18 +195,20 @@ class OptimizerStep:
         warnings: list[str] = []
         for index in range(self.accumulate):
             micro_batches.append(feed.next())
-            is_accumulating = index + 1 < self.accumulate
-            with self.fabric.no_backward_sync(self.forward, enabled=is_accumulating):
-                losses, diagnostics = self.forward(self.batches.finish(micro_batches[-1], self.fabric.device))
-                if step == index == 0:
-                    refuse_own_layers(losses, self.parameters)
-                if check and not index:
-                    warnings.extend(check_gradients(losses, self.parameters))
-                loss = sum(losses.values()) / self.accumulate
-                self.fabric.backward(loss)
-            for name, scalar in {**losses, **diagnostics, "loss": sum(losses.values())}.items():
-                contribution = scalar.detach() / self.accumulate
-                values[name] = values[name] + contribution if name in values else contribution
+            parts = self._divide(self.batches.finish(micro_batches[-1], self.fabric.device))
+            for number, (inputs, divisor) in enumerate(parts):
+                is_first = index == number == 0
+                is_last = index + 1 == self.accumulate and number + 1 == len(parts)
+                with self.fabric.no_backward_sync(self.forward, enabled=not is_last):
+                    losses, diagnostics = self.forward(inputs)
+                    if is_first and step == 0:
+                        refuse_own_layers(losses, self.parameters)
+                    if is_first and check:
+                        warnings.extend(check_gradients(losses, self.parameters))
+                    self.fabric.backward(sum(losses.values()) / divisor)
+                for name, scalar in {**losses, **diagnostics, "loss": sum(losses.values())}.items():
+                    contribution = scalar.detach() / divisor
+                    values[name] = values[name] + contribution if name in values else contribution
 
         # Unscale the gradients and measure their norm before the method clips them.
         if self.scaler:
@@ -193,6 +236,14 @@ class OptimizerStep:
             values=values,
             warnings=warnings,
         )
+
+    def _divide(self, inputs: dict[str, Tensor]) -> list[tuple[dict[str, Tensor], float]]:
+        """Return the parts of a micro-batch, each with the divisor that makes its losses its share of the step's."""
+        if self.limit is None:
+            return [(inputs, self.accumulate)]
+        samples = len(next(iter(inputs.values())))
+        parts = zip(*(tensor.split(self.limit) for tensor in inputs.values()), strict=True)
+        return [(dict(zip(inputs, part, strict=True)), self.accumulate * samples / len(part[0])) for part in parts]
 
     def _gradient_norm(self) -> Tensor:
         gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]

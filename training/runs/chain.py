@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
@@ -34,8 +34,9 @@ from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.card import ChainFacts, StageFacts
 from midway_hub.training.report.export import join_heads
 from midway_hub.training.report.record import read_run
+from midway_hub.training.runs.chain_overrides import StageKeys, distribute
 from midway_hub.training.runs.pretraining import Pretraining
-from midway_hub.training.runs.run import KINDS, kind
+from midway_hub.training.runs.run import KINDS, kind, settings_of
 from midway_hub.training.runs.stages import ClipsStage, StageFolder, TrainingStage
 
 FINAL = "export"
@@ -272,9 +273,14 @@ def read_chain(name: str) -> Chain:
     Raises:
         ConfigError, ValueError: There is no such chain, or it is invalid.
     """
+    return validate(Chain, read_recipe(recipe_name(name), kind="chain"), "the chain cannot be run")
+
+
+def recipe_name(name: str) -> str:
+    """Return the chain of a checkpoint, such as midway_vits for midway_vits_bdd100k; any other name is unchanged."""
     if is_name(name) and not Path(name).is_file() and get_entry(name).torch_hub in list_recipes("chain"):
-        name = get_entry(name).torch_hub  # such as midway_vits for midway_vits_bdd100k
-    return validate(Chain, read_recipe(name, kind="chain"), "the chain cannot be run")
+        return get_entry(name).torch_hub
+    return name
 
 
 def chain_for(chain: Chain, out: Path, arguments: Sequence[str]) -> Chain:
@@ -323,8 +329,8 @@ def reproduce(
         chain: The stages.
         out: Folder; every stage has one in it, and `export` is the checkpoint.
         scale: Which of the chain's reductions to run; default: the full chain.
-        overrides: `section.key=value` for every stage that trains, such as `engine.devices=2`. `NAME=PATH` names an
-            input.
+        overrides: `section.key=value` for the stages that have that key, such as `engine.devices=2`, or
+            `STAGE.section.key=value` for one stage. `NAME=PATH` names an input.
         progress: Called with a stage and `kept`, `started`, `finished` or `interrupted`, in the first process.
         name: Title of the model card; default: the chain's name.
         command: The command on the model card; default: `reproduce` with these arguments.
@@ -338,24 +344,8 @@ def reproduce(
         ConfigError: A stage cannot be run, or asks for another number of processes than a distributed stage before it.
         ConfigurationChangedError: `out` was made with other settings or data; it is left as it is.
     """
-    if scale is not None and scale not in chain.scales():
-        raise ValueError(
-            f"unknown scale {scale!r}; omit --scale, or choose from: {', '.join(chain.scales()) or 'none'}"
-        )
-    if scale in chain.synthetic_scales:
-        if given := [argument for argument in overrides if argument.partition("=")[0] in chain.inputs]:
-            raise ValueError(f"--scale {scale} trains on synthetic scenes, and reads no datasets; remove {given[0]}")
-        chain = chain.without_inputs()
-    existing = [stage for stage in chain.stages if (out / stage.name).is_dir()]
-    if existing and not any(stage.added for stage in existing):
-        chain = chain.without_added_stages()
-
-    # Check everything
-    paths, settings = _split_inputs(chain, overrides)
-    folders = _stage_folders(chain, out, scale, paths, settings)
+    chain, folders, paths = configure(chain, out, scale, overrides)
     remaining = [stage for stage in chain.stages if not folders[stage.name].finished]
-    _check_inputs(chain, remaining, paths)
-    _check_processes({stage.name: folders[stage.name] for stage in remaining})
     _check_on_first_process(chain, out, folders, remaining)
     _check_export(chain, out, folders, remaining)
 
@@ -416,21 +406,56 @@ def reproduce(
     )
 
 
-def _split_inputs(chain: Chain, arguments: Sequence[str]) -> tuple[dict[str, Path], list[str]]:
-    """Return the paths of the chain's inputs, given or default, and the arguments that are overrides."""
+def configure(
+    chain: Chain, out: Path, scale: str | None, overrides: Sequence[str]
+) -> tuple[Chain, dict[str, StageFolder], dict[str, Path]]:
+    """Configure the stages, and check what needs neither their devices nor their data. See `reproduce` for the errors.
+
+    Returns:
+        The chain as it runs at this scale and in this folder, its stages by name, and the paths of its inputs.
+    """
+    if scale is not None and scale not in chain.scales():
+        raise ValueError(
+            f"unknown scale {scale!r}; omit --scale, or choose from: {', '.join(chain.scales()) or 'none'}"
+        )
+    given = {argument: argument.partition("=") for argument in overrides if argument.partition("=")[0] in chain.inputs}
+    if scale in chain.synthetic_scales:
+        if given:
+            raise ValueError(f"--scale {scale} trains on synthetic scenes, and reads no datasets; remove {min(given)}")
+        chain = chain.without_inputs()
+    existing = [stage for stage in chain.stages if (out / stage.name).is_dir()]
+    if existing and not any(stage.added for stage in existing):
+        chain = chain.without_added_stages()
+
     paths = {name: folder for name, entry in chain.inputs.items() if (folder := entry.default_path()) is not None}
-    overrides = []
-    for argument in arguments:
-        name, equals, path = argument.partition("=")
-        if equals and name in chain.inputs:
-            paths[name] = Path(path).expanduser()
-        else:
-            overrides.append(argument)
-    return paths, overrides
+    paths |= {name: Path(path).expanduser() for name, _, path in given.values()}
+    settings = _stage_overrides(chain, [argument for argument in overrides if argument not in given])
+    folders = _stage_folders(chain, out, scale, paths, settings)
+
+    remaining = [stage for stage in chain.stages if not folders[stage.name].finished]
+    _check_inputs(chain, _inputs_read(remaining, settings), paths)
+    _check_processes({stage.name: folders[stage.name] for stage in remaining})
+    inputs_read = _inputs_read(chain.stages, settings)
+    return chain, folders, {name: path for name, path in paths.items() if name in inputs_read}
+
+
+def _stage_overrides(chain: Chain, overrides: Sequence[str]) -> dict[str, list[str]]:
+    """Return the user's overrides of each stage, by name."""
+    required = {name for name, entry in chain.inputs.items() if entry.default is not None}
+    stages = {
+        stage.name: StageKeys(
+            settings=settings_of(stage.kind),
+            recipe=read_recipe(stage.recipe, kind=stage.kind),
+            trains=stage.kind != CLIPS,
+            data_keys=[key for name, key in stage.inputs.items() if name in required],
+        )
+        for stage in chain.stages
+    }
+    return distribute(overrides, stages)
 
 
 def _stage_folders(
-    chain: Chain, out: Path, scale: str | None, inputs: Mapping[str, Path], overrides: Sequence[str]
+    chain: Chain, out: Path, scale: str | None, inputs: Mapping[str, Path], overrides: Mapping[str, Sequence[str]]
 ) -> dict[str, StageFolder]:
     """Configure every stage, by name."""
     paths = dict(inputs)
@@ -438,26 +463,37 @@ def _stage_folders(
     for stage in chain.stages:
         settings = [*stage.overrides, *stage.scales.get(scale or "", ())]
         settings += [f"{key}={paths[name].absolute()}" for name, key in stage.inputs.items() if name in paths]
-        if stage.kind == CLIPS:
-            values = overridden(read_recipe(stage.recipe, kind=CLIPS), settings, MixedClipsConfig)
-            folders[stage.name] = ClipsStage(validate(MixedClipsConfig, values), out / stage.name)
-            paths[stage.name] = folders[stage.name].output
-            continue
-
-        settings += overrides
+        settings += overrides.get(stage.name, ())
         if stage.start is not None:
             settings.append(f"start.weights={folders[stage.start].output}")
-        run_class = kind(stage.kind)
-        run = run_class(run_class.load(stage.recipe, settings), out / stage.name)
-        folders[stage.name] = TrainingStage(run, follows=stage.start is not None)
+        try:
+            folders[stage.name] = _stage_folder(stage, out / stage.name, settings)
+        except ConfigError as error:
+            raise ConfigError(f"stage {stage.name}: {error}") from None
         if stage.name not in chain.inputs:
             paths[stage.name] = folders[stage.name].output
     return folders
 
 
-def _check_inputs(chain: Chain, stages: Sequence[Stage], paths: Mapping[str, Path]) -> None:
-    """Raise one FileNotFoundError that lists all missing inputs of `stages`."""
-    needed = {name for stage in stages for name in stage.inputs}
+def _stage_folder(stage: Stage, folder: Path, settings: Sequence[str]) -> StageFolder:
+    if stage.kind == CLIPS:
+        values = overridden(read_recipe(stage.recipe, kind=CLIPS), settings, MixedClipsConfig)
+        return ClipsStage(validate(MixedClipsConfig, values), folder)
+    run_class = kind(stage.kind)
+    return TrainingStage(run_class(run_class.load(stage.recipe, settings), folder), follows=stage.start is not None)
+
+
+def _inputs_read(stages: Sequence[Stage], overrides: Mapping[str, Sequence[str]]) -> set[str]:
+    """Return the inputs that stages read. An override of the key that takes an input replaces it."""
+    names = set()
+    for stage in stages:
+        keys = {override.partition("=")[0] for override in overrides[stage.name]}
+        names |= {name for name, key in stage.inputs.items() if key not in keys}
+    return names
+
+
+def _check_inputs(chain: Chain, needed: Container[str], paths: Mapping[str, Path]) -> None:
+    """Raise one FileNotFoundError that lists all needed inputs that are missing."""
     missing = [name for name, path in paths.items() if name in needed and not chain.inputs[name].is_at(path)]
     if not missing:
         return

@@ -479,3 +479,15 @@ def test_fingerprint_is_json_and_includes_sampling():
     assert make_batches(pairs=2).fingerprint() != fingerprint
     assert make_batches(data={"gap": {"frames": [3, 4]}}).fingerprint() != fingerprint
     assert make_batches(workers=3).fingerprint() == fingerprint
+
+
+@pytest.mark.parametrize(
+    ("device", "size", "payload"),
+    [("cuda", (720, 1280), "RawFrames"), ("cuda", (1080, 1920), "FinishedViews"), ("cpu", (36, 64), "FinishedViews")],
+)
+def test_auto_augments_small_frames_on_cuda(device, size, payload):
+    frame = np.zeros((*size, 3), np.uint8)
+    source = MadeUpSource()
+    source.clips = lambda *_: [Clip.of_pair(frame, frame, "a", (0, 1), 1.0)]
+    batches = make_batches(source, visits=1, pairs=1, device=device)
+    assert type(next(batches.iterate(0, 1))["payload"]).__name__ == payload

@@ -21,7 +21,7 @@ from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
-from midway_hub.training.runs.chain import Chain, _stage_folders, read_chain, reproduce
+from midway_hub.training.runs.chain import Chain, _stage_folders, configure, read_chain, reproduce
 
 TINY = (
     "engine.checkpoint_every_steps=1",
@@ -117,19 +117,65 @@ def test_bundled_chain_loads_at_every_scale(name, tmp_path):
     inputs = dict.fromkeys(chain.inputs, tmp_path)
     for scale in (None, *chain.scales()):
         paths = {} if scale in chain.synthetic_scales else inputs
-        assert len(_stage_folders(chain, tmp_path, scale, paths, ())) == len(chain.stages)
+        assert len(_stage_folders(chain, tmp_path, scale, paths, {})) == len(chain.stages)
 
 
 def test_papers_stages_use_the_same_processes(tmp_path):
     chain = read_chain("midway_vits")
-    folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), ())
+    folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), {})
     assert [folder.training.engine.devices for folder in folders.values()] == [2, 2, 2, 2]
+
+
+def papers_configs(folder, *overrides, without=()):
+    chain = read_chain("midway_vits")
+    for part in chain.inputs["bdd100k"].contains:
+        (folder / part).mkdir(parents=True, exist_ok=True)
+    inputs = [f"{name}={folder}" for name in chain.inputs if name not in without]
+    _, folders, _ = configure(chain, folder / "out", None, [*inputs, *overrides])
+    return {name: stage.training.config for name, stage in folders.items()}
+
+
+def test_override_applies_to_the_stages_with_its_key(tmp_path):
+    overrides = ("data.augment=device", "method.drop_path=0.2", "data.prefetch=3", "evaluation.limit=5")
+    pretrain, *heads = papers_configs(tmp_path, *overrides).values()
+    assert (pretrain.data.augment, pretrain.method.drop_path, pretrain.data.prefetch) == ("device", 0.2, 3)
+    assert [(config.data.prefetch, config.evaluation.limit) for config in heads] == [(3, 5)] * 3
+
+
+def test_override_of_one_stage_wins(tmp_path):
+    configs = papers_configs(tmp_path, "flow.data.workers=1", "data.workers=3", "~flow.data.epoch_examples")
+    assert [config.data.workers for config in configs.values()] == [3, 3, 1, 3]
+    assert configs["flow"].data.epoch_examples is None
+
+
+@pytest.mark.parametrize(
+    ("override", "named"),
+    [
+        ("data.wrokers=1", "data.workers"),
+        ("flwo.steps=1", "flwo"),
+        ("flow.data.augment=device", "stage flow"),
+        ("data.augment=gpu", "gpu"),
+    ],
+)
+def test_override_that_no_stage_takes_is_refused(tmp_path, override, named):
+    with pytest.raises(ConfigError, match=named):
+        papers_configs(tmp_path, override)
+
+
+@pytest.mark.parametrize("arguments", ["videos={}", "data.path={}", "data.source=pack data.path={}"])
+def test_pack_is_recognised(tmp_path, arguments):
+    pack = tmp_path / "pack"
+    pack.mkdir()
+    (pack / "pack.json").touch()
+    configs = papers_configs(tmp_path, *(word.format(pack) for word in arguments.split()), without=["videos"])
+    assert [config.data.source for config in configs.values()] == ["pack", "files", "files", "files"]
+    assert configs["pretrain"].data.path == pack
 
 
 @pytest.mark.parametrize("name", ["midway_dinov2", "midway_pico_flow", "midway_pico_flow_v2"])
 def test_flow_head_starts_from_random_weights(name, tmp_path):
     chain = read_chain(name)
-    folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), ())
+    folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), {})
     (first,) = [
         folders[stage.name].training.config for stage in chain.stages if stage.kind == "flow" and not stage.start
     ]
@@ -138,7 +184,7 @@ def test_flow_head_starts_from_random_weights(name, tmp_path):
 
 def test_a_stage_reads_the_output_of_another(tmp_path):
     chain = read_chain("midway_dinov2_v2")
-    folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), ())
+    folders = _stage_folders(chain, tmp_path, None, dict.fromkeys(chain.inputs, tmp_path), {})
     start = folders["flow"].training.config.start
     assert (start.weights, start.head) == (str(tmp_path / "dynamics/export"), str(tmp_path / "large/export"))
 

@@ -197,3 +197,44 @@ def test_torchrun_restarts_a_killed_rank(slurm, arguments, uninterrupted, tmp_pa
     assert job.wait() == "COMPLETED", job.output
     assert len(record(tmp_path / "run")["resumes"]) == 1
     assert exported(tmp_path / "run") == uninterrupted
+
+
+# Makes the first checkpoint of each stage wait for the test's signal
+PAUSE_IN_EACH_STAGE = """
+import os, pathlib, sys, time
+
+def pause(event, arguments):
+    path = pathlib.Path(str(arguments[0])) if event == "os.mkdir" else None
+    if path and "step_1" in path.name and path.parent.name == "checkpoints":
+        pathlib.Path(f"paused_{path.parent.parent.name}").touch()
+        while not os.path.exists(f"signalled_{path.parent.parent.name}"):
+            time.sleep(0.05)
+
+if "SLURM_STEP_ID" in os.environ:
+    sys.addaudithook(pause)
+"""
+
+
+def test_chain_is_requeued_in_every_stage(slurm, tmp_path):
+    stages = ("pretrain", "segmentation", "flow", "both_heads")
+    chain = ("midway_vits", "--scale", "smoke", "steps=3", "engine.checkpoint_every_steps=1")
+    whole = slurm.run(*TRAIN, "reproduce", *chain, "engine.devices=2", "-o", "whole")
+    assert whole.returncode == 0, whole.stderr
+
+    (tmp_path / "sitecustomize.py").write_text(PAUSE_IN_EACH_STAGE)
+    path = f"PYTHONPATH={tmp_path}:{ROOT}"
+    submitted = slurm.run("env", path, *TRAIN, "submit", *chain, "--nodes=2", "--no-gpus", "--cpus=1", "-o", "run")
+    assert submitted.returncode == 0, submitted.stderr
+    job = Job(slurm, re.findall(r"job (\d+)", submitted.stdout)[0])
+    for stage in stages:
+        job.wait_until((tmp_path / f"paused_{stage}").exists)
+        job.signal("USR1")
+        time.sleep(1)  # for the signal to arrive
+        (tmp_path / f"signalled_{stage}").touch()
+
+    assert job.wait() == "COMPLETED", job.output
+    assert job.field("Restarts") == "4"
+    for stage in stages:
+        assert [resume["step"] for resume in record(tmp_path / "run" / stage)["resumes"]] == [2]
+    for folder in (*stages, "."):
+        assert exported(tmp_path / "run" / folder) == exported(tmp_path / "whole" / folder)

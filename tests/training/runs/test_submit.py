@@ -6,6 +6,7 @@ import stat
 import subprocess
 import sys
 import time
+from unittest.mock import Mock
 
 import pytest
 from processes import run_python
@@ -189,3 +190,24 @@ def test_shell_syntax_in_run_directory_is_quoted(tmp_path, monkeypatch):
     script = sbatch_script(tmp_path / "it's $(touch ran); `touch ran`", Resources(gpus=False))
     assert run_script(script, tmp_path, exit_code=0) == (0, None)
     assert not (tmp_path / "ran").exists()
+
+
+@pytest.mark.parametrize("name", ["midway_vits", "midway_vits_bdd100k"])
+def test_chain_is_submitted_as_reproduce(tmp_path, monkeypatch, name):
+    submitted = Mock()
+    monkeypatch.setattr("midway_hub.training.runs.submit.submit", submitted)
+    code, _, errors = command("submit", name, "flow.steps=3", "--scale", "smoke", "--processes", 2, "-o", tmp_path)
+    assert code == 0, errors
+    expected = f"reproduce {name} flow.steps=3 engine.devices=2 engine.nodes=1 --scale smoke --out"
+    assert submitted.call_args.args[0] == (*expected.split(), str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [("midway_vits", "tartanair="), ("midway_vits --scale smoke stpes=1", "stpes"), ("smoke --scale cpu", "--scale")],
+)
+def test_mistakes_are_reported_before_the_queue(tmp_path, monkeypatch, arguments, named):
+    monkeypatch.chdir(tmp_path)
+    code, _, errors = command("submit", *arguments.split(), "--dry-run")
+    assert code == 1
+    assert named in errors

@@ -25,7 +25,7 @@ from midway_hub.training.data.manifests import fetching, list_manifests, prepare
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint, timeline
 from midway_hub.training.data.manifests.fingerprints import fingerprint as fingerprint_of
 from midway_hub.training.data.manifests.prepare import prepare_manifest
-from midway_hub.training.runs.chain import _split_inputs, _stage_folders, read_chain
+from midway_hub.training.runs.chain import configure, read_chain
 
 LABELS = np.repeat([[0, 90, 91, 156]], 4, axis=0).astype(np.uint8)
 MANIFESTS = {
@@ -111,10 +111,10 @@ def test_prepared_data_suit_the_printed_command(server):
     assert "1 CC-BY-2.0, 1 CC-BY-NC-2.0" in out
 
     chain = read_chain("midway_dinov2")
-    inputs, _ = _split_inputs(chain, shlex.split(out.partition("reproduce")[2]))
+    arguments = [word for word in shlex.split(out.partition("reproduce")[2]) if "=" in word]
+    _, folders, inputs = configure(chain, Path("out"), "cpu", arguments)
     assert set(inputs) == set(chain.inputs)
-    assert _split_inputs(chain, ())[0] == inputs  # found without being named
-    folders = _stage_folders(chain, Path("out"), "cpu", inputs, ())
+    assert configure(chain, Path("out"), "cpu", ())[2] == inputs  # found without being named
     fingerprint = folders["segmentation"].training.inspect_data()
     assert (fingerprint["pictures"], fingerprint["partial"]["pictures"]) == (2, 1)
     assert len(folders["coarse"].training.inspect_data()["photographs"]) == 2

@@ -1,0 +1,102 @@
+"""The memory of a step, its division into passes, and what a run says about its resources."""
+
+import logging
+from dataclasses import replace
+
+import pytest
+import torch
+from engine_job import Job, TinyBatches, TinyRun, TinyTask, run
+from torch import nn
+
+from midway_hub.training.engine.resources import (
+    GIB,
+    NotEnoughMemoryError,
+    PeakMemory,
+    StepMemory,
+    cores_per_process,
+    estimate_memory,
+    node_memory,
+)
+from midway_hub.training.engine.step import Feed, OptimizerStep
+
+CPU = torch.device("cpu")
+PAPER = StepMemory(fixed=int(2.3 * GIB), per_sample=int(0.464 * GIB), samples=100, divisible=True)
+
+
+def test_peak_counts_live_storages_once():
+    earlier = torch.zeros(1000)
+    with PeakMemory(CPU) as memory:
+        earlier.add_(1)
+        for _ in range(3):
+            torch.ones(100).view(10, 10).mul_(2)
+    assert memory.peak == 400
+
+
+def test_estimate_extrapolates_the_peak():
+    network = nn.Sequential(nn.Linear(8, 64), nn.GELU(), nn.Linear(64, 64), nn.GELU())
+    inputs = {"x": torch.zeros(50, 8)}
+    memory = estimate_memory(network, lambda batch: network(batch["x"]), inputs)
+    with PeakMemory(CPU) as whole:
+        network(inputs["x"])
+    weights = sum(parameter.nbytes for parameter in network.parameters())
+    assert memory.needed() == whole.peak + 5 * weights + inputs["x"].nbytes
+    assert memory.divisible
+
+
+@pytest.mark.parametrize(("gigabytes", "limit"), [(16, 20), (24, 34), (40, 50), (80, None)])
+def test_fewest_passes_that_fit(gigabytes, limit):
+    assert PAPER.limit_for(gigabytes * 10**9) == limit
+
+
+def test_batch_norm_is_not_divided():
+    network = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8))
+    assert not estimate_memory(network, lambda batch: network(batch["x"]), {"x": torch.zeros(6, 8)}).divisible
+    assert replace(PAPER, divisible=False).limit_for(50 * GIB) is None
+    with pytest.raises(NotEnoughMemoryError, match=r"48\.7 GiB.*40\.0 GiB.*engine\.accumulate"):
+        replace(PAPER, divisible=False).limit_for(40 * GIB)
+
+
+def test_network_that_cannot_fit_is_refused():
+    with pytest.raises(NotEnoughMemoryError, match=r"2\.8 GiB.*2\.0 GiB"):
+        PAPER.limit_for(2 * GIB)
+
+
+def first_step(job, *, limit=None, estimate=False):
+    tiny = TinyRun(job)
+    tiny.trainable = TinyTask(job)
+    tiny.batches = TinyBatches(job, rank=0, size=1, accumulate=tiny.engine.accumulate)
+    stepper = OptimizerStep(tiny)
+    stepper.wrap(False)
+    stepper.limit = limit
+    feed = Feed(tiny.batches, 0, 2)
+    if estimate:
+        stepper.estimate_memory(feed.peek(), job.steps - 1)
+    step = stepper.take(0, feed, stop=False, save=False, read=True)
+    return step.values["loss"], stepper.optimizer.state_dict()["state"], tiny.trainable.network.state_dict()
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_unequal_passes_give_the_whole_gradient(tmp_path, accumulate):
+    job = Job(str(tmp_path), dropout=0.0)
+    divided = first_step(replace(job, engine={"accumulate": accumulate}), limit=3)
+    torch.testing.assert_close(divided[:2], first_step(job)[:2])
+
+
+def test_estimate_changes_nothing(tmp_path):
+    job = Job(str(tmp_path), dropout=0.5)
+    torch.testing.assert_close(first_step(job, estimate=True), first_step(job), rtol=0, atol=0)
+
+
+def test_slurm_limits_cores_and_memory(monkeypatch):
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(32), raising=False)
+    assert cores_per_process(4) == 8
+    for name, value in {"STEP_NUM_TASKS": "4", "CPUS_PER_TASK": "3", "MEM_PER_NODE": "100"}.items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    assert (cores_per_process(4), node_memory()) == (3, 100 * 2**20)
+
+
+def test_run_states_its_resources(tmp_path, caplog):
+    with caplog.at_level(logging.INFO, "midway_hub"):
+        run(Job(str(tmp_path), steps=1))
+    assert "cores per process: needs 1" in caplog.text
+    assert "main memory: needs" in caplog.text
