@@ -6,7 +6,7 @@ import difflib
 import inspect
 import re
 import types
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -16,6 +16,7 @@ from pydantic import (
     ConfigDict,
     GetCoreSchemaHandler,
     ValidationInfo,
+    ValidatorFunctionWrapHandler,
     create_model,
     field_validator,
 )
@@ -34,21 +35,16 @@ class Settings(BaseModel):
         extra="forbid", frozen=True, use_attribute_docstrings=True, validate_default=True, allow_inf_nan=False
     )
 
-    @field_validator("*", mode="before")
+    @field_validator("*", mode="wrap")
     @classmethod
-    def _reject_misleading_coercions(cls, value: Any, info: ValidationInfo) -> Any:
-        """Reject a boolean as a number and an empty string as a path, both of which pydantic would accept."""
-        annotation = cls.model_fields[info.field_name or ""].annotation
-        if _contains_bool(value) and is_number(annotation):
-            raise ValueError("expected a number, not a boolean")
-        if isinstance(value, str) and not value.strip() and is_path(annotation):
+    def _check_value(cls, value: Any, validate: ValidatorFunctionWrapHandler, info: ValidationInfo) -> Any:
+        """Expand `~` in paths. Reject a boolean as a number and an empty string as a path, which pydantic accepts."""
+        if isinstance(value, str) and not value.strip() and is_path(cls.model_fields[info.field_name or ""].annotation):
             raise ValueError("the path is empty; use . for the current folder")
-        return value
-
-    @field_validator("*", mode="after")
-    @classmethod
-    def _expand_home_in_fields(cls, value: Any) -> Any:
-        return _expand_home(value)
+        validated = validate(value)
+        if _contains_bool(value) and not _contains_bool(validated):
+            raise ValueError("expected a number, not a boolean")
+        return _expand_home(validated)
 
     @classmethod
     def variant(cls, section: str, values: Mapping[str, Any]) -> type[Settings] | None:
@@ -159,41 +155,13 @@ def is_section(arm: Any) -> bool:
 
 def is_text(annotation: Any) -> bool:
     """Return whether an annotation accepts only strings, paths or string literals, apart from None."""
-    members = union_members(annotation)
-    leaves = set(_leaf_types(annotation))
-    is_scalar = all(get_origin(member) in (None, Literal) for member in members)
-    all_text = all(isinstance(leaf, type) and issubclass(leaf, str | Path) for leaf in leaves)
-    return bool(members) and is_scalar and all_text
+    kinds = [type(get_args(each)[0]) if get_origin(each) is Literal else each for each in union_members(annotation)]
+    return bool(kinds) and all(isinstance(kind, type) and issubclass(kind, str | Path) for kind in kinds)
 
 
 def is_path(annotation: Any) -> bool:
     """Return whether an annotation is a path type, or a union that includes one."""
     return any(isinstance(member, type) and issubclass(member, Path) for member in union_members(annotation))
-
-
-def is_optional(annotation: Any) -> bool:
-    """Return whether an annotation includes None."""
-    if get_origin(annotation) in (Annotated, Union, types.UnionType):
-        return any(map(is_optional, get_args(annotation)))
-    return annotation is types.NoneType
-
-
-def is_number(annotation: Any) -> bool:
-    """Return whether an annotation accepts numbers, possibly inside a container, but no booleans."""
-    leaves = set(_leaf_types(annotation))
-    return bool(leaves & {int, float}) and not leaves & {bool, Any, object}
-
-
-def _leaf_types(annotation: Any) -> Iterator[Any]:
-    """Yield the innermost types of an annotation, e.g. int and str for `list[int] | Literal["auto"]`."""
-    for member in union_members(annotation):
-        if get_origin(member) is Literal:
-            yield from map(type, get_args(member))
-        elif get_origin(member) is None:
-            yield member
-        else:
-            for argument in get_args(member):
-                yield from _leaf_types(argument)
 
 
 class KeywordsOf:

@@ -13,35 +13,50 @@ and as a number, boolean, `null` or string if it does not.
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from types import NoneType
+from typing import Any, get_args
 
 import yaml
+from ruamel.yaml import YAML
+from ruamel.yaml.constructor import DuplicateKeyError
+from ruamel.yaml.error import MarkedYAMLError, YAMLError
+from ruamel.yaml.nodes import CollectionNode, Node
+from ruamel.yaml.resolver import VersionedResolver
 
 from midway_hub.training.configuration import settings
 
-_TAG_PREFIX = "tag:yaml.org,2002:"
-_INT = re.compile(r"(?:[-+]?[0-9]+|0o[0-7]+|0x[0-9a-fA-F]+)\Z")
-_FLOAT = re.compile(
-    r"(?:[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN))\Z"
-)
-# Tag, pattern and possible first characters. The first match wins, so `12` is an int although it also matches _FLOAT.
-_CORE_SCHEMA = (
-    ("int", _INT, list("-+0123456789")),
-    ("float", _FLOAT, list("-+.0123456789")),
-    ("bool", re.compile(r"(?:true|True|TRUE|false|False|FALSE)\Z"), list("tTfF")),
-    ("null", re.compile(r"(?:~|null|Null|NULL|)\Z"), ["~", "n", "N", ""]),
-    ("merge", re.compile(r"<<\Z"), ["<"]),
-)
+# The first match wins, so `12` is an int although it also matches the pattern of floats.
+_SCALARS = {
+    "int": r"[-+]?[0-9]+|0o[0-7]+|0x[0-9a-fA-F]+",
+    "float": r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?|[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)",
+    "bool": r"true|True|TRUE|false|False|FALSE",
+    "null": r"~|null|Null|NULL|",
+}
+_RESOLVERS = [
+    (f"tag:yaml.org,2002:{name}", re.compile(rf"({pattern})\Z"))
+    for name, pattern in (_SCALARS | {"merge": "<<"}).items()
+]
 _MAX_VALUES = 1_000_000  # in a document, after expanding all aliases
-_MAX_BRACKET_DEPTH = 100
 
 
 class YamlError(ValueError):
     """Invalid YAML, including duplicate keys. The message gives the location."""
 
 
-class _UnsupportedYamlError(yaml.YAMLError):
-    """YAML that PyYAML accepts, but that would be misread or is too large to load."""
+class _CoreResolver(VersionedResolver):
+    """Keeps dates and `2024_01`, which often name folders, as strings."""
+
+    @property
+    def versioned_resolver(self) -> dict[None, Any]:
+        return {None: _RESOLVERS}
+
+
+class _Dumper(yaml.SafeDumper):
+    """Quotes the strings that YAML 1.1 or 1.2 would read as another type; ruamel.yaml writes for only one of them."""
+
+
+for _tag, _pattern in _RESOLVERS:
+    _Dumper.add_implicit_resolver(_tag, _pattern, None)
 
 
 def parse_yaml(text: str, where: str) -> Any:
@@ -54,24 +69,22 @@ def parse_yaml(text: str, where: str) -> Any:
     Raises:
         YamlError: The document is invalid. The message gives the line if it is known.
     """
+    reader = YAML(typ="safe", pure=True)
+    reader.Resolver = _CoreResolver
     try:
-        return yaml.load(text, _Loader)
-    except yaml.MarkedYAMLError as error:
+        document = reader.compose(text)
+        _check_expanded_size(document)
+        return document and reader.constructor.construct_document(document)
+    except DuplicateKeyError as error:
+        problem = error.problem.partition(" with value")[0]
+        raise YamlError(f"{where}, line {error.problem_mark.line + 1}: {problem}; merge the two entries") from None
+    except MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        location = "" if mark is None else f" at line {mark.line + 1}, column {mark.column + 1}"
-        raise YamlError(
-            f"{where} is not valid YAML{location}: {error.problem or error.context}{_syntax_hint(error)}"
-        ) from None
-    except yaml.reader.ReaderError as error:
-        character = f"the character {chr(error.character)!r}" if isinstance(error.character, int) else "bytes"
-        raise YamlError(
-            f"{where} is not valid YAML: {character} at position {error.position} is not allowed; remove it"
-        ) from None
-    except _UnsupportedYamlError as error:
-        raise YamlError(f"{where}: {error}") from None
-    except (ValueError, OverflowError) as error:  # e.g. an integer with more digits than Python converts
-        raise YamlError(f"{where} is not valid YAML: {error}") from None
-    except (LookupError, TypeError, AttributeError):  # PyYAML raises these for `!!bool maybe` and `!!timestamp noon`
+        location = f"line {mark.line + 1}, column {mark.column + 1}"
+        raise YamlError(f"{where} is not valid YAML at {location}: {error.problem}{_syntax_hint(error)}") from None
+    except (YAMLError, ValueError, OverflowError) as error:  # e.g. an integer with more digits than Python converts
+        raise YamlError(f"{where} is not valid YAML: {' '.join(str(error).split())}") from None
+    except (LookupError, TypeError, AttributeError):  # e.g. for `!!bool maybe`
         raise YamlError(f"{where} is not valid YAML: a value does not match its !!tag; fix or remove the tag") from None
     except RecursionError:
         raise YamlError(f"{where} is nested too deeply; flatten it") from None
@@ -87,12 +100,8 @@ def read_yaml(path: Path) -> Any:
 
 def parse_scalar(text: str) -> Any:
     """Parse a number, a boolean or null. Any other text is returned unchanged, even if it contains YAML syntax."""
-    stripped = text.strip()
-    resolvers = _Loader.yaml_implicit_resolvers.get(stripped[:1], [])
-    tag = next((tag.removeprefix(_TAG_PREFIX) for tag, pattern in resolvers if pattern.match(stripped)), None)
-    if tag is None or tag == "merge":  # the merge key `<<` is an ordinary string here
-        return text
-    return parse_yaml(stripped, repr(text))
+    is_typed = any(re.fullmatch(pattern, text.strip()) for pattern in _SCALARS.values())
+    return parse_yaml(text.strip(), repr(text)) if is_typed else text
 
 
 def dump_yaml(value: Any) -> str:
@@ -106,86 +115,20 @@ def dump_inline_yaml(value: Any) -> str:
     return text.removesuffix("\n").removesuffix("\n...")
 
 
-def _syntax_hint(error: yaml.MarkedYAMLError) -> str:
+def _syntax_hint(error: MarkedYAMLError) -> str:
     if "alias" in f"{error.problem} {error.context}" or "an anchor" in str(error.context):
         return "; text that begins with * or & needs quotes"
     return "; indent YAML with spaces, not tabs" if "\\t" in str(error.problem) else ""
 
 
-class _Loader(yaml.SafeLoader):
-    """Uses the YAML 1.2 core schema, and rejects duplicate keys, deep nesting and unbounded aliases."""
-
-    yaml_implicit_resolvers: dict[Any, Any] = {}  # noqa: RUF012  # replaces PyYAML's resolvers, which follow YAML 1.1
-
-    def get_single_node(self) -> yaml.Node | None:
-        node = super().get_single_node()
-        if node is not None:
-            _check_expanded_size(node, {})
-        return node
-
-    def fetch_flow_collection_start(self, token_class: Any) -> None:
-        # PyYAML's scanner takes quadratic time in the number of open brackets.
-        if self.flow_level >= _MAX_BRACKET_DEPTH:
-            raise RecursionError
-        super().fetch_flow_collection_start(token_class)
-
-    def compose_mapping_node(self, anchor: Any) -> Any:
-        node = super().compose_mapping_node(anchor)
-        key_lines: dict[tuple[str, str], int] = {}
-        for key, _ in node.value:
-            if not isinstance(key, yaml.ScalarNode):
-                continue
-            line = key.start_mark.line + 1
-            if (key.tag, key.value) in key_lines:
-                first = key_lines[key.tag, key.value]
-                location = f"on lines {first} and {line}" if first != line else f"on line {first}"
-                raise _UnsupportedYamlError(
-                    f"duplicate key {key.value!r} {location}; merge the two entries or rename one"
-                )
-            key_lines[key.tag, key.value] = line
-        return node
-
-
-class _Dumper(yaml.SafeDumper):
-    """Quotes strings that YAML 1.1 or 1.2 would read as another type."""
-
-
-def _check_expanded_size(node: yaml.Node, sizes: dict[int, int | None]) -> int:
-    """Return the number of values in a node after expanding aliases; raise if it is recursive or too large.
-
-    `sizes` caches the results by node ID. None marks a node whose children are still being counted.
-    """
-    line = node.start_mark.line + 1
-    if id(node) not in sizes:
-        sizes[id(node)] = None
-        items = node.value if isinstance(node, yaml.CollectionNode) else ()
-        children: list[yaml.Node] = []
-        for item in items:
-            children.extend(item if isinstance(item, tuple) else (item,))  # a mapping's items are (key, value) pairs
-        sizes[id(node)] = 1 + sum(_check_expanded_size(child, sizes) for child in children)
-
-    size = sizes[id(node)]
-    if size is None:
-        raise _UnsupportedYamlError(f"the value on line {line} refers to itself through an alias; write it out instead")
-    if size > _MAX_VALUES:
-        raise _UnsupportedYamlError(
-            f"the value on line {line} expands to more than {_MAX_VALUES:,} values through aliases; write out only "
-            "what is needed"
-        )
-    return size
-
-
-def _construct_int(loader: _Loader, node: yaml.ScalarNode) -> int:
-    """Parse an integer as in YAML 1.2, where a leading zero does not mean octal."""
-    base = {"0x": 16, "0o": 8}.get(node.value[:2], 10)
-    return int(node.value if base == 10 else node.value[2:], base)
-
-
-for _name, _pattern, _first_characters in _CORE_SCHEMA:
-    _Loader.add_implicit_resolver(_TAG_PREFIX + _name, _pattern, _first_characters)
-    if _name in ("int", "float"):
-        _Dumper.add_implicit_resolver(_TAG_PREFIX + _name, _pattern, _first_characters)
-_Loader.add_constructor(_TAG_PREFIX + "int", _construct_int)
+def _check_expanded_size(document: Node | None) -> None:
+    """Raise a ValueError if the aliases of a document are recursive, or expand to too many values."""
+    nodes: list[Any] = [document]
+    for node in nodes:  # a mapping's items are (key, value) pairs
+        if isinstance(node, CollectionNode | tuple):
+            nodes.extend(node if isinstance(node, tuple) else node.value)
+        if len(nodes) > _MAX_VALUES:
+            raise ValueError(f"its aliases expand to more than {_MAX_VALUES:,} values; write out only what is needed")
 
 
 # Overrides
@@ -256,7 +199,7 @@ def _parse_value(
     if settings.is_text(annotation):
         if settings.is_path(annotation) and Path(text).exists():
             return text
-        return None if text == "null" and settings.is_optional(annotation) else _unquote(text)
+        return None if text == "null" and NoneType in get_args(annotation) else _unquote(text)
 
     try:
         return parse_yaml(text, repr(text)) if text.lstrip()[:1] in ("[", "{", '"', "'") else parse_scalar(text)

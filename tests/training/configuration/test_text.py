@@ -25,6 +25,7 @@ from midway_hub.training.configuration.text import YamlError, dump_yaml, parse_s
         ("~", None),
         ("", None),
         ("1_000", "1_000"),
+        ("08_15", "08_15"),
         ("12:30:00", "12:30:00"),
         ("2024-01-01", "2024-01-01"),
         ("yes", "yes"),
@@ -49,15 +50,15 @@ def test_other_scalars_stay_strings(text):
 @pytest.mark.parametrize(
     ("text", "wanted"),
     [
-        ("a: 1\nb: 2\na: 3\n", "'a' on lines 1 and 3"),
-        ("m:\n  h: {p: 1, q: 2, p: 3}\n", "'p' on line 2"),
-        ("- x: 1\n- y: 1\n  z: {k: [{d: 1,\n    d: 2}]}\n", "'d' on lines 3 and 4"),
-        ("a: 1\n'a': 2\n", "'a' on lines 1 and 2"),
-        ("data:\n  path: x\nengine: {}\n\ndata: {workers: 2}\n", "'data' on lines 1 and 5"),
+        ("a: 1\nb: 2\na: 3\n", 'line 3: .*"a"'),
+        ("m:\n  h: {p: 1, q: 2, p: 3}\n", 'line 2: .*"p"'),
+        ("- x: 1\n- y: 1\n  z: {k: [{d: 1,\n    d: 2}]}\n", 'line 4: .*"d"'),
+        ("a: 1\n'a': 2\n", 'line 2: .*"a"'),
+        ("data:\n  path: x\nengine: {}\n\ndata: {workers: 2}\n", 'line 5: .*"data"'),
     ],
 )
-def test_duplicate_key_error_names_both_lines(text, wanted):
-    with pytest.raises(YamlError, match=f"mine.yaml: duplicate key {wanted}"):
+def test_duplicate_key_error_names_the_line(text, wanted):
+    with pytest.raises(YamlError, match=f"mine.yaml, {wanted}"):
         parse_yaml(text, "mine.yaml")
 
 
@@ -69,7 +70,7 @@ def test_merged_keys_can_be_overridden():
 @pytest.mark.parametrize(
     ("content", "wanted"),
     [
-        (b"\0" * 100, r"the character '\\x00' at position 0"),
+        (b"\0" * 100, "#x0000.*position 0"),
         (b"a: [1,\nb", "is not valid YAML at line 2"),
         (b"a: *nobody", "undefined alias"),
         (b"a: !thing 1", "'!thing'"),
@@ -102,7 +103,7 @@ def test_dump_yaml_round_trip(value):
 
 @pytest.mark.parametrize("text", ["a: &x {b: *x}\n", "&x [*x]\n", "a: &x\n  - b: [1, *x]\n", "&x {<<: *x}\n"])
 def test_recursive_alias_is_rejected(text):
-    with pytest.raises(YamlError, match=r"mine.yaml: .*line \d+ refers to itself"):
+    with pytest.raises(YamlError, match=r"mine.yaml .*aliases"):
         parse_yaml(text, "mine.yaml")
 
 
@@ -110,7 +111,7 @@ def test_recursive_alias_is_rejected(text):
 def test_exponential_aliases_are_rejected(many):
     lines = ["a0: &a0 {k: 1}"]
     lines += [f"a{n}: &a{n} " + many.format(", ".join([f"*a{n - 1}"] * 10)) for n in range(1, 9)]
-    with pytest.raises(YamlError, match=r"line 7 .*1,000,000 values"):
+    with pytest.raises(YamlError, match=r"1,000,000 values"):
         parse_yaml("\n".join(lines), "mine.yaml")
 
 
@@ -132,7 +133,7 @@ def test_ordinary_aliases_are_expanded():
         ("a: *nothing\n", "needs quotes"),
         ("a:\n\tb: 1\n", "with spaces"),
         ("a: !!bool maybe\n", "!!tag"),
-        ("a: !!timestamp noon\n", "!!tag"),
+        ("a: !!timestamp noon\n", "noon"),
         ("a: !!int twelve\n", ": .*twelve"),
     ],
 )

@@ -181,7 +181,7 @@ def test_differences_use_dotted_keys():
         ("data.json", b"{}", "it has no 'fingerprint' and no 'rejected'"),
         ("data.json", b"\xff\xfe", "invalid UTF-8 at byte 0"),
         ("config.yaml", b"", "nothing instead of a mapping"),
-        ("config.yaml", b"\0" * 200, r"the character '\x00' at position 0"),
+        ("config.yaml", b"\0" * 200, "#x0000"),
         ("config.yaml", b"model: {width: 16", "is not valid YAML at line 1"),
         ("config.yaml", b"- 1\n", "a list instead of a mapping"),
     ],

@@ -269,7 +269,7 @@ def test_a_number_is_the_same_in_a_file_and_as_an_override(tmp_path, written, va
         ("method.base_lr=.inf", r"method\.base_lr: .*finite"),
         ("steps.x=1", r"steps\.x.*steps.*30"),
         ("model..depth=1", "invalid override"),
-        ("data.gap={frames: [1, 2], frames: [2, 3]}", "duplicate key 'frames'"),
+        ("data.gap={frames: [1, 2], frames: [2, 3]}", 'duplicate key "frames"'),
     ],
 )
 def test_every_number_is_typed(override, wanted):
@@ -316,7 +316,7 @@ def test_a_number_where_a_file_should_hold_text_says_to_quote_it(tmp_path):
 )
 def test_a_recipe_with_a_doubled_key_is_refused(tmp_path, text):
     (tmp_path / "mine.yaml").write_text(text)
-    with pytest.raises(ValueError, match=r"mine\.yaml: duplicate key '\w+' on lines? \d"):
+    with pytest.raises(ValueError, match=r'mine\.yaml, line \d: .*duplicate key "\w+"'):
         load_config(tmp_path / "mine.yaml")
 
 
