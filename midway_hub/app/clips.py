@@ -1,5 +1,6 @@
 """The clips of the demo and the web app: a video or two images, and the uploads that they come from."""
 
+import re
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -50,12 +51,14 @@ class Clip:
         far: Frames to a target for correspondence.
         queries: Points of frame `source` to track and match, as fractions of the width and height; may be empty.
         stretched: Frames of more than 8 bits use a narrow range, which is stretched to show them.
+        note: Where a damaged video ends; usually empty.
         pixel_aspect: Width over height at which players show a pixel.
     """
 
     source, gap, far = 0, 1, 1
     queries: Sequence[tuple[float, float]] = ()
     stretched = False
+    note = ""
     pixel_aspect = Fraction(1)
 
     def __init__(self, name: str, times: Sequence[float], own_size: tuple[int, int]) -> None:
@@ -93,6 +96,8 @@ class VideoClip(Clip):
             super().__init__(name, times, (video.width, video.height))
             self.fps, self.stretched = video.fps, video.has_narrow_range()
             self.pixel_aspect = video.index.pixel_aspect
+            if video.index.cut:
+                self.note = f"{name}: only the first {len(video)} frames can be read: {video.index.cut}."
         self.path = path
 
     def frames(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
@@ -164,19 +169,31 @@ class Uploads:
     """
 
     def __init__(self, folder: Path, limits: Limits) -> None:
-        self.folder, self.limits = folder, limits
+        self.folder = folder
+        self.limits = limits
+        self._names: dict[Path, str] = {}  # of the uploaded files, by their paths here without the extension
 
     def take(self, files: Sequence[str | Path], progress: Progress) -> tuple[Clip, Path | None]:
         """Move uploaded files here and open them as a clip; they are deleted if that fails."""
         kept = self.folder / uuid4().hex
         try:
             kept.mkdir(parents=True)
-            # The page serves this folder: with its original extension, a file could run in the browser.
-            paths = [Path(shutil.move(file, kept / f"upload_{number}.bin")) for number, file in enumerate(files)]
+            paths = []
+            for number, file in enumerate(map(Path, files)):
+                # The page serves this folder: with another extension, a file could run in the browser.
+                suffix = file.suffix.lower() if kind_of(file.name) else ".bin"
+                paths.append(Path(shutil.move(file, kept / f"upload_{number}{suffix}")))
+                self._names[paths[-1].with_suffix("")] = file.name
             return self._clip(paths, [Path(file).name for file in files], progress)
         except BaseException:
             delete_tree(kept, own_root=self.folder)
             raise
+
+    def with_names(self, message: str) -> str:
+        """Call the uploaded files in a message by the names that their user knows."""
+        for path, name in [*self._names.items()]:
+            message = name.join(re.split(re.escape(str(path)) + r"\.\w+", message))
+        return message
 
     @contextmanager
     def result_folder(self, name: str) -> Iterator[Path]:
@@ -216,8 +233,8 @@ class Uploads:
             raise ValueError(f"Upload one video, or select two images together; got {', '.join(names) or 'nothing'}.")
         try:
             clip = VideoClip(paths[0], names[0])
-        except VideoError as error:  # users know the file by another name
-            raise VideoError(str(error).replace(str(paths[0]), names[0])) from None
+        except VideoError as error:
+            raise VideoError(self.with_names(str(error))) from None
         if clip.times[-1] > self.limits.seconds:
             raise ValueError(
                 f"{clip.name} is {clip.times[-1]:.1f} s long, and the limit is {self.limits.seconds:g} s. "

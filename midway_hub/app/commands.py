@@ -1,88 +1,129 @@
-"""The command lines that compute, for a whole clip, what the web app shows of a part of it.
+"""The settings of the web app, and the command lines that compute for a whole clip what it shows of a part."""
 
-Each function returns a list of lines, which is empty if the command does not take the clip's kind of input.
-"""
-
+import hashlib
 import shlex
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip, VideoClip
-from midway_hub.app.figures import Place
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.tracking.object_prompts import Prompt
 
 
-def segment(clip: Clip, model: str, classes: ClassSelection) -> list[str]:
-    names = classes if isinstance(classes, str) else ",".join(classes or ())
-    return [_line("segment", clip, model, ["--classes", names] if names else [])]
+class Command(NamedTuple):
+    """What a command takes and writes.
+
+    Attributes:
+        video_output: The extension of its output for a video; empty for a folder.
+        pair_output: The same for two images; None if it needs a video.
+        frames: What it takes of the page's frames: their `step`; also their `offset` from frame 0; also the start
+            frame as its `query`; or nothing.
+    """
+
+    video_output: str
+    pair_output: str | None
+    frames: Literal["step", "offset", "query"] | None
 
 
-def flow(clip: Clip, model: str, gap: int, *, bidirectional: bool = False) -> list[str]:
-    return [_line("flow", clip, model, [*_every(gap), *(["--bidirectional"] if bidirectional else [])])]
+COMMANDS = {
+    "segment": Command(".mp4", "", "offset"),
+    "flow": Command(".mp4", ".png", "offset"),
+    "track": Command(".mp4", None, "query"),
+    "propagate": Command(".mp4", None, "query"),
+    "motion": Command(".npy", None, "offset"),
+    "trajectories": Command(".png", None, "step"),
+    "perturb": Command(".png", ".png", None),
+    "pca": Command(".mp4", ".png", "step"),
+    "live": Command(".mp4", None, None),
+}
 
 
-def track(clip: Clip, model: str, frame: int, points: Sequence[Place] = (), method: str | None = None) -> list[str]:
-    """Track points of a frame in both directions; without points, a grid."""
-    if not isinstance(clip, VideoClip):
-        return []
-    options = ["--points", ";".join(_coordinates(figures.to_pixels(points, clip.own_size)))] if points else []
-    return [_line("track", clip, model, [*options, *_starting_at(frame), *(["--method", method] if method else [])])]
+@dataclass(frozen=True)
+class Settings:
+    """What the controls that all tabs share were set to, when a result began. Its frames and commands come from here.
+
+    Attributes:
+        model: The model's name.
+        start: Number of the start frame.
+        step: Frames from one to the next.
+    """
+
+    clip: Clip
+    model: str
+    start: int = 0
+    step: int = 1
+
+    def numbers(self, length: float) -> range:
+        """Return the numbers of at most `length` frames."""
+        return figures.film_numbers(self.clip, self.start, self.step, int(length) - 1)
+
+    def command(self, name: str, **options: Any) -> list[str]:
+        """Return the line of a command with these settings; no line if it does not take this kind of clip.
+
+        Args:
+            **options: Those of a tab, by the names of the command's. True is a flag, a list repeats the option, and
+                None and False leave it out.
+        """
+        command = COMMANDS[name]
+        is_video = isinstance(self.clip, VideoClip)
+        suffix = command.video_output if is_video else command.pair_output
+        if suffix is None:
+            return []
+        if is_video and options.get("bidirectional"):
+            suffix = ""
+
+        # The shell's quotes do not keep a name from being read as an option or as a home folder.
+        words = [f"./{file}" if file.startswith(("-", "~")) else file for file in self.clip.files]
+        frames = self._frame_options(command) if is_video else {}
+        for option, value in {"model": self.model, **options, **frames, "stretch": self.clip.stretched}.items():
+            flag = f"--{option.replace('_', '-')}"
+            if value is True:
+                words.append(flag)
+            elif value is not None and value is not False:
+                for each in value if isinstance(value, list) else [value]:
+                    words += [flag, str(each)]
+
+        # Other settings get another output, which neither replaces this one nor collides with its record.
+        digest = hashlib.sha256(repr(words).encode()).hexdigest()[:4]
+        return [shlex.join(["midway-hub", name, *words, "-o", f"{name}_{digest}{suffix}"])]
+
+    def _frame_options(self, command: Command) -> dict[str, Any]:
+        """Select the page's frames, and those at the same step before and after them."""
+        step = self.numbers(2).step
+        options: dict[str, Any] = {}
+        if command.frames and step > 1:
+            options["every"] = step
+        if command.frames in ("offset", "query") and self.start % step:
+            options["start"] = self.start % step
+        if command.frames == "query" and self.start >= step:
+            options |= {"query_frame": self.start, "backward": True}
+        return options
 
 
-def propagate(clip: Clip, model: str, frame: int, prompts: Sequence[Prompt]) -> list[str]:
-    """Follow objects in both directions; the clicks of the `prompts` are in pixels of `clip.size`."""
-    if not isinstance(clip, VideoClip):
-        return []
+def classes_text(classes: ClassSelection) -> str | None:
+    """Return the value of --classes, which is a row of a CSV file."""
+    if not classes or isinstance(classes, str):
+        return classes or None
+    return ",".join('"{}"'.format(name.replace('"', '""')) if {",", '"'} & {*name} else name for name in classes)
+
+
+def points_text(clip: Clip, points: Sequence[figures.Place]) -> str:
+    """Return the value of --points or --at."""
+    return ";".join(_coordinates(figures.to_pixels(points, clip.own_size)))
+
+
+def clicks_text(clip: Clip, prompt: Prompt) -> str:
+    """Return the value of --points for one object, whose clicks are in pixels of `clip.size`."""
     scale = np.divide(clip.own_size, clip.size)
-    options = []
-    for prompt in prompts:
-        clicks = _coordinates(np.asarray(prompt.points) * scale)
-        if prompt.exclude is not None:
-            clicks += [f"not {point}" for point in _coordinates(np.asarray(prompt.exclude) * scale)]
-        options += ["--points", ";".join(clicks)]
-    return [_line("propagate", clip, model, [*options, *_starting_at(frame)])]
-
-
-def motion(clip: Clip, model: str, gap: int) -> list[str]:
-    if not isinstance(clip, VideoClip):
-        return []
-    options = ["--size", str(figures.INPUT_SIDE), *_every(gap)]
-    return [_line("motion", clip, model, [*options, "-o", "motion.npy"]), _line("trajectories", clip, model, options)]
-
-
-def perturb(clip: Clip, model: str, frames: tuple[int, int], point: Place) -> list[str]:
-    pair = ["--pair", f"{frames[0]},{frames[1]}"] if isinstance(clip, VideoClip) else []
-    return [_line("perturb", clip, model, [*pair, "--at", *_coordinates(figures.to_pixels([point], clip.own_size))])]
-
-
-def pca(clip: Clip, model: str) -> list[str]:
-    return [_line("pca", clip, model, [])]
-
-
-def live(clip: Clip, model: str) -> list[str]:
-    """Play a video like a camera, and record the view. The command cannot stretch the contrast."""
-    if not isinstance(clip, VideoClip) or clip.stretched:
-        return []
-    return [_line("live", clip, model, ["--headless"])]
-
-
-def _line(command: str, clip: Clip, model: str, options: Sequence[str]) -> str:
-    # The shell's quotes do not keep a name from being read as an option or as a home folder.
-    inputs = [f"./{name}" if name.startswith(("-", "~")) else name for name in clip.files]
-    stretch = ["--stretch"] if clip.stretched else []
-    return shlex.join(["midway-hub", command, *inputs, "--model", model, *options, *stretch])
+    clicks = _coordinates(np.asarray(prompt.points) * scale)
+    if prompt.exclude is not None:
+        clicks += [f"not {point}" for point in _coordinates(np.asarray(prompt.exclude) * scale)]
+    return ";".join(clicks)
 
 
 def _coordinates(points: Iterable[np.ndarray]) -> list[str]:
     return [f"{x:.0f},{y:.0f}" for x, y in points]
-
-
-def _every(gap: int) -> list[str]:
-    return ["--every", str(gap)] if gap > 1 else []
-
-
-def _starting_at(frame: int) -> list[str]:
-    return ["--query-frame", str(frame), "--backward"] if frame else []

@@ -84,10 +84,6 @@ def note(text: str, kind: str = "hint") -> str:
     return f'<div class="mw-note mw-{kind}" role="{"alert" if kind == "wrong" else "note"}">{escape(text)}</div>'
 
 
-def error(trouble: BaseException) -> str:
-    return note(str(trouble) or type(trouble).__name__, "wrong")
-
-
 def status(text: str) -> str:
     """Return a line that screen readers read out when it changes."""
     return f'<p class="mw-soft" role="status" aria-live="polite">{escape(text)}</p>'

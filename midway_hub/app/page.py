@@ -11,7 +11,7 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import html, results, tabs
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
-from midway_hub.app.tabs import Context, steps
+from midway_hub.app.tabs import Context, Slider, steps
 from midway_hub.media.samples import sample_clip
 from midway_hub.registry import best_first, get_entry, list_models
 
@@ -32,8 +32,6 @@ class Controls:
     ) -> None:
         self.context, self.models, self.options = context, models, options
         self.names = list(dict.fromkeys([start.model.name, *best_first(list_models())]))
-        licences = {name: get_entry(name).licence for name in list_models()}
-        choices = [(f"{name} ({licences.get(name, 'licence unknown')})", name) for name in self.names]
         limits = options.limits
         last = len(start.clip) - 1
 
@@ -43,7 +41,6 @@ class Controls:
                     self.files = gr.File(
                         label=f"A video (up to {limits.megabytes:g} MB, {limits.seconds:g} s) or two images",
                         file_count="multiple",
-                        file_types=["video", "image"],
                         height=130,
                         elem_id="mw-upload",
                     )
@@ -52,17 +49,17 @@ class Controls:
                     self.film = gr.HTML(_film(start), elem_id="mw-film")
                 with gr.Column(min_width=260):
                     slider: dict[str, Any] = {"step": 1, "buttons": []}
-                    self.source = gr.Slider(
-                        0, last - 1, start.source, label="Start frame", elem_id="mw-source", **slider
-                    )
-                    self.gap = gr.Slider(1, last, start.gap, label="Frame step", elem_id="mw-gap", **slider)
+                    self.source = Slider(0, last - 1, start.source, label="Start frame", elem_id="mw-source", **slider)
+                    self.gap = Slider(1, last, start.gap, label="Frame step", elem_id="mw-gap", **slider)
                     context.length.render()
             self.trouble = gr.HTML(elem_id="mw-trouble")
-            self.warning = gr.HTML(_warning(start.model), elem_id="mw-warning")
+            self.warning = gr.HTML(_warnings(start), elem_id="mw-warning")
 
         with below, gr.Row():
             with gr.Column(min_width=260):
-                model = gr.Dropdown(choices, value=start.model.name, label="Model (licence)", elem_id="mw-model")
+                self.model = gr.Dropdown(
+                    self._choices(start), value=start.model.name, label="Model (licence)", elem_id="mw-model"
+                )
                 with gr.Row(visible=options.any_model):
                     label = "Or a Hugging Face repository, folder or file"
                     other = gr.Textbox(label=label, scale=4, min_width=160, elem_id="mw-other")
@@ -70,12 +67,21 @@ class Controls:
             with gr.Column(min_width=260):
                 self.about = gr.HTML(html.facts(start.model.facts), elem_id="mw-about")
 
-        self.shown = [self.trouble, self.warning, self.film, self.about, self.source, self.gap, context.changed]
+        self.shown = [
+            self.trouble,
+            self.warning,
+            self.film,
+            self.about,
+            self.model,
+            self.source,
+            self.gap,
+            context.changed,
+        ]
         upload: dict[str, Any] = {"concurrency_id": UPLOAD, "concurrency_limit": 4, "show_progress_on": self.film}
         self.files.upload(self.upload, self.files, [self.files, *self.shown], **upload)
         bundled.click(self.go_back, None, self.shown, show_progress="hidden")
         about: dict[str, Any] = {"outputs": self.shown, "show_progress_on": self.about, "concurrency_limit": 2}
-        model.input(self.choose, model, **about)
+        self.model.input(self.choose, self.model, **about)
         gr.on([load.click, other.submit], self.choose, other, **about)
         sliders = [self.source, self.gap]
         quiet: dict[str, Any] = {"show_progress": "hidden", "trigger_mode": "always_last"}
@@ -95,7 +101,7 @@ class Controls:
         except StoppedError:
             return None, *(gr.skip() for _ in self.shown)
         except html.FAILURES as error:
-            return None, *self._failed(error)
+            return None, session.error(error), *(gr.skip() for _ in self.shown[1:])
         return None, *self._all(session)
 
     def go_back(self, request: gr.Request) -> tuple[Any, ...]:
@@ -119,8 +125,11 @@ class Controls:
             session.use(self.models.load(name))
         except html.FAILURES as error:
             # Shown beside the model's controls, which are far from the top of the page.
-            about = html.error(error) + html.facts(session.model.facts)
-            return tuple(about if component is self.about else gr.skip() for component in self.shown)
+            changed = {
+                self.about: session.error(error) + html.facts(session.model.facts),
+                self.model: self._model_list(session),
+            }
+            return tuple(changed.get(component, gr.skip()) for component in self.shown)
         return self._all(session)
 
     def scrub(self, source: float, gap: float, request: gr.Request) -> str:
@@ -131,20 +140,27 @@ class Controls:
         last = len(session.clip) - 1
         return (
             "",
-            _warning(session.model),
+            _warnings(session),
             _film(session),
             html.facts(session.model.facts),
+            self._model_list(session),
             gr.Slider(maximum=max(1, last - 1), value=session.source, interactive=last > 1),
             gr.Slider(maximum=max(2, last), value=session.gap, interactive=last > 1),
             uuid4().hex,
         )
 
-    def _failed(self, error: BaseException) -> tuple[Any, ...]:
-        return html.error(error), *(gr.skip() for _ in self.shown[1:])
+    def _model_list(self, session: Session) -> gr.Dropdown:
+        return gr.Dropdown(self._choices(session), value=session.model.name)
+
+    def _choices(self, session: Session) -> list[tuple[str, str]]:
+        """Return the label and the name of the listed models, and of the one that the user has loaded."""
+        licences = {name: get_entry(name).licence for name in list_models()}
+        names = dict.fromkeys([*self.names, session.model.name])
+        return [(f"{name} ({licences.get(name, 'licence unknown')})", name) for name in names]
 
 
-def _warning(model: Model) -> str:
-    return html.note(model.warning, "warn") if model.warning else ""
+def _warnings(session: Session) -> str:
+    return "".join(html.note(text, "warn") for text in (session.clip.note, session.model.warning) if text)
 
 
 def _film(session: Session) -> str:
@@ -179,9 +195,15 @@ def build_page(
         overview = results.overview(start, progress)
         sessions.ready |= {(opening,): overview, (opening, *start.key, results.LENGTH): overview}
 
+    def arrive(request: gr.Request) -> None:
+        sessions.of(str(request.session_hash))
+
+    def leave(request: gr.Request) -> None:
+        sessions.close(str(request.session_hash))
+
     with gr.Blocks(title=TITLE, analytics_enabled=False, delete_cache=(60, TRANSFERS_LIVE)) as page:
         gr.Markdown(f"# {TITLE}\n{INTRO}")
-        length = gr.Slider(
+        length = Slider(
             2,
             MAX_LENGTH,
             results.LENGTH,
@@ -191,15 +213,12 @@ def build_page(
             elem_id="mw-length",
             render=False,  # `Controls` places it
         )
-        context = Context(sessions, gr.State(""), gr.State(opening), length)
+        context = Context(sessions, gr.State(""), gr.State(opening), length, page.load(arrive, queue=False))
         above = gr.Column()
         with gr.Tabs(selected=opening):
-            tabs.build(context, page, models, start, options.live)
+            tabs.build(context, models, start, options.live)
         below = gr.Column()
         Controls(context, models, options, start, above, below)
-
-        def leave(request: gr.Request) -> None:
-            sessions.close(str(request.session_hash))
 
         page.unload(leave)
     # Only long computations wait for each other.

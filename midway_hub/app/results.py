@@ -1,6 +1,7 @@
 """The results that the web app's tabs show: each is HTML with its model, its files and its command."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -8,7 +9,9 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub._utils.progress import Progress
-from midway_hub.app import commands, figures, html, latents
+from midway_hub.app import figures, html, latents
+from midway_hub.app.clips import VideoClip
+from midway_hub.app.commands import classes_text, clicks_text, points_text
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session
 from midway_hub.inference.object_files import ObjectFile
@@ -39,9 +42,9 @@ OBJECT_FILES = {"Boxes": "boxes.csv", "Boxes (MOT)": "mot.txt", "Masks (COCO)": 
 
 def overview(session: Session, progress: Progress, length: float = LENGTH) -> str:
     """Show segmentation, optical flow and tracks side by side, for `length` frames."""
-    with session.lock:
-        clip, model = session.clip, session.model
-        numbers = figures.film_numbers(clip, *session.frames, int(length) - 1)
+    settings, model = session.snapshot()
+    clip = settings.clip
+    numbers = settings.numbers(length)
     if not has_overview(model.net):
         raise ValueError(f"{model.name} is only an encoder. Open the Features tab, or choose another model below.")
 
@@ -51,19 +54,19 @@ def overview(session: Session, progress: Progress, length: float = LENGTH) -> st
     player = html.video(video, "Segmentation, optical flow and point tracks side by side", plays=True)
     lines = []
     if predictions.segmentation is not None:
-        lines += commands.segment(clip, model.name, figures.finest_classes(model.net))
+        lines += settings.command("segment", classes=classes_text(figures.finest_classes(model.net)))
     if predictions.flow is not None:
-        lines += commands.flow(clip, model.name, numbers.step)
+        lines += settings.command("flow")
     if predictions.tracks is not None:
-        lines += commands.track(clip, model.name, 0)
+        lines += settings.command("track")
     return _result(model.name, describe(predictions), player, {"Video": video, "Animation": gif}, lines)
 
 
 def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, length: float = LENGTH) -> str:
     """Show optical flow as a video, or as an image if there is only one pair of frames."""
-    with session.lock:
-        clip, model = session.clip, session.model
-        numbers = figures.film_numbers(clip, *session.frames, 1 if estimator == COARSE else int(length) - 1)
+    settings, model = session.snapshot()
+    clip = settings.clip
+    numbers = settings.numbers(2 if estimator == COARSE else length)
     if estimator == HEAD and not figures.has_flow(model.net):
         raise ValueError(f"{model.name} has no flow head. Choose {' or '.join(recommended_for('flow'))}.")
 
@@ -91,15 +94,17 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
         files[f"Flow array {flows.shape}"] = folder / "flow.npy"
     if estimator == COARSE:
         return _result(model.name, f"{words} No command computes this for a whole clip.", body, files, [])
-    lines = commands.flow(clip, "dis" if estimator == DIS else model.name, numbers.step, bidirectional=occlusion)
+    lines = replace(settings, model="dis" if estimator == DIS else model.name).command("flow", bidirectional=occlusion)
     return _result(DIS if estimator == DIS else model.name, words, body, files, lines)
 
 
 def tracks(session: Session, progress: Progress, method: str | None, length: float) -> str:
     """Show the tracks of the points that the user clicked, or else of some that are chosen automatically."""
     with session.lock:
-        clip, model, points = session.clip, session.model, list(session.points)
-        numbers = figures.film_numbers(clip, *session.frames, int(length) - 1)
+        settings, model = session.snapshot()
+        points = list(session.points)
+    clip = settings.clip
+    numbers = settings.numbers(length)
 
     with session.uploads.result_folder("tracks") as folder:
         video = folder / "tracks.mp4"
@@ -110,7 +115,7 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
         chosen = METHODS.get(method or "")
         tracked, words = figures.track_film(model.net, clip, numbers, points, video, method=chosen, progress=progress)
         tracked.save(table)
-    lines = commands.track(clip, model.name, numbers.start, points, chosen)
+    lines = settings.command("track", points=points_text(clip, points) or None, method=chosen)
     files = {"Video": video, "Coordinates": table}
     return _result(model.name, words, html.video(video, words, plays=True), files, lines)
 
@@ -118,11 +123,11 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
 def objects(session: Session, progress: Progress, length: float) -> str:
     """Follow the objects that the user selected. The files are in pixels and frame numbers of the original clip."""
     with session.lock:
-        clip = session.clip
-        model = session.model
+        settings, model = session.snapshot()
         masks = list(session.selection.masks) if session.selection else []
         prompts = list(session.selection.prompts) if session.selection else []
-        numbers = figures.film_numbers(clip, *session.frames, int(length) - 1)
+    clip = settings.clip
+    numbers = settings.numbers(length)
     if not masks:
         return html.note("Click an object in the start frame.")
     tracker = mh.ObjectTracker(model.net)
@@ -148,15 +153,15 @@ def objects(session: Session, progress: Progress, length: float) -> str:
         for writer in writers:
             writer.write()
     words = f"Objects followed over {len(numbers)} frames: {len(masks)}. {figures.synthetic_note(model.name)}"
-    lines = commands.propagate(clip, model.name, numbers.start, prompts)
+    lines = settings.command("propagate", points=[clicks_text(clip, prompt) for prompt in prompts])
     return _result(model.name, words, html.video(video, words, plays=True), {"Video": video, **files}, lines)
 
 
 def motion(session: Session, progress: Progress, length: float) -> str:
     """Show the motion latents over their frames if they lie on a grid, and their path over time."""
-    with session.lock:
-        clip, model = session.clip, session.model
-        numbers = figures.film_numbers(clip, *session.frames, int(length) - 1)
+    settings, model = session.snapshot()
+    clip = settings.clip
+    numbers = settings.numbers(length)
 
     with session.uploads.result_folder("latents") as folder:
         frames = [figures.reduced(frame) for frame in clip.frames(numbers)]
@@ -181,34 +186,37 @@ def motion(session: Session, progress: Progress, length: float) -> str:
 
     body = html.side_by_side(parts or [html.note("A plot of these latents needs at least three frames.")])
     words = f"Frames {numbers[0]} to {numbers[-1]}. {figures.synthetic_note(model.name)}"
-    return _result(model.name, words, body, files, commands.motion(clip, model.name, numbers.step))
+    lines = [line for name in ("motion", "trajectories") for line in settings.command(name, size=figures.INPUT_SIDE)]
+    return _result(model.name, words, body, files, lines)
 
 
 def correspondence(session: Session, progress: Progress) -> str:
     """Show where the selected patch is in a later frame."""
     with session.lock:
-        clip, model, source, place = session.clip, session.model, session.source, session.place
+        settings, model = session.snapshot()
+        place = session.place
         pair, target = session.pair()
 
     with session.uploads.result_folder("correspondence") as folder:
         (panels,), top = figures.correspondence(pair, [place], progress)
         image = _save(strip(panels, width=pair.frames[0].width), folder / "correspondence.png")
-    words = f"From frame {source} to frame {target}. {figures.synthetic_note(model.name)}"
-    lines = commands.perturb(clip, model.name, (source, target), place)
+    words = f"From frame {settings.start} to frame {target}. {figures.synthetic_note(model.name)}"
+    numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
+    lines = settings.command("perturb", pair=numbers, at=points_text(settings.clip, [place]), size=figures.INPUT_SIDE)
     return _result(model.name, words, html.grid(panels) + html.heat_bar(top, "Response"), {"Image": image}, lines)
 
 
 def features(session: Session, progress: Progress, count: float) -> str:
     """Show evenly spaced frames beside the principal components of their features."""
-    with session.lock:
-        clip, model = session.clip, session.model
-        source, gap = session.frames
+    settings, model = session.snapshot()
 
     with session.uploads.result_folder("features") as folder:
-        rows = figures.features(model.net, clip, int(count), progress, source=source, gap=gap)
+        rows = figures.features(
+            model.net, settings.clip, int(count), progress, source=settings.start, gap=settings.step
+        )
         image = _save(stacked([strip(row) for row in rows]), folder / "features.png")
     panels = [panel for row in rows for panel in row]
-    lines = commands.pca(clip, model.name)
+    lines = settings.command("pca", size=figures.INPUT_SIDE)
     return _result(model.name, figures.synthetic_note(model.name), html.grid(panels), {"Image": image}, lines)
 
 
@@ -221,9 +229,11 @@ def segmentation(
         detail: `ALL_CLASSES` or `GROUPS`.
         names: If there are any, only these classes or groups are shown.
     """
-    with session.lock:
-        clip, model, number = session.clip, session.model, session.source
-        frame = next(clip.frames([number]))
+    settings, model = session.snapshot()
+    if not model.has_classes:
+        advice = " or ".join(recommended_for("segmentation"))
+        return html.note(f"{model.name} does not segment real images into classes. Choose {advice} below.")
+    frame = next(settings.clip.frames([settings.start]))
     names = [name for name in names if name in model.class_names]  # the others are of the model before
     classes = names or (figures.finest_classes(model.net) if detail == ALL_CLASSES else None)
 
@@ -242,8 +252,8 @@ def segmentation(
         }
     colours = {f"{result.names[label]} {_percent((labels == label).mean())}": result.palette[label] for label in shown}
     panels = [("Input", frame), ("Segmentation", overlay)]
-    lines = commands.segment(clip, model.name, classes)
-    return _result(model.name, f"Frame {number}.", html.grid(panels) + html.legend(colours), files, lines)
+    lines = settings.command("segment", classes=classes_text(classes), opacity=opacity, size=size)
+    return _result(model.name, f"Frame {settings.start}.", html.grid(panels) + html.legend(colours), files, lines)
 
 
 def _result(model: str, words: str, body: str, files: dict[str, Path], lines: Sequence[str]) -> str:

@@ -21,8 +21,9 @@ from torch import nn
 from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import Progress
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
+from midway_hub.app.commands import Settings
 from midway_hub.app.figures import Pair, Place, choose_moment, finest_classes, has_real_classes, segmentation_config
-from midway_hub.app.html import escape, jpeg
+from midway_hub.app.html import escape, jpeg, note
 from midway_hub.app.selection import Selection
 from midway_hub.inference.loading import Device, get_model
 from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
@@ -289,6 +290,10 @@ class Session:
             if self.works.closed:
                 self.uploads.clear()
 
+    def error(self, trouble: BaseException) -> str:
+        """Return the HTML of an error, which calls uploaded files by their original names."""
+        return note(self.uploads.with_names(str(trouble) or type(trouble).__name__), "wrong")
+
     def leave(self) -> None:
         self.works.close()
         self.live.leave()
@@ -322,14 +327,15 @@ class Session:
             self.works.stop(but=UPLOAD)
             source = min(max(0, int(source)), len(self.clip) - 2)
             if source != self.source:
+                self.points.clear()
                 self.selection = None
             self.source = source
             self.gap = self.far = min(max(1, int(gap)), len(self.clip) - 1)
 
-    @property
-    def frames(self) -> tuple[int, int]:
-        """Number of the source frame, and gap to the next one."""
-        return self.source, self.gap
+    def snapshot(self) -> tuple[Settings, Model]:
+        """Return the current settings, and their model."""
+        with self.lock:
+            return Settings(self.clip, self.model.name, self.source, self.gap), self.model
 
     @property
     def key(self) -> tuple[Any, ...]:
@@ -373,6 +379,7 @@ class Sessions:
         self._lock = threading.Lock()
 
     def of(self, key: str) -> Session:
+        """Return a user's session; a new one starts with the sample clip."""
         with self._lock:
             if key not in self._open:
                 uploads = Uploads(self._folder / uuid4().hex, self.limits)

@@ -12,14 +12,16 @@ import gradio as gr
 import numpy as np
 
 from midway_hub._utils.progress import Progress
-from midway_hub.app import commands, figures, html, results
+from midway_hub.app import figures, html, results
 from midway_hub.app.clips import VideoClip
+from midway_hub.app.commands import Settings
 from midway_hub.app.figures import has_flow
 from midway_hub.app.results import ALL_CLASSES, COARSE, DIS, GROUPS, HEAD, METHODS
 from midway_hub.app.selection import ADD_PART, NEW_OBJECT, REMOVE_PART, Selection
 from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError, live_place
 from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
 from midway_hub.live.recording import KEPT_SECONDS
+from midway_hub.live.watching import SHORT_SIDE
 from midway_hub.models.flow_peers import is_peer, make_peer
 from midway_hub.registry import best_first, offline_flow_models
 from midway_hub.tracking.tracks import TrackedFrame
@@ -34,11 +36,22 @@ PICKER, SCRIPT = (Path(__file__).with_name(name).read_text(encoding="utf-8") for
 
 
 CANCELLED = "Cancelled."
+EXPIRED = "The server no longer has this page's video and settings, as after a restart. Reload the page."
+CLICK_AGAIN = f"If a mask covers only a part of its object, choose “{ADD_PART}” and click on the rest."
 PLAY = "const play = () => element.querySelector('video')?.play(); watch('value', play); play();"
 """Starts videos, since browsers do not autoplay those that scripts insert."""
 
 Compute = Callable[..., str]
 """Computes the HTML of a result from a session, progress calls, and the values of its options."""
+
+
+class Slider(gr.Slider):
+    """A slider that clamps what is typed, since a number such as 10 passes through 1, which may be out of range."""
+
+    is_template = True
+
+    def preprocess(self, payload: float | None) -> float:
+        return self.minimum if payload is None else min(max(payload, self.minimum), self.maximum)
 
 
 @dataclass(frozen=True)
@@ -49,9 +62,14 @@ class Context:
     changed: gr.State  # changes whenever a user's clip, frames or model do
     opened: gr.State  # the kind of result in the open tab
     length: gr.Slider  # the number of frames that results cover
+    loaded: Any  # the event after which a user has a session
 
     def session(self, request: gr.Request) -> Session:
-        return self.sessions.of(str(request.session_hash))
+        """Return a user's session. A new one would compute on the sample clip, whatever the page shows."""
+        session = self.sessions.find(str(request.session_hash))
+        if session is None:
+            raise gr.Error(EXPIRED, duration=None, title="Session ended", print_exception=False)
+        return session
 
     def result(
         self, tab: gr.Tab, kind: str, compute: Compute, options: Sequence[Any] = (), after: Sequence[Any] = ()
@@ -88,7 +106,7 @@ class Context:
             except StoppedError:
                 return gr.skip()
             except html.FAILURES as error:
-                return html.error(error)
+                return session.error(error)
 
         def update(values: dict[Any, Any], request: gr.Request, progress: gr.Progress = gr.Progress()) -> Any:  # noqa: B008
             return answer(values, request, progress, False)
@@ -103,7 +121,7 @@ class Context:
         # Several at once: a newer one cancels the older ones, which it would otherwise wait for.
         long: dict[str, Any] = {"trigger_mode": "multiple", "concurrency_id": "long", "concurrency_limit": 4}
         opening = tab.select(lambda: kind, None, self.opened, show_progress="hidden")
-        inputs_changed = [option.input for option in options]
+        inputs_changed = [option.change for option in options]  # removing an item of a list is no `input`
         events = [
             gr.on([self.changed.change, *inputs_changed], update, inputs, shown, **long),
             *(event.then(update, inputs, shown, **long) for event in (opening, *after)),
@@ -118,7 +136,7 @@ def steps(progress: gr.Progress) -> Progress:
     return lambda what, done, total: progress((done, total), desc=what)
 
 
-def build(context: Context, page: gr.Blocks, models: Models, start: Session, live: LiveOptions) -> None:
+def build(context: Context, models: Models, start: Session, live: LiveOptions) -> None:
     """Add all tabs; `start` is the session that a new user sees."""
 
     def clear_points(request: gr.Request) -> str:
@@ -130,8 +148,8 @@ def build(context: Context, page: gr.Blocks, models: Models, start: Session, liv
     length = context.length
     with gr.Tab("Overview", id=OVERVIEW) as tab:
         is_ready = (OVERVIEW,) in context.sessions.ready
-        context.result(tab, OVERVIEW, results.overview, [length], after=[] if is_ready else [page.load(lambda: None)])
-    with gr.Tab("Segmentation", id="segmentation", visible=start.model.has_classes) as tab:
+        context.result(tab, OVERVIEW, results.overview, [length], after=[] if is_ready else [context.loaded])
+    with gr.Tab("Segmentation", id="segmentation") as tab:
         _segmentation(context, tab, start.model)
     with gr.Tab("Flow", id="flow") as tab:
         gr.Markdown("**Optical flow** between consecutive frames. Hue shows the direction, saturation the speed.")
@@ -172,10 +190,10 @@ def build(context: Context, page: gr.Blocks, models: Models, start: Session, liv
                 context.result(tab, "correspondence", results.correspondence, after=[clicked])
     with gr.Tab("Features", id="features") as tab:
         gr.Markdown("**Patch features**, reduced to three colours by PCA. Similar colours mean similar features.")
-        count = gr.Slider(2, 12, value=4, step=1, buttons=[], label="Frames to show")
+        count = Slider(2, 12, value=4, step=1, buttons=[], label="Frames to show")
         context.result(tab, "features", results.features, [count])
     with gr.Tab("Live", id=LIVE):
-        _live(context, page, models, start.model, live)
+        _live(context, models, start.model, live)
 
 
 def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
@@ -184,7 +202,7 @@ def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
         model = context.session(request).model
         known = model.class_names
         kept = [name for name in names if name in known]
-        return gr.Tab(visible=model.has_classes), gr.Radio(visible=model.has_groups), gr.Dropdown(known, value=kept)
+        return gr.Radio(visible=model.has_groups), gr.Dropdown(known, value=kept)
 
     gr.Markdown("**Semantic segmentation** of the start frame: the class of every pixel.")
     with gr.Row():
@@ -194,9 +212,9 @@ def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
         names = gr.Dropdown(
             first.class_names, value=[], multiselect=True, label="Only these", elem_id="mw-classes", min_width=260
         )
-        opacity = gr.Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity", min_width=260)
+        opacity = Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity", min_width=260)
     context.result(tab, "segmentation", results.segmentation, [opacity, detail, names])
-    context.changed.change(adapt, names, [tab, detail, names], show_progress="hidden")
+    context.changed.change(adapt, names, [detail, names], show_progress="hidden")
 
 
 def _picker(
@@ -248,9 +266,9 @@ def _objects(context: Context, tab: gr.Tab, start: Session, *, offline: bool) ->
         selection = session.selection
         if selection is None:
             return _source_frame(session)
-        return html.picker(
-            figures.reduced(selection.draw()), f"Frame {session.source}: {len(selection.masks)} selected"
-        )
+        caption = f"Frame {session.source}: {len(selection.masks)} selected"
+        hint = html.note(CLICK_AGAIN) if selection.masks else ""
+        return html.picker(figures.reduced(selection.draw()), caption) + hint
 
     def show(request: gr.Request) -> str:
         return draw(context.session(request))
@@ -266,7 +284,7 @@ def _objects(context: Context, tab: gr.Tab, start: Session, *, offline: bool) ->
         try:
             selection.click((float(event._data["x"]), float(event._data["y"])), action)
         except html.FAILURES as error:
-            return draw(session) + html.error(error)
+            return draw(session) + session.error(error)
         session.shown.pop(OBJECTS, None)
         return draw(session)
 
@@ -298,7 +316,7 @@ CLIP = "current video"
 NONE = "none"
 
 
-def _live(context: Context, page: gr.Blocks, models: Models, first: Model, options: LiveOptions) -> None:
+def _live(context: Context, models: Models, first: Model, options: LiveOptions) -> None:
     fast = models.for_live_view(first)
     Watcher(fast.net, fast.name, method=options.method, size=options.size)  # errors show now
     for name in options.compare:
@@ -330,7 +348,10 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
     # Gradio passes the script's arguments as one list, and no request.
     def live_view(asked: list[str]) -> dict[str, Any]:
         session = context.sessions.find(asked[0])
-        return {"ended": "Stopped."} if session is None else session.live.view(asked[1])
+        if session is None:
+            return {"ended": EXPIRED, "wrong": True}
+        view = session.live.view(asked[1])
+        return view | {"ended": session.uploads.with_names(view["ended"])} if "ended" in view else view
 
     def live_frame(given: list[Any]) -> bool:
         user, run, number, picture = given
@@ -346,12 +367,21 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
     with gr.Row():
         save = gr.Button(f"Save the last {KEPT_SECONDS:.0f} seconds", elem_id="mw-live-save", scale=1)
         files = gr.File(label="Video and tracks", file_count="multiple", interactive=False, scale=3, visible=False)
-    command = gr.HTML(html.commands(commands.live(context.sessions.bundled, fast.name)), elem_id="mw-live-command")
+
+    def command_for(settings: Settings, compared: str, flow: bool) -> str:
+        if settings.clip.stretched:  # the command cannot stretch the contrast
+            return ""
+        chosen = {"compare": None if compared == NONE else compared, "no_flow": not flow}
+        size = None if options.size == SHORT_SIDE else options.size
+        return html.commands(settings.command("live", headless=True, **chosen, method=options.method, size=size))
+
+    first_command = command_for(Settings(context.sessions.bundled, fast.name), compared.value, flow.value)
+    command = gr.HTML(first_command, elem_id="mw-live-command")
     trouble = gr.HTML(elem_id="mw-live-trouble", min_height=90)
 
-    def show_command(request: gr.Request) -> str:
+    def show_command(compared: str, flow: bool, request: gr.Request) -> str:
         session = context.session(request)
-        return html.commands(commands.live(session.clip, models.for_live_view(session.model).name))
+        return command_for(Settings(session.clip, models.for_live_view(session.model).name), compared, flow)
 
     def watchers(session: Session, compared: str) -> tuple[Watcher, ...]:
         model, size = models.for_live_view(session.model), options.size
@@ -372,7 +402,7 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
             clip = session.clip if source == CLIP else None
             run = session.live.start(opener, watchers(session, compared), flow=flow, clip=clip)
         except html.FAILURES as error:
-            return html.error(error), ""
+            return session.error(error), ""
         return live_place(str(request.session_hash), run, camera=source == OWN_CAMERA), ""
 
     def end(request: gr.Request) -> Any:
@@ -401,7 +431,7 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
         except StoppedError:
             return gr.skip(), ""
         except html.FAILURES as error:
-            return gr.skip(), html.error(error)
+            return gr.skip(), session.error(error)
         return gr.File([str(path) for path in made], visible=True), ""
 
     def renew(compared: str, request: gr.Request) -> str:
@@ -415,14 +445,14 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
             if live is not None and [watcher.name for watcher in live.watchers] != names:
                 live.watchers = watchers(session, compared)
         except html.FAILURES as error:
-            return html.error(error)
+            return session.error(error)
         return ""
 
     quick: dict[str, Any] = {"show_progress": "hidden"}
     begun: dict[str, Any] = {"inputs": [source, compared, flow], "outputs": [shown, trouble], "show_progress_on": shown}
     start.click(begin, **begun)
     if options.source:
-        page.load(begin, **begun)
+        context.loaded.then(begin, **begun)
     stop.click(end, None, shown, **quick)
     shown.select(click, None, None, trigger_mode="multiple", **quick)
     undo.click(undo_point, None, None, trigger_mode="multiple", **quick)
@@ -430,7 +460,7 @@ def _live(context: Context, page: gr.Blocks, models: Models, first: Model, optio
     flow.input(show_flow, flow, None, **quick)
     save.click(keep, source, [files, trouble], show_progress_on=trouble, concurrency_id="long")
     gr.on([context.changed.change, compared.input], renew, compared, trouble, **quick)
-    context.changed.change(show_command, None, command, **quick)
+    gr.on([context.changed.change, compared.change, flow.change], show_command, [compared, flow], command, **quick)
 
 
 def _estimator(name: str, models: Models) -> Any:

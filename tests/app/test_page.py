@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import av
 import pytest
 from app_frames import SIZE, make_frames
 
@@ -39,6 +40,7 @@ def app(built_page, request):
 
     blocks, sessions = built_page
     user = request.node.name
+    sessions.of(user)
 
     def trigger(element, *values):
         """Call the handler of an element as that user, and return its outputs by element."""
@@ -51,7 +53,7 @@ def app(built_page, request):
         return {component.elem_id: output for component, output in zip(event.outputs, outputs, strict=True)}
 
     tabs = [block.id for block in blocks.blocks.values() if isinstance(block, gr.Tab)]
-    return SimpleNamespace(tabs=tabs, sessions=sessions, user=user, trigger=trigger)
+    return SimpleNamespace(blocks=blocks, tabs=tabs, sessions=sessions, user=user, trigger=trigger)
 
 
 def test_page_has_every_tab_and_a_ready_overview(app):
@@ -82,3 +84,42 @@ def test_only_listed_models_are_loaded(app, minimal_net, tmp_path):
 
     app.trigger("mw-model", TOY_MODEL)
     assert app.sessions.of(app.user).model.name == TOY_MODEL
+
+
+def test_unknown_page_is_not_given_the_sample(app):
+    import gradio as gr
+
+    app.sessions.close(app.user)
+    with pytest.raises(gr.Error, match="Reload"):
+        app.trigger("mw-model", TOY_MODEL)
+
+
+def test_model_list_shows_the_model_in_use(app):
+    assert app.trigger("mw-load", TOY_MODEL)["mw-model"].value == TOY_MODEL
+    assert app.trigger("mw-model", "missing")["mw-model"].value == TOY_MODEL
+
+
+def test_sliders_clamp_what_is_typed(app):
+    sliders = [block for block in app.blocks.blocks.values() if block.get_block_name() == "slider"]
+    assert len(sliders) == 5
+    for each in sliders:
+        assert [*map(each.preprocess, (None, -1, 9999))] == [each.minimum, each.minimum, each.maximum]
+
+
+@pytest.mark.parametrize(
+    ("name", "container"), [("00001.MTS", "mpegts"), ("a.ts", "mpegts"), ("a.3gp", "3gp"), ("a.h264", "h264")]
+)
+def test_camcorder_files_are_opened(app, video, tmp_path, name, container):
+    with av.open(video()) as source, av.open(tmp_path / name, "w", format=container) as target:
+        stream = target.add_stream_from_template(source.streams.video[0])
+        for packet in source.demux():
+            if packet.size:
+                packet.stream = stream
+                target.mux(packet)
+    assert f"{name}: 10 frames" in app.trigger("mw-upload", [tmp_path / name])["mw-film"]
+
+
+def test_truncated_upload_says_so(app, video):
+    file = video("cut.mp4", count=40)
+    file.write_bytes(file.read_bytes()[: file.stat().st_size * 9 // 10])
+    assert "cut.mp4: only the first" in app.trigger("mw-upload", [file])["mw-warning"]

@@ -3,7 +3,9 @@
 import json
 import os
 import re
+import threading
 import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.util import find_spec
 from urllib.parse import urlsplit
 
@@ -11,6 +13,7 @@ import numpy as np
 import pytest
 from PIL import Image
 from served_page import CHROMIUM, FLAGS, serving
+from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.video.writer import write_video
@@ -98,7 +101,8 @@ def test_the_page_opens_with_the_upload_box_and_the_overview_on_its_first_screen
     says(page, "#mw-overview", "Model: midway_pico_flow_v3.")
     assert "Apache-2.0" in page.inner_text("#mw-about")
     assert page.get_by_label("Model (licence)").input_value() == "midway_pico_flow_v3 (Apache-2.0)"
-    assert page.get_by_role("tab", name="Segmentation").count() == 0  # it has no such head
+    open_tab(page, "Segmentation")
+    says(page, "#mw-segmentation", "Choose midway_dinov2_v3")  # it has no such head
 
 
 def test_by_default_every_tab_opens_with_a_result_of_midway_dinov2_that_can_be_downloaded(browser, tmp_path):
@@ -245,6 +249,7 @@ def test_what_a_model_lacks_is_said_plainly(page):
     open_tab(page, "Flow")
     load(page, "midway_pico_untrained")
     says(page, "#mw-warning", "untrained")
+    assert page.get_by_label("Model (licence)").input_value().startswith("midway_pico_untrained")
     says(page, "#mw-flow [role=alert]", "midway_pico_untrained has no flow head")
 
 
@@ -272,6 +277,7 @@ def test_a_click_shows_the_mask_before_the_video_follows_it(cached_sam, page, sl
     slow(0.05)
     click_at(page, "objects", 0.38, 0.45)
     says(page, "#mw-objects-source", "1 selected")
+    says(page, "#mw-objects-source", "click on the rest")
     assert not page.locator("#mw-objects video").count()
     slow(0)
     plays(page, "#mw-objects")
@@ -284,6 +290,83 @@ def test_a_click_shows_the_mask_before_the_video_follows_it(cached_sam, page, sl
     assert top < 0.45 * HEIGHT < top + height
     page.click("#mw-objects-clear")
     says(page, "#mw-objects", "Click an object")
+
+
+def test_typed_numbers_and_a_new_start_frame(page, tmp_path):
+    open_tab(page, "Tracks")
+    length = page.get_by_label("number input for Number of frames").first
+    length.clear()
+    length.press_sequentially("10", delay=700)
+    says(page, "#mw-tracks", "over 10 frames")
+    assert not page.locator(".toast-body").count()
+
+    shorten(page, 3)
+    click_at(page, "tracks", 0.4, 0.6)
+    says(page, "#mw-tracks-source", "1 selected")
+    slide(page, "Frame step")
+    says(page, "#mw-tracks", "--every 2 --query-frame 30")
+    slide(page)
+    says(page, "#mw-tracks-source", "Frame 31: points are chosen automatically")
+    says(page, "#mw-tracks", "--every 2 --start 1 --query-frame 31")
+    page.screenshot(path=tmp_path / "tracks.png", full_page=True)
+
+
+def test_clearing_the_classes_shows_all_again(page, tmp_path):
+    classes = {"classes": ("road", "sky"), "palette": ((128, 64, 128), (70, 130, 180))}
+    make_minimal_net(segmentation_head=classes).save_pretrained(tmp_path / "mine")
+    open_tab(page, "Segmentation")
+    load(page, str(tmp_path / "mine"))
+    says(page, "#mw-segmentation", "--opacity 0.6")
+    assert "mine" in page.get_by_label("Model (licence)").input_value()
+    field = page.get_by_label("Only these")
+    for clear in (page.locator("#mw-classes .remove-all").click, lambda: field.press("Backspace")):
+        field.click()
+        page.get_by_role("option", name="sky").click()
+        says(page, "#mw-segmentation", "--classes sky")
+        clear()
+        page.wait_for_function("/--model \\S+ --opacity/.test(document.querySelector('#mw-segmentation').innerText)")
+        field.blur()
+    page.screenshot(path=tmp_path / "classes.png", full_page=True)
+
+
+class RefusingHub(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_error(403)
+
+    do_HEAD = do_GET  # noqa: N815
+
+
+def test_failed_download_and_restart_are_told(browser, tmp_path):
+    context = browser.new_context(viewport={"width": 1280, "height": 900})
+    context.set_default_timeout(PATIENCE)
+    page = context.new_page()
+    with ThreadingHTTPServer(("127.0.0.1", 0), RefusingHub) as hub:
+        threading.Thread(target=hub.serve_forever, daemon=True).start()
+        with serving(tmp_path, hub=f"http://127.0.0.1:{hub.server_port}") as (address, _):
+            page.goto(address)
+            write_video(tmp_path / "street.mp4", [np.full((64, 96, 3), 9 * n, np.uint8) for n in range(5)], fps=10)
+            page.set_input_files("#mw-upload input[type=file]", str(tmp_path / "street.mp4"))
+            says(page, "#mw-overview", "street.mp4")
+            open_tab(page, "Objects")
+            click_at(page, "objects", 0.5, 0.5)
+            says(page, "#mw-objects-source [role=alert]", "facebook/sam2.1")
+            page.get_by_label("Model (licence)").click()
+            page.get_by_role("option", name="midway_dinov2_v3 (").click()
+            says(page, "#mw-about [role=alert]", "facebook/dinov2-small")
+            assert page.get_by_label("Model (licence)").input_value().startswith("midway_pico_flow_v3")
+            page.screenshot(path=tmp_path / "download.png", full_page=True)
+        hub.shutdown()
+
+    with serving(tmp_path, port=urlsplit(address).port) as (address, _):
+        open_tab(page, "Flow")
+        page.wait_for_timeout(3000)
+        page.screenshot(path=tmp_path / "stale.png")
+        context.new_page().goto(address)  # which gives the first page a valid cookie too
+        open_tab(page, "Features")
+        page.get_by_text("Reload the page").first.wait_for()
+        assert not page.locator("#mw-features img").count()
+        page.screenshot(path=tmp_path / "restart.png")
+    context.close()
 
 
 def shorten(page, frames):

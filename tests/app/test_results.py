@@ -196,6 +196,17 @@ def test_latents_are_those_of_the_task(session, pico, length, expected):
     )
 
 
+def test_commands_have_the_settings_of_the_page(with_heads):
+    with_heads.choose_frames(3, 2)
+    assert "--every 2 --start 1 --query-frame 3 --backward" in results.tracks(with_heads, no_progress, None, 2)
+    assert re.search(r"--opacity 0.3 --size \d+ --every 2", results.segmentation(with_heads, no_progress, 0.3))
+    assert "--every 2" in results.features(with_heads, no_progress, 2)
+
+
+def test_model_without_classes_says_so(session):
+    assert "Choose midway_dinov2_v3" in results.segmentation(session, no_progress, 0.6)
+
+
 KINDS = ("overview", "correspondence", "flow", "coarse", "segmentation", "features", "tracks", "motion")
 
 

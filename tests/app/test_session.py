@@ -25,7 +25,7 @@ def test_a_session_starts_as_its_clip_says(video, uploads, pico):
     clip = VideoClip(video("bundled.mp4"), "bundled")
     clip.source, clip.gap, clip.far = 3, 1, 4
     session = Session(clip, Model(TOY_MODEL, pico), uploads)
-    assert session.frames == (3, 1)
+    assert (session.source, session.gap) == (3, 1)
     assert session.pair()[1] == 7
 
 
@@ -44,6 +44,19 @@ def test_a_broken_upload_leaves_the_session_as_it_was(session, tmp_path):
         session.open_uploaded([broken], no_progress)
     assert session.clip is before
     assert session.pair()[0].frames[0].size == SIZE
+
+
+def test_errors_name_the_users_file(session, video):
+    session.open_uploaded([video("holiday.mp4")], no_progress)
+    assert ">holiday.mp4: frame 3" in session.error(ValueError(f"{session.clip.path}: frame 3 is damaged"))
+
+
+def test_points_belong_to_their_start_frame(session):
+    session.points.append((0.5, 0.5))
+    session.choose_frames(session.source, 2)
+    assert session.points
+    session.choose_frames(session.source + 1, 2)
+    assert not session.points
 
 
 def test_another_upload_deletes_the_one_before(session, video):

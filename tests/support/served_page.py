@@ -30,15 +30,24 @@ main()
 
 
 @contextmanager
-def serving(temporary, *arguments):
-    """Serve the page from a folder, as users start it: `app`, or a command of one's own with its arguments."""
+def serving(temporary, *arguments, port=0, hub=None):
+    """Serve the page from a folder, as users start it: `app`, or a command of one's own with its arguments.
+
+    It is offline, unless `hub` is the address of a Hub on loopback. Then its cache is empty.
+    """
     with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
+        free.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        free.bind(("127.0.0.1", port))
         port = free.getsockname()[1]
     command = [sys.executable, "-c", SLOWED, *(arguments or ("app", "--max-mb", "1", "--model", "midway_pico_flow_v3"))]
     environment = {**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1", "no_proxy": "127.0.0.1"}
+    if hub is None:
+        command.append("--offline")
+    else:
+        environment |= {"HF_ENDPOINT": hub, "HF_HUB_CACHE": str(temporary / "hub"), "HF_HUB_OFFLINE": "0"}
+        environment |= {"HF_ASSETS_CACHE": str(temporary / "assets"), "HF_HUB_DISABLE_IMPLICIT_TOKEN": "1"}
     process = subprocess.Popen(
-        [*command, "--no-open", "--offline", "--device", "cpu", "--port", str(port)],
+        [*command, "--no-open", "--device", "cpu", "--port", str(port)],
         env=environment,
         stdout=subprocess.PIPE,
         text=True,

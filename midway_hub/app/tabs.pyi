@@ -1,0 +1,473 @@
+"""The tabs of the web app."""
+
+import base64
+import importlib.util
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import gradio as gr
+import numpy as np
+
+from midway_hub._utils.progress import Progress
+from midway_hub.app import figures, html, results
+from midway_hub.app.clips import VideoClip
+from midway_hub.app.commands import Settings
+from midway_hub.app.figures import has_flow
+from midway_hub.app.results import ALL_CLASSES, COARSE, DIS, GROUPS, HEAD, METHODS
+from midway_hub.app.selection import ADD_PART, NEW_OBJECT, REMOVE_PART, Selection
+from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError, live_place
+from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
+from midway_hub.live.recording import KEPT_SECONDS
+from midway_hub.live.watching import SHORT_SIDE
+from midway_hub.models.flow_peers import is_peer, make_peer
+from midway_hub.registry import best_first, offline_flow_models
+from midway_hub.tracking.tracks import TrackedFrame
+from midway_hub.visualization.tracks import DEFAULT_LOOK
+
+OVERVIEW = "overview"
+LIVE = "live"
+OBJECTS = "objects"
+AUTOMATIC = "automatic"
+MAX_POINTS = 12
+PICKER, SCRIPT = (Path(__file__).with_name(name).read_text(encoding="utf-8") for name in ("picker.js", "live.js"))
+
+
+CANCELLED = "Cancelled."
+EXPIRED = "The server no longer has this page's video and settings, as after a restart. Reload the page."
+CLICK_AGAIN = f"If a mask covers only a part of its object, choose “{ADD_PART}” and click on the rest."
+PLAY = "const play = () => element.querySelector('video')?.play(); watch('value', play); play();"
+"""Starts videos, since browsers do not autoplay those that scripts insert."""
+
+Compute = Callable[..., str]
+"""Computes the HTML of a result from a session, progress calls, and the values of its options."""
+
+from gradio.events import Dependency
+
+class Slider(gr.Slider):
+    """A slider that clamps what is typed, since a number such as 10 passes through 1, which may be out of range."""
+
+    is_template = True
+
+    def preprocess(self, payload: float | None) -> float:
+        return self.minimum if payload is None else min(max(payload, self.minimum), self.maximum)
+    from typing import Callable, Literal, Sequence, Any, TYPE_CHECKING
+    from gradio.blocks import Block
+    if TYPE_CHECKING:
+        from gradio.components import Timer
+        from gradio.components.base import Component
+
+
+@dataclass(frozen=True)
+class Context:
+    """What the tabs share."""
+
+    sessions: Sessions  # the users of the page
+    changed: gr.State  # changes whenever a user's clip, frames or model do
+    opened: gr.State  # the kind of result in the open tab
+    length: gr.Slider  # the number of frames that results cover
+    loaded: Any  # the event after which a user has a session
+
+    def session(self, request: gr.Request) -> Session:
+        """Return a user's session. A new one would compute on the sample clip, whatever the page shows."""
+        session = self.sessions.find(str(request.session_hash))
+        if session is None:
+            raise gr.Error(EXPIRED, duration=None, title="Session ended", print_exception=False)
+        return session
+
+    def result(
+        self, tab: gr.Tab, kind: str, compute: Compute, options: Sequence[Any] = (), after: Sequence[Any] = ()
+    ) -> None:
+        """Add a result to a tab: computed when the tab opens, and whenever the clip, the model or an option changes.
+
+        Args:
+            kind: Its id; a newer computation cancels an older one of the same kind.
+            compute: Computes it.
+            options: Components whose values it depends on.
+            after: Events after which it is computed again.
+        """
+        first = self.sessions.ready.get((kind,), "")
+        with gr.Column(elem_classes="mw-result"):  # the style sheet shows Cancel only beside a progress bar
+            shown = gr.HTML(first, elem_id=f"mw-{kind}", min_height=90, js_on_load=PLAY)
+            with gr.Row():
+                again = gr.Button("Run again", size="sm", elem_id=f"mw-{kind}-run")
+                cancel = gr.Button("Cancel", size="sm", elem_id=f"mw-{kind}-cancel", elem_classes="mw-cancel")
+
+        def answer(values: dict[Any, Any], request: gr.Request, progress: gr.Progress, force: bool) -> Any:
+            session, chosen = self.session(request), [values[option] for option in options]
+            key = (*session.key, *(tuple(value) if isinstance(value, list) else value for value in chosen))
+            if not force and (values[self.opened] != kind or session.shown.get(kind) == key):
+                return gr.skip()
+            if (kind, *key) in self.sessions.ready:
+                session.shown[kind] = key
+                return self.sessions.ready[kind, *key]
+            try:
+                with session.work(kind) as work:
+                    session.shown.pop(kind, None)
+                    made = compute(session, work.watched(steps(progress)), *chosen)
+                session.shown[kind] = key
+                return made
+            except StoppedError:
+                return gr.skip()
+            except html.FAILURES as error:
+                return session.error(error)
+
+        def update(values: dict[Any, Any], request: gr.Request, progress: gr.Progress = gr.Progress()) -> Any:  # noqa: B008
+            return answer(values, request, progress, False)
+
+        def run(values: dict[Any, Any], request: gr.Request, progress: gr.Progress = gr.Progress()) -> Any:  # noqa: B008
+            return answer(values, request, progress, True)
+
+        def stop(request: gr.Request) -> Any:
+            return html.note(CANCELLED) if self.session(request).works.stop(kind) else gr.skip()
+
+        inputs = {self.opened, *options}
+        # Several at once: a newer one cancels the older ones, which it would otherwise wait for.
+        long: dict[str, Any] = {"trigger_mode": "multiple", "concurrency_id": "long", "concurrency_limit": 4}
+        opening = tab.select(lambda: kind, None, self.opened, show_progress="hidden")
+        inputs_changed = [option.change for option in options]  # removing an item of a list is no `input`
+        events = [
+            gr.on([self.changed.change, *inputs_changed], update, inputs, shown, **long),
+            *(event.then(update, inputs, shown, **long) for event in (opening, *after)),
+            again.click(run, inputs, shown, **long),
+        ]
+        # Not through the queue, where the computation to cancel may be waiting.
+        cancel.click(stop, None, shown, queue=False, show_progress="hidden", cancels=events)
+
+
+def steps(progress: gr.Progress) -> Progress:
+    """Adapt Gradio's progress bar to the package's progress calls."""
+    return lambda what, done, total: progress((done, total), desc=what)
+
+
+def build(context: Context, models: Models, start: Session, live: LiveOptions) -> None:
+    """Add all tabs; `start` is the session that a new user sees."""
+
+    def clear_points(request: gr.Request) -> str:
+        session = context.session(request)
+        session.points.clear()
+        session.shown.pop("tracks", None)
+        return _query_points(session)
+
+    length = context.length
+    with gr.Tab("Overview", id=OVERVIEW) as tab:
+        is_ready = (OVERVIEW,) in context.sessions.ready
+        context.result(tab, OVERVIEW, results.overview, [length], after=[] if is_ready else [context.loaded])
+    with gr.Tab("Segmentation", id="segmentation") as tab:
+        _segmentation(context, tab, start.model)
+    with gr.Tab("Flow", id="flow") as tab:
+        gr.Markdown("**Optical flow** between consecutive frames. Hue shows the direction, saturation the speed.")
+        with gr.Row():
+            dis = [DIS] if importlib.util.find_spec("cv2") else []
+            estimator = gr.Radio([HEAD, COARSE, *dis], value=HEAD, label="Flow method", scale=3, min_width=240)
+            occlusion = gr.Checkbox(
+                False, label="Show occlusions in red", info="Pixels hidden in the next frame", elem_id="mw-occlusion"
+            )
+        context.result(tab, "flow", results.flow, [estimator, occlusion, length])
+    with gr.Tab("Tracks", id="tracks") as tab:
+        gr.Markdown(
+            f"**Point tracks.** Click up to {MAX_POINTS} points in the start frame. A faint cross marks a point that "
+            "is hidden or lost."
+        )
+        with gr.Row():
+            with gr.Column():
+                picker, clicked = _picker(context, start, "tracks", _query_points, _add_point)
+                clear = gr.Button("Clear points", size="sm", elem_id="mw-tracks-clear")
+                cleared = clear.click(clear_points, None, picker, show_progress="hidden")
+                method = gr.Radio([AUTOMATIC, *METHODS], value=AUTOMATIC, label="Tracking method")
+            with gr.Column():
+                context.result(tab, "tracks", results.tracks, [method, length], after=[clicked, cleared])
+    with gr.Tab("Objects", id=OBJECTS) as tab:
+        _objects(context, tab, start, offline=models.offline)
+    with gr.Tab("Latents", id="latents") as tab:
+        gr.Markdown("**Motion latents** are what the network infers between two frames, to predict the second one.")
+        context.result(tab, "latents", results.motion, [length])
+    with gr.Tab("Correspondence", id="correspondence") as tab:
+        gr.Markdown(
+            "**Click a patch of the start frame** to find it in a later frame. The heatmap shows how much the "
+            "prediction for each patch of that frame changes when the features of your patch are perturbed."
+        )
+        with gr.Row():
+            with gr.Column():
+                _, clicked = _picker(context, start, "correspondence", _source_frame, Session.put_place)
+            with gr.Column(scale=2):
+                context.result(tab, "correspondence", results.correspondence, after=[clicked])
+    with gr.Tab("Features", id="features") as tab:
+        gr.Markdown("**Patch features**, reduced to three colours by PCA. Similar colours mean similar features.")
+        count = Slider(2, 12, value=4, step=1, buttons=[], label="Frames to show")
+        context.result(tab, "features", results.features, [count])
+    with gr.Tab("Live", id=LIVE):
+        _live(context, models, start.model, live)
+
+
+def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
+    def adapt(names: list[str], request: gr.Request) -> tuple[Any, ...]:
+        """Offer the classes of the user's model."""
+        model = context.session(request).model
+        known = model.class_names
+        kept = [name for name in names if name in known]
+        return gr.Radio(visible=model.has_groups), gr.Dropdown(known, value=kept)
+
+    gr.Markdown("**Semantic segmentation** of the start frame: the class of every pixel.")
+    with gr.Row():
+        detail = gr.Radio(
+            [ALL_CLASSES, GROUPS], value=ALL_CLASSES, label="Classes", visible=first.has_groups, min_width=300
+        )
+        names = gr.Dropdown(
+            first.class_names, value=[], multiselect=True, label="Only these", elem_id="mw-classes", min_width=260
+        )
+        opacity = Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity", min_width=260)
+    context.result(tab, "segmentation", results.segmentation, [opacity, detail, names])
+    context.changed.change(adapt, names, [detail, names], show_progress="hidden")
+
+
+def _picker(
+    context: Context,
+    start: Session,
+    kind: str,
+    draw: Callable[[Session], str],
+    put: Callable[[Session, figures.Place], None],
+) -> tuple[gr.HTML, Any]:
+    """Add the start frame to select points in; returns it, and the event of a selection."""
+    shown = gr.HTML(draw(start), elem_id=f"mw-{kind}-source", js_on_load=PICKER)
+
+    def show(request: gr.Request) -> str:
+        return draw(context.session(request))
+
+    def select(request: gr.Request, event: gr.EventData) -> str:
+        session = context.session(request)
+        put(session, (float(event._data["x"]), float(event._data["y"])))
+        session.shown.pop(kind, None)
+        return draw(session)
+
+    context.changed.change(show, None, shown, show_progress="hidden")
+    return shown, shown.select(select, None, shown, show_progress="hidden", trigger_mode="multiple")
+
+
+def _source_frame(session: Session) -> str:
+    return html.picker(figures.reduced(next(session.clip.frames([session.source]))), f"Frame {session.source}")
+
+
+def _query_points(session: Session) -> str:
+    frame = figures.reduced(next(session.clip.frames([session.source])))
+    points = np.array(session.points, np.float32).reshape(-1, 2)
+    now = TrackedFrame(0, points * frame.size - 0.5, np.ones(len(points), np.float32), np.zeros(len(points), bool))
+    drawn = DEFAULT_LOOK.picture(np.asarray(frame), [now]).crop((0, 0, *frame.size))
+    which = f"{len(points)} selected" if len(points) else "points are chosen automatically until you click one"
+    return html.picker(drawn, f"Frame {session.source}: {which}")
+
+
+def _add_point(session: Session, place: figures.Place) -> None:
+    if len(session.points) < MAX_POINTS:
+        session.points.append(place)
+
+
+# -- objects -----------------------------------------------------------------------------------------------------------
+
+
+def _objects(context: Context, tab: gr.Tab, start: Session, *, offline: bool) -> None:
+    def draw(session: Session) -> str:
+        selection = session.selection
+        if selection is None:
+            return _source_frame(session)
+        caption = f"Frame {session.source}: {len(selection.masks)} selected"
+        hint = html.note(CLICK_AGAIN) if selection.masks else ""
+        return html.picker(figures.reduced(selection.draw()), caption) + hint
+
+    def show(request: gr.Request) -> str:
+        return draw(context.session(request))
+
+    def select(action: str, request: gr.Request, event: gr.EventData) -> str:
+        session = context.session(request)
+        session.works.stop(OBJECTS)
+        with session.lock:
+            if session.selection is None:
+                frame = next(session.clip.frames([session.source]))
+                session.selection = Selection(frame, session.model.net.device, offline=offline)
+            selection = session.selection
+        try:
+            selection.click((float(event._data["x"]), float(event._data["y"])), action)
+        except html.FAILURES as error:
+            return draw(session) + session.error(error)
+        session.shown.pop(OBJECTS, None)
+        return draw(session)
+
+    def clear(request: gr.Request) -> str:
+        session = context.session(request)
+        session.selection = None
+        session.shown.pop(OBJECTS, None)
+        return draw(session)
+
+    gr.Markdown(
+        "**Click an object** in the start frame to see its mask, which is then followed through the video. "
+        "SAM 2.1 makes that first mask; it is downloaded on first use."
+    )
+    with gr.Row():
+        with gr.Column():
+            picker = gr.HTML(draw(start), elem_id="mw-objects-source", js_on_load=PICKER)
+            action = gr.Radio([NEW_OBJECT, ADD_PART, REMOVE_PART], value=NEW_OBJECT, label="A click")
+            button = gr.Button("Clear objects", size="sm", elem_id="mw-objects-clear")
+        context.changed.change(show, None, picker, show_progress="hidden")
+        clicked = picker.select(select, action, picker, trigger_mode="multiple", concurrency_limit=2)
+        cleared = button.click(clear, None, picker, show_progress="hidden")
+        with gr.Column():
+            context.result(tab, OBJECTS, results.objects, [context.length], after=[clicked, cleared])
+
+
+# -- live view ---------------------------------------------------------------------------------------------------------
+OWN_CAMERA = "webcam"
+CLIP = "current video"
+NONE = "none"
+
+
+def _live(context: Context, models: Models, first: Model, options: LiveOptions) -> None:
+    fast = models.for_live_view(first)
+    Watcher(fast.net, fast.name, method=options.method, size=options.size)  # errors show now
+    for name in options.compare:
+        _estimator(name, models)
+    sources = [*([options.name] if options.source else []), OWN_CAMERA, CLIP]
+    dis = ["dis"] if importlib.util.find_spec("cv2") else []
+    slower = [] if fast is first else [first.name]
+    others = list(dict.fromkeys([*options.compare, *dis, *slower, *best_first(offline_flow_models())]))
+    gr.Markdown(
+        "**Live tracking.** Press “Start”, then click points to track them. Moving regions are tinted by their flow."
+    )
+    with gr.Row(equal_height=True):
+        source = gr.Radio(sources, value=sources[0], label="Source", scale=4, min_width=320)
+        compared = gr.Dropdown(
+            [NONE, *((DIS if name == "dis" else name, name) for name in others)],
+            value=next(iter(options.compare), NONE),
+            label="Compare with",
+            elem_id="mw-live-compared",
+            scale=2,
+            min_width=240,
+        )
+        flow = gr.Checkbox(options.flow, label="Show flow", scale=1)
+    with gr.Row():
+        start = gr.Button("Start", variant="primary", elem_id="mw-live-start", min_width=130)
+        stop = gr.Button("Stop", elem_id="mw-live-stop", min_width=130)
+        undo = gr.Button("Undo point", elem_id="mw-live-undo", min_width=130)
+        clear = gr.Button("Clear points", elem_id="mw-live-clear", min_width=130)
+
+    # Gradio passes the script's arguments as one list, and no request.
+    def live_view(asked: list[str]) -> dict[str, Any]:
+        session = context.sessions.find(asked[0])
+        if session is None:
+            return {"ended": EXPIRED, "wrong": True}
+        view = session.live.view(asked[1])
+        return view | {"ended": session.uploads.with_names(view["ended"])} if "ended" in view else view
+
+    def live_frame(given: list[Any]) -> bool:
+        user, run, number, picture = given
+        session = context.sessions.find(user)
+        return session is not None and session.live.push(run, int(number), base64.b64decode(picture))
+
+    shown = gr.HTML(
+        html.note("Press “Start”."),
+        elem_id="mw-live",
+        js_on_load=PICKER + SCRIPT,
+        server_functions=[live_view, live_frame],
+    )
+    with gr.Row():
+        save = gr.Button(f"Save the last {KEPT_SECONDS:.0f} seconds", elem_id="mw-live-save", scale=1)
+        files = gr.File(label="Video and tracks", file_count="multiple", interactive=False, scale=3, visible=False)
+
+    def command_for(settings: Settings, compared: str, flow: bool) -> str:
+        if settings.clip.stretched:  # the command cannot stretch the contrast
+            return ""
+        chosen = {"compare": None if compared == NONE else compared, "no_flow": not flow}
+        size = None if options.size == SHORT_SIDE else options.size
+        return html.commands(settings.command("live", headless=True, **chosen, method=options.method, size=size))
+
+    first_command = command_for(Settings(context.sessions.bundled, fast.name), compared.value, flow.value)
+    command = gr.HTML(first_command, elem_id="mw-live-command")
+    trouble = gr.HTML(elem_id="mw-live-trouble", min_height=90)
+
+    def show_command(compared: str, flow: bool, request: gr.Request) -> str:
+        session = context.session(request)
+        return command_for(Settings(session.clip, models.for_live_view(session.model).name), compared, flow)
+
+    def watchers(session: Session, compared: str) -> tuple[Watcher, ...]:
+        model, size = models.for_live_view(session.model), options.size
+        method = options.method if has_flow(model.net) or options.method != "flow" else None
+        others = [] if compared == NONE else [Watcher(_estimator(compared, models), compared, size=size)]
+        return Watcher(model.net, model.name, method=method, size=size), *others
+
+    def begin(source: str, compared: str, flow: bool, request: gr.Request) -> tuple[Any, ...]:
+        session = context.session(request)
+        opener: Callable[[], FrameSource] = partial(PushedFrames, "your webcam")
+        try:
+            if source == options.name and options.source is not None:
+                opener = options.source
+            elif source == CLIP:
+                if not isinstance(session.clip, VideoClip):
+                    raise ValueError(f"The live view needs a video, but {session.clip.name} are two images.")
+                opener = partial(play_video, session.clip.path, loop=True, name=session.clip.name)
+            clip = session.clip if source == CLIP else None
+            run = session.live.start(opener, watchers(session, compared), flow=flow, clip=clip)
+        except html.FAILURES as error:
+            return session.error(error), ""
+        return live_place(str(request.session_hash), run, camera=source == OWN_CAMERA), ""
+
+    def end(request: gr.Request) -> Any:
+        return gr.skip() if context.session(request).live.stop() else html.note("Press “Start”.")
+
+    def click(request: gr.Request, event: gr.EventData) -> None:
+        context.session(request).live.click(float(event._data["x"]), float(event._data["y"]))
+
+    def show_flow(flow: bool, request: gr.Request) -> None:
+        if live := context.session(request).live.live:
+            live.flow = flow
+
+    def undo_point(request: gr.Request) -> None:
+        if live := context.session(request).live.live:
+            live.undo_point()
+
+    def clear_points(request: gr.Request) -> None:
+        if live := context.session(request).live.live:
+            live.clear_points()
+
+    def keep(source: str, request: gr.Request, progress: gr.Progress = gr.Progress()) -> tuple[Any, ...]:  # noqa: B008
+        session = context.session(request)
+        try:
+            with session.work(LIVE) as work, session.uploads.result_folder(LIVE) as folder:
+                made = session.live.recent.save(folder, name=source, progress=work.watched(steps(progress)))
+        except StoppedError:
+            return gr.skip(), ""
+        except html.FAILURES as error:
+            return gr.skip(), session.error(error)
+        return gr.File([str(path) for path in made], visible=True), ""
+
+    def renew(compared: str, request: gr.Request) -> str:
+        """Switch to the models chosen now, with the same points; stop a clip that was closed."""
+        session = context.session(request)
+        if session.live.clip not in (None, session.clip):
+            session.live.stop()
+        live = session.live.live
+        try:
+            names = [models.for_live_view(session.model).name, *([] if compared == NONE else [compared])]
+            if live is not None and [watcher.name for watcher in live.watchers] != names:
+                live.watchers = watchers(session, compared)
+        except html.FAILURES as error:
+            return session.error(error)
+        return ""
+
+    quick: dict[str, Any] = {"show_progress": "hidden"}
+    begun: dict[str, Any] = {"inputs": [source, compared, flow], "outputs": [shown, trouble], "show_progress_on": shown}
+    start.click(begin, **begun)
+    if options.source:
+        context.loaded.then(begin, **begun)
+    stop.click(end, None, shown, **quick)
+    shown.select(click, None, None, trigger_mode="multiple", **quick)
+    undo.click(undo_point, None, None, trigger_mode="multiple", **quick)
+    clear.click(clear_points, None, None, **quick)
+    flow.input(show_flow, flow, None, **quick)
+    save.click(keep, source, [files, trouble], show_progress_on=trouble, concurrency_id="long")
+    gr.on([context.changed.change, compared.input], renew, compared, trouble, **quick)
+    gr.on([context.changed.change, compared.change, flow.change], show_command, [compared, flow], command, **quick)
+
+
+def _estimator(name: str, models: Models) -> Any:
+    return make_peer(name, device=models.device) if is_peer(name) else models.load(name).net
