@@ -212,6 +212,31 @@ class SegmenterRun:
         return {}
 
 
+# Runs of the point tracker, from before it used the engine's checkpoints
+
+TRACKER_STATE = "state.pt"
+
+
+def load_tracker_state(out: Path, network: nn.Module, optimizer: Optimizer) -> int:
+    """Load the state of an unfinished run, if it has one in this format, and return the rounds that it had done."""
+    import torch
+
+    if not (out / TRACKER_STATE).is_file():
+        return 0
+    state = torch.load(out / TRACKER_STATE, weights_only=True)
+    network.load_state_dict(state["network"])
+    optimizer.load_state_dict(state["optimizer"])
+    return state["rounds"]
+
+
+def tracker_things(encoder: str, default: Path) -> Path | None:
+    """Return the folder of objects if an earlier release prepared the data or started the run; None otherwise."""
+    from midway_hub.registry import FIRST_RELEASE
+
+    earlier = Path("data/coco_things")
+    return earlier if encoder == FIRST_RELEASE.full_model or (earlier.is_dir() and not default.is_dir()) else None
+
+
 # Optimizer states
 
 

@@ -15,6 +15,7 @@ from midway_hub.training.commands._preparing import Coco, prepare_manifests
 from midway_hub.training.engine.requeue import EXIT_CODE, exit_on_signal
 
 if TYPE_CHECKING:
+    from midway_hub.training.engine.loop import Outcome
     from midway_hub.training.engine.protocol import Plan
     from midway_hub.training.runs.chain import Stage
     from midway_hub.training.runs.run import TrainingRun
@@ -29,7 +30,6 @@ Scale = Annotated[
 MAX_MISSING_IMAGES = 10  # of about 700; `complete` trains without a few that are no longer at their source
 TRACKER_THINGS = Path("data/coco133")
 THING_CLASSES = 80  # the first of its classes
-EARLIER_TRACKER_THINGS = Path("data/coco_things")
 REFINER_DATA = (Path("data/coco133"), Path("data/coco133_things"))
 
 START_HERE = (
@@ -330,19 +330,18 @@ def reproduce_tracker(
     """
     from midway_hub.registry import FIRST_RELEASE, RELEASES
     from midway_hub.training.data.collages.materials import Materials
-    from midway_hub.training.tracker.training import TrackerSettings, train_tracker
+    from midway_hub.training.migrations import tracker_things
+    from midway_hub.training.tracker.training import WEIGHTS, TrackerSettings, train_tracker
 
-    # An earlier release may have prepared the data, or started the folder.
     settings = TrackerSettings.for_folder(out)
     release = next((each for each in RELEASES.values() if each.full_model == settings.encoder), FIRST_RELEASE)
-    is_earlier = settings.encoder == FIRST_RELEASE.full_model
-    if things is None and (is_earlier or (EARLIER_TRACKER_THINGS.is_dir() and not TRACKER_THINGS.is_dir())):
-        things = EARLIER_TRACKER_THINGS
+    things = things or tracker_things(settings.encoder, TRACKER_THINGS)
     materials = Materials(photographs, things) if things else Materials(photographs, TRACKER_THINGS, THING_CLASSES)
 
     with console.step_bars() as bars:
-        weights = train_tracker(materials, out, settings, progress=bars)
-    console.say(f"{weights}: to track with it, copy it to midway_hub/{release.point_tracker}")
+        outcome = train_tracker(materials, out, settings, progress=bars)
+    _exit_if_interrupted(outcome)
+    console.say(f"{out / WEIGHTS}: to track with it, copy it to midway_hub/{release.point_tracker}")
 
 
 @command(more, panel="More")
@@ -369,12 +368,16 @@ def reproduce_refiner(
 
     with console.step_bars() as bars:
         outcome = train_refiner(data or REFINER_DATA, out, RefinerSettings(), progress=bars)
-    if outcome.state != "finished":
-        console.say(f"{outcome.state} at step {outcome.step}: run the same command to resume")
-        raise typer.Exit(outcome.exit_code)
+    _exit_if_interrupted(outcome)
     if scores := last_values(out, "held_out/"):
         console.say(f"J of held-out masks: {scores['rough_j']:.3f} rough, {scores['refined_j']:.3f} refined")
     console.say(f"{out / WEIGHTS}: to use it, copy it to midway_hub/{BUNDLED}")
+
+
+def _exit_if_interrupted(outcome: Outcome | None) -> None:
+    if outcome is not None and outcome.state != "finished":
+        console.say(f"{outcome.state} at step {outcome.step}: run the same command to resume")
+        raise typer.Exit(outcome.exit_code)
 
 
 @command(more, panel="More")

@@ -3,20 +3,15 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.nn.functional as F
-from safetensors.torch import save_file
 from torch import Tensor, nn
-from torch.optim import Optimizer
 from torch.utils.data import default_collate
 
-from midway_hub._utils.files import whole_file
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.reuse import IDENTITY, claim, files_identity, network_identity
+from midway_hub._utils.reuse import IDENTITY, files_identity, network_identity
 from midway_hub.media.clip import check_integer
-from midway_hub.media.outputs import refuse_existing
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.tracking.object_appearance import CELLS
@@ -25,23 +20,19 @@ from midway_hub.training.data.collages.materials import labelled_images
 from midway_hub.training.data.sampler import generator
 from midway_hub.training.data.supervised import LoadingSettings, SupervisedBatches
 from midway_hub.training.engine.loop import Outcome, train
-from midway_hub.training.engine.processes import make_fabric
-from midway_hub.training.engine.protocol import Run, RunLength, StepOutput, Trainable
-from midway_hub.training.engine.run_directory import CONFIG, RUN_FILES
-from midway_hub.training.engine.settings import ConfigurationChangedError, EngineSettings
-from midway_hub.training.methods.optimization import Muon, OptimizationSettings, clip_total_norm, parameter_groups
+from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
+from midway_hub.training.engine.settings import EngineSettings
+from midway_hub.training.methods.optimization import Muon, OptimizationSettings, parameter_groups
 from midway_hub.training.refiner.examples import RefinerExamples, overlap
 from midway_hub.training.refiner.windows import Things, make_window
+from midway_hub.training.tasks.small_networks import WEIGHTS, SmallRun, SmallTask, claim_folder
 
 # Contents of the output folder, besides those of any run directory
 RECORD = "refiner.json"
 WINDOWS = "windows"
-WEIGHTS = "model.safetensors"
 
 HELD_OUT_INTERVAL = 20  # every so many images are held out
-OPTIMIZATION = OptimizationSettings(
-    lr=6e-3, schedule="poly", warmup_epochs=None, warmup_steps=50, weight_decay=0.1, clip=1.0
-)
+OPTIMIZATION = OptimizationSettings(lr=6e-3, schedule="poly", warmup_epochs=None, warmup_steps=50, weight_decay=0.1)
 
 
 @dataclass(frozen=True)
@@ -80,35 +71,6 @@ class RefinerLoss(nn.Module):
         return StepOutput(losses, scores)
 
 
-class RefinerTask(Trainable):
-    """Optimizes the refiner with Muon."""
-
-    network: RefinerLoss
-
-    def __init__(self, run_length: RunLength) -> None:
-        self._run_length = run_length
-        with torch.random.fork_rng(devices=()):
-            torch.manual_seed(0)
-            self.network = RefinerLoss()
-
-    def make_optimizer(self) -> Optimizer:
-        groups = [
-            group | {"weight_decay": OPTIMIZATION.weight_decay if group["params"][0].ndim > 1 else 0.0}
-            for group in parameter_groups(self.network)
-        ]
-        return Muon(groups, lr=OPTIMIZATION.lr, betas=OPTIMIZATION.betas, foreach=True)
-
-    def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
-        lr = OPTIMIZATION.learning_rate(step, self._run_length)
-        for group in optimizer.param_groups:
-            group["lr"] = lr
-        return {"lr": lr}
-
-    def before_update(self, step: int) -> dict[str, Tensor]:
-        gradients = [parameter.grad for parameter in self.network.parameters() if parameter.grad is not None]
-        return clip_total_norm(gradients, OPTIMIZATION.clip)
-
-
 class HeldOutProbe:
     """Measures the overlap J of the rough and of the refined masks, on windows of images that are not trained on."""
 
@@ -128,36 +90,6 @@ class HeldOutProbe:
             for name, score in output.diagnostics.items():
                 scores[name] = scores.get(name, 0.0) + float(score) / len(self._examples)
         return scores
-
-
-class RefinerRun(Run):
-    """Trains on stored windows, and writes the weights in the format that the package bundles."""
-
-    trainable: RefinerTask
-
-    def __init__(self, out: Path, settings: RefinerSettings, examples: RefinerExamples, held_out: RefinerExamples):
-        self._settings = settings
-        self.directory = out
-        self.engine = EngineSettings(devices=1, checkpoint_every_minutes=2, log_every=200)
-        self.fabric = make_fabric(self.engine)
-        self.run_length = RunLength(
-            steps=settings.steps,
-            steps_per_epoch=max(1, len(examples) // settings.batch_size),
-            batch_size=settings.batch_size,
-            visits_per_step=settings.batch_size,
-        )
-        self.trainable = RefinerTask(self.run_length)
-        self.batches = SupervisedBatches(examples, LoadingSettings(workers=0), seed=0, run_length=self.run_length)
-        self.probes = [HeldOutProbe(held_out, every=max(1, settings.steps // 4))]
-
-    def values(self) -> dict[str, Any]:
-        return {"kind": "mask_refiner", **asdict(self._settings)}
-
-    def on_finish(self, checkpoint: Path) -> None:
-        if not (self.directory / WEIGHTS).exists():
-            state = self.trainable.network.refiner.state_dict()
-            with whole_file(self.directory / WEIGHTS) as partial:
-                save_file({name: values.half().contiguous() for name, values in state.items()}, partial)
 
 
 def train_refiner(
@@ -187,10 +119,7 @@ def train_refiner(
         "network": network_identity(encoder),
         "files": {"images": files_identity(images), "labels": files_identity(labels)},
     }
-    if not (out / RECORD).exists():
-        refuse_existing(out / name for name in (WEIGHTS, WINDOWS, CONFIG, *RUN_FILES))
-    request = {"settings": asdict(settings), IDENTITY: identity}
-    claim(out / RECORD, request, error=ConfigurationChangedError, advice="restore them, or choose another --out")
+    claim_folder(out / RECORD, {"settings": asdict(settings), IDENTITY: identity}, [WEIGHTS, WINDOWS])
 
     def encode(split: str, source: Things, count: int) -> RefinerExamples:
         (out / WINDOWS).mkdir(exist_ok=True)
@@ -202,4 +131,32 @@ def train_refiner(
         return RefinerExamples(windows, {"images": len(files), "things": len(source)})
 
     held_out = encode("held_out", held_out_things, settings.held_out_windows)
-    return train(RefinerRun(out, settings, encode("training", things, settings.windows), held_out))
+    return train(_make_run(out, settings, encode("training", things, settings.windows), held_out))
+
+
+def _make_run(out: Path, settings: RefinerSettings, examples: RefinerExamples, held_out: RefinerExamples) -> SmallRun:
+    run_length = RunLength(
+        steps=settings.steps,
+        steps_per_epoch=max(1, len(examples) // settings.batch_size),
+        batch_size=settings.batch_size,
+        visits_per_step=settings.batch_size,
+    )
+    with torch.random.fork_rng(devices=()):
+        torch.manual_seed(0)
+        network = RefinerLoss()
+    groups = [
+        group | {"weight_decay": OPTIMIZATION.weight_decay if group["params"][0].ndim > 1 else 0.0}
+        for group in parameter_groups(network)
+    ]
+    optimizer = Muon(groups, lr=OPTIMIZATION.lr, betas=OPTIMIZATION.betas, foreach=True)
+
+    return SmallRun(
+        directory=out,
+        config={"kind": "mask_refiner", **asdict(settings)},
+        engine=EngineSettings(devices=1, checkpoint_every_minutes=2, log_every=200),
+        trainable=SmallTask(network, optimizer, lambda step: OPTIMIZATION.learning_rate(step, run_length)),
+        batches=SupervisedBatches(examples, LoadingSettings(workers=0), seed=0, run_length=run_length),
+        run_length=run_length,
+        weights=lambda: {name: values.half() for name, values in network.refiner.state_dict().items()},
+        probes=[HeldOutProbe(held_out, every=max(1, settings.steps // 4))],
+    )

@@ -1,6 +1,5 @@
 """Pretraining runs: building the data, the method and the probes from a configuration."""
 
-import contextlib
 import dataclasses
 import logging
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,8 +27,8 @@ from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
 from midway_hub.training.data.views import contact_sheet, draw_views
 from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.loop import Outcome, run_probes
-from midway_hub.training.engine.processes import Collectives, processes_wanted
-from midway_hub.training.engine.protocol import Derived, Plan, Review, Trainable
+from midway_hub.training.engine.processes import processes_wanted
+from midway_hub.training.engine.protocol import Derived, Plan, Trainable
 from midway_hub.training.engine.protocol import Probe as EngineProbe
 from midway_hub.training.evaluation.learning import ERROR, SPREAD, shows_learning
 from midway_hub.training.evaluation.pretraining import (
@@ -65,6 +64,7 @@ from midway_hub.training.runs.validation import (
     Validation,
     total_warmup_steps,
 )
+from midway_hub.training.runs.verdict import Finding
 from midway_hub.training.runs.warm_start import START, WarmStart, warm_start
 
 _log = logging.getLogger("midway_hub")
@@ -102,14 +102,11 @@ class Pretraining(TrainingRun[RunConfig]):
         # A resumed run reads the record of its warm start instead of loading the initial weights again
         begun = WarmStart.read(self.directory) if config.start.weights is not None and self.resumes else None
         if config.feature_cache is not None:
-            with contextlib.closing(Collectives(fabric, self.engine)) as collectives:
-                collectives.on_rank_zero(lambda: self._cache_features(begun), slow=True)
+            self.collectives.on_rank_zero(lambda: self._cache_features(begun), slow=True)
         elif config.frame_cache is not None:
-            with contextlib.closing(Collectives(fabric, self.engine)) as collectives:
-                collectives.on_rank_zero(self._cache_frames, slow=True)
+            self.collectives.on_rank_zero(self._cache_frames, slow=True)
         elif config.validation.held_out and config.data.source == "videos":
-            with contextlib.closing(Collectives(fabric, self.engine)) as collectives:
-                self._first_held_out = collectives.on_rank_zero(self._choose_held_out, slow=True)
+            self._first_held_out = self.collectives.on_rank_zero(self._choose_held_out, slow=True)
         parts = build_parts(
             config,
             rank=fabric.global_rank,
@@ -260,60 +257,35 @@ class Pretraining(TrainingRun[RunConfig]):
         probes = super().late_probes()
         if self.stored is not None and self.stored.probes != self.config.probes:
             probes += [probe for probe in self.probes if probe.name == PretrainingProbe.name and probe not in probes]
+        if self.monitor is not None and not self._last_validation():
+            probes.append(self.monitor)
         return probes
 
     def warmup_steps(self) -> int:
         return total_warmup_steps(cast(Method, self.trainable))
 
-    def shows_gain(self) -> bool:
-        if self.failures():
-            return False
-        metrics = last_values(self.directory, f"{Validation.name}/")
-        return super().shows_gain() or shows_learning(metrics, self._initial_metrics())
+    def findings(self) -> list[Finding]:
+        findings = super().findings()
+        metrics = self._last_validation()
+        if not isinstance(self.monitor, Validation) or SPREAD not in metrics:
+            return findings
 
-    def can_show_gain(self) -> bool:
-        return super().can_show_gain() or ERROR in self._initial_metrics()
+        initial = self.monitor.initial_metrics()
+        review = self.monitor.review(self.run_length.steps, metrics)
+        probe_rose = any(finding.is_gain for finding in findings)  # then the features have not collapsed
+        failures = [kind for kind in review.warnings if not (kind == "collapse" and probe_rose)]
+        is_gain = shows_learning(metrics, initial) if ERROR in initial else None
+        return [*findings, Finding(review.summary, is_gain, failures)]
 
-    def failures(self) -> list[str]:
-        review = self._last_review()
-        return [] if review is None else self._failures(review)
+    def learned(self) -> str:
+        fallback = None if SPREAD in self._last_validation() else self._describe_scenes()
+        return "; ".join(filter(None, [super().learned(), fallback]))
 
-    def findings(self) -> list[str]:
-        review = self._last_review()
-        return super().findings() + ([] if review is None else [review.summary])
+    def _last_validation(self) -> dict[str, float]:
+        return last_values(self.directory, f"{Validation.name}/")
 
-    def _initial_metrics(self) -> dict[str, float]:
-        return self.monitor.initial_metrics() if isinstance(self.monitor, Validation) else {}
-
-    def _last_review(self) -> Review | None:
-        """Review the last validation, if one was logged."""
-        metrics = last_values(self.directory, f"{Validation.name}/")
-        if self.monitor is None or SPREAD not in metrics:
-            return None
-        return self.monitor.review(self.plan.run_length.steps, metrics)
-
-    def _failures(self, review: Review) -> list[str]:
-        """Return the kinds of a review's warnings. Features whose probe has risen have not collapsed."""
-        probe_rose = super().shows_gain()
-        return [kind for kind in review.warnings if not (kind == "collapse" and probe_rose)]
-
-    def learned(self) -> str | None:
-        return "; ".join(filter(None, [*super().findings(), self._describe_validation()])) or None
-
-    def _describe_validation(self) -> str | None:
-        """Summarise the last validation, or else the probes on held-out synthetic scenes."""
-        if self.monitor is not None:
-            # A run that an earlier release finished has not logged a validation
-            prefix = f"{self.monitor.name}/"
-            validated = last_values(self.directory, prefix)
-            if not validated:
-                measured, _ = run_probes([self.monitor], self.trainable, self.fabric.device)
-                validated = {name.removeprefix(prefix): value for name, value in measured.items()}
-            if SPREAD in validated:
-                review = self.monitor.review(self.plan.run_length.steps, validated)
-                failures = "".join(f"; FAILED ({kind})" for kind in self._failures(review))
-                return review.summary + failures
-
+    def _describe_scenes(self) -> str | None:
+        """Summarise the probes on held-out synthetic scenes, for a run without a validation."""
         metrics = last_values(self.directory, "probe/")
 
         # If the run did not probe its dynamics, do that now on a few scenes

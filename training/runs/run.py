@@ -35,6 +35,7 @@ from midway_hub.training.report.export import checkpoint_steps, export_run, set_
 from midway_hub.training.report.record import ORIGIN, read_run
 from midway_hub.training.runs.initial_weights import check_initial_weights, record_initial_weights
 from midway_hub.training.runs.scores import ScoreMonitor
+from midway_hub.training.runs.verdict import WARMUP_MULTIPLE, Finding, judge
 from midway_hub.training.tasks.base import WeightsSettings
 
 _log = logging.getLogger("midway_hub")
@@ -55,15 +56,6 @@ _OTHER_RECIPE_KINDS = {
     "chain": "runs.chain.Chain",
     "clips": "runs.chain.MixedClipsConfig",
 }
-
-MIN_TOTAL_LEARNING_RATE = 1e-3
-"""Peak learning rate × steps, below which a gain is put down to running statistics, such as those of BatchNorm."""
-
-WARMUP_MULTIPLE = 3
-"""A run should show a gain after this many times the steps of its warm-up."""
-
-MIN_JUDGED_STEPS = 100
-"""A shorter run without a gain counts as a trial, even if it has no warm-up."""
 
 VIDEO_INDEX = "video_index"
 """Subfolder of a run directory that caches the videos' frame indexes; it may be deleted at any time."""
@@ -96,6 +88,7 @@ class TrainingRun(Run, Generic[C]):
         config: The configuration. A resumed run keeps the defaults and the recipe that it started with.
         stored: The configuration that the directory contained, if any.
         resumes: Whether the directory contains a checkpoint.
+        collectives: Connects the processes while `run` lasts.
         plan: Run length, batch sizes and other derived values; set by `open`.
         outcome: How the run ended; set by `run` in every process.
         signalled: Whether any process received a signal; a run finishes despite one in its last step or its export.
@@ -108,6 +101,7 @@ class TrainingRun(Run, Generic[C]):
     how_to_measure: ClassVar[str] = "a new run with evaluation.every_steps has one"
 
     config: C
+    collectives: Collectives
     plan: Plan
     outcome: Outcome
     signalled: bool = False
@@ -159,66 +153,44 @@ class TrainingRun(Run, Generic[C]):
         """Return the values derived from the configuration, each with its reason."""
         return self.plan.derived
 
-    def shows_gain(self) -> bool:
-        """Return whether a score of the finished run is clearly better than before training."""
-        return any(monitor.shows_gain(metrics) for monitor, metrics in self._last_scores())
+    def findings(self) -> list[Finding]:
+        """Return the logged measurements of a finished run."""
+        findings = []
+        for monitor, metrics in self._last_scores():
+            is_gain = monitor.shows_gain(metrics) if monitor.has_initial_value() else None
+            findings.append(Finding(monitor.review(self.run_length.steps, metrics).summary, is_gain))
 
-    def learned(self) -> str | None:
-        """Summarise in one line how well a finished run has learned; None if nothing was evaluated."""
-        return "; ".join(self.findings()) or None
-
-    def findings(self) -> list[str]:
-        """Describe the logged measurements of a finished run, in one line each."""
-        parts = [monitor.review(self.plan.run_length.steps, values).summary for monitor, values in self._last_scores()]
         is_outdated = any(isinstance(probe, ScoreMonitor) and probe.has_new_data() for probe in self.probes)
         metrics = {} if is_outdated else last_values(self.directory, "evaluation/")
         if entries := [f"{name} {value:.3g}" for name, value in metrics.items() if not name.endswith("seconds")]:
-            parts.append(f"latest held-out metrics: {', '.join(entries[:4])}")
-        return parts
+            findings.append(Finding(f"latest held-out metrics: {', '.join(entries[:4])}"))
+        return findings
 
-    def failures(self) -> list[str]:
-        """Return the ways in which a finished run has failed, such as `collapse`."""
-        return []
-
-    def can_show_gain(self) -> bool:
-        """Return whether the run has a score from both before and after training."""
-        return any(monitor.has_initial_value() for monitor, _ in self._last_scores())
+    def learned(self) -> str:
+        """Summarise in one line how well a finished run has learned; empty if nothing was evaluated."""
+        return "; ".join(map(str, self.findings()))
 
     def warmup_steps(self) -> int:
         """Return the length of the warm-up."""
-        return next((number.value for number in self.plan.derived if number.name == "warm-up steps"), 0)
+        return self._planned("warm-up steps")
 
     # Methods shared by all kinds
 
-    def has_learned(self) -> bool:
-        """Return whether the summary may call the metrics of `learned` a success."""
-        peak = next(number.value for number in self.plan.derived if number.name == "peak learning rate")
-        return peak * self.plan.run_length.steps >= MIN_TOTAL_LEARNING_RATE and self.shows_gain()
-
     def judge(self) -> Verdict:
-        findings = self.findings()
-        steps = self.plan.run_length.steps
-        if failures := self.failures():
-            return Verdict("FAILED", f"it ended with a warning of {' and '.join(failures)}", findings)
-
-        is_short = steps < max(WARMUP_MULTIPLE * self.warmup_steps(), MIN_JUDGED_STEPS)
-        if self.has_learned():
-            caveat = ", although the run is too short to judge it fully" if is_short else ""
-            return Verdict("learned", f"a score is clearly better than before training{caveat}", findings)
-        if is_short:
-            reason = (
-                f"it ended at step {steps:,}, during or soon after the warm-up, when scores may still be worse than at "
-                "the start; train for more steps"
-            )
-            return Verdict("too short to judge", reason, findings)
-        if self.shows_gain():
-            reason = "the learning rate was near zero, so the gain comes from running statistics"
-            return Verdict("no clear gain", reason, findings)
-        if self.can_show_gain():
-            return Verdict("no clear gain", "its scores are not clearly better than before training", findings)
-        return Verdict(
-            "not measured", f"no score can be compared with one before training; {self.how_to_measure}", findings
+        return judge(
+            self.findings(),
+            steps=self.run_length.steps,
+            settled_step=WARMUP_MULTIPLE * self.warmup_steps(),
+            peak_lr=self._planned("peak learning rate"),
+            advice=self.how_to_measure,
         )
+
+    def has_learned(self) -> bool:
+        """Return whether the verdict on a finished run is `learned`."""
+        return self.judge().outcome == "learned"
+
+    def _planned(self, name: str) -> Any:
+        return next((number.value for number in self.plan.derived if number.name == name), 0)
 
     def late_probes(self) -> list[Probe]:
         scored = [monitor for monitor, _ in self._last_scores()]
@@ -278,6 +250,7 @@ class TrainingRun(Run, Generic[C]):
         with preserved_numerics():
             self.fabric = make_fabric(self.engine)
             with contextlib.closing(Collectives(self.fabric, self.engine)) as collectives:
+                self.collectives = collectives
                 check_shared(collectives, self.directory, self.resumes)
                 self.open()
                 self.run_length = self.plan.run_length

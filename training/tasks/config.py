@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar, Literal, TypeAlias
 
@@ -170,7 +171,8 @@ def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
     """
     data = config.data
     accumulate = config.engine.accumulate
-    micro_batch_size = share_of_step(data.batch_size, "data.batch_size", world_size=world_size, accumulate=accumulate)
+    plan = plan_batches(config, data.batch_size, examples_per_epoch=data.epoch_examples or items, world_size=world_size)
+    micro_batch_size = plan.visits_per_micro_batch
     if micro_batch_size == world_size == 1 and isinstance(config, SegmentationConfig):
         head = head_config(config.task, *config.data.classes())
         if head.min_batch_size > 1:
@@ -180,19 +182,24 @@ def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
                 "processes (BatchNorm is synchronised)"
             )
 
-    steps_per_epoch = max(1, round((data.epoch_examples or items) / data.batch_size))
+    return replace(plan, derived=tuple(_explain_plan(config, plan.run_length, items, world_size, micro_batch_size)))
+
+
+def plan_batches(config: Configuration, batch_size: int, *, examples_per_epoch: int, world_size: int) -> Plan:
+    """Compute the plan of a run on single examples, without its explanations.
+
+    Raises:
+        ConfigError: The batch cannot be divided among processes and micro-batches.
+    """
+    share = share_of_step(batch_size, "data.batch_size", world_size=world_size, accumulate=config.engine.accumulate)
+    steps_per_epoch = max(1, round(examples_per_epoch / batch_size))
     run_length = RunLength(
         steps=config.total_steps(steps_per_epoch),
         steps_per_epoch=steps_per_epoch,
-        batch_size=data.batch_size,
-        visits_per_step=data.batch_size,
+        batch_size=batch_size,
+        visits_per_step=batch_size,
     )
-    return Plan(
-        run_length=run_length,
-        lr_batch_size=data.batch_size,
-        visits_per_micro_batch=micro_batch_size,
-        derived=tuple(_explain_plan(config, run_length, items, world_size, micro_batch_size)),
-    )
+    return Plan(run_length=run_length, lr_batch_size=batch_size, visits_per_micro_batch=share, derived=())
 
 
 def _explain_plan(

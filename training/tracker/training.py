@@ -1,40 +1,40 @@
-"""The training loop of the tracker's network, which alternates between rollouts and gradient steps.
+"""The training of the tracker's network, which alternates between rollouts and gradient steps.
 
 A decision changes all later candidates, so the network must learn on the states that it leads to itself, as in DAgger
-(Ross et al. 2011). Its data therefore depend on its weights, which the engine's data loaders do not allow.
+(Ross et al. 2011).
 """
 
-import logging
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import torch
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
+from torch import Tensor, nn
 
-from midway_hub._utils.files import read_json, whole_file
+from midway_hub._utils.files import read_json
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.reuse import IDENTITY, claim, files_identity, network_identity
+from midway_hub._utils.reuse import IDENTITY, files_identity, network_identity
 from midway_hub.media.clip import check_integer
-from midway_hub.media.outputs import refuse_existing
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.tracking.point_network import PointNetwork
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.sampler import generator
-from midway_hub.training.engine.settings import ConfigurationChangedError
+from midway_hub.training.engine.loop import Outcome, train
+from midway_hub.training.engine.protocol import Batch, RunLength, StepOutput
+from midway_hub.training.engine.settings import EngineSettings
+from midway_hub.training.migrations import TRACKER_STATE, load_tracker_state
+from midway_hub.training.tasks.small_networks import WEIGHTS, SmallRun, SmallTask, claim_folder, save_tensors
 from midway_hub.training.tracker.clips import StoredClip, write_clip
 from midway_hub.training.tracker.rollouts import Rollout, losses, roll_out
 
-logger = logging.getLogger("midway_hub")
-
-# Contents of the output folder
+# Contents of the output folder, besides those of any run directory
 RECORD = "tracker.json"
 CLIPS = "clips"
-STATE = "state.pt"
-WEIGHTS = "model.safetensors"
 
 KEPT_ROUNDS = 3  # whose rollouts are trained on
 WARMUP_STEPS = 20
@@ -65,10 +65,68 @@ class TrackerSettings:
         return cls()
 
 
+class TrackerLoss(nn.Module):
+    """The tracker's network with its losses, on batches of `RolloutBatches`."""
+
+    def __init__(self, tracker: PointNetwork) -> None:
+        super().__init__()
+        self.tracker = tracker
+
+    def forward(self, batch: Mapping[str, Tensor]) -> StepOutput:
+        return StepOutput(losses(self.tracker, Rollout(**batch)))
+
+
+@dataclass(frozen=True)
+class RolloutBatches:
+    """Batches of tracks from the last rounds. Each round begins with rollouts of the network as it is then.
+
+    Attributes:
+        out: Keeps the rollouts, so that a run can resume within a round.
+        first_round: The round of step 0.
+    """
+
+    network: PointNetwork
+    clips: list[Path]
+    settings: TrackerSettings
+    out: Path
+    first_round: int
+
+    def iterate(self, first: int, last: int) -> Iterator[Batch]:
+        steps = self.settings.steps
+        for start in range(first - first % steps, last, steps):
+            number = self.first_round + start // steps
+            if start >= first:
+                save_tensors(vars(_record(self.network, self.clips, self.settings, number)), self._file(number))
+                self._file(number - KEPT_ROUNDS - 1).unlink(missing_ok=True)  # the previous checkpoint needs the next
+
+            kept = range(max(min(1, number), number + 1 - KEPT_ROUNDS), number + 1)
+            rollouts = Rollout.concatenate([Rollout(**load_file(self._file(each))) for each in kept])
+            draws = generator(0, "batches", number)
+            for step in range(start, start + steps):
+                tracks = draws.integers(len(rollouts), size=self.settings.batch_size)
+                if step >= first:
+                    yield vars(rollouts[torch.from_numpy(tracks)])
+
+    def finish(self, batch: Batch, device: torch.device) -> dict[str, Tensor]:
+        return dict(batch)
+
+    def fingerprint(self) -> dict[str, Any]:
+        return {"clips": len(self.clips), "first_round": self.first_round}
+
+    def rejected(self) -> list[dict[str, str]]:
+        return []
+
+    def _file(self, number: int) -> Path:
+        return self.out / f"rollouts_{number}.safetensors"
+
+
 def train_tracker(
     materials: Materials, out: Path, settings: TrackerSettings, *, progress: Progress = no_progress
-) -> Path:
-    """Render clips, train the network on the CPU, and return the file of its weights. The same call resumes.
+) -> Outcome | None:
+    """Render clips, train the network on the CPU, and write its weights to `out / WEIGHTS`. The same call resumes.
+
+    Returns:
+        How the run ended; None if it had nothing left to train.
 
     Raises:
         ConfigurationChangedError: `out` was made with other settings, photographs or networks.
@@ -80,40 +138,40 @@ def train_tracker(
         "files": {name: files_identity(files) for name, files in materials.files.items()},
     }
     request = {"settings": asdict(settings), "data": materials.fingerprint(), IDENTITY: identity}
-    if not (out / RECORD).exists():
-        refuse_existing([out / STATE])  # existing weights are never replaced
-    claim(out / RECORD, request, error=ConfigurationChangedError, advice="restore them, or choose another --out")
-    if (out / WEIGHTS).is_file():
-        return out / WEIGHTS
+    claim_folder(out / RECORD, request, [TRACKER_STATE])
+    if (out / WEIGHTS).is_file():  # existing weights are never replaced
+        return None
     files = _write_clips(materials, flow_net, encoder, out / CLIPS, settings.clips, progress)
 
     with torch.random.fork_rng(devices=()):
         torch.manual_seed(0)
         network = PointNetwork()
     optimizer = torch.optim.AdamW(network.parameters(), settings.lr, betas=(0.9, 0.98), weight_decay=0.01)
-    done = 0
-    if (out / STATE).is_file():
-        state = torch.load(out / STATE, weights_only=True)
-        network.load_state_dict(state["network"])
-        optimizer.load_state_dict(state["optimizer"])
-        done = state["rounds"]
+    first_round = load_tracker_state(out, network, optimizer)
+    if first_round == settings.rounds:
+        save_tensors(network.state_dict(), out / WEIGHTS)
+        return None
 
-    for number in range(done, settings.rounds):
-        progress("training", number, settings.rounds)
-        _save(vars(_record(network, files, settings, number)), _rollout_file(out, number))
-        kept = range(max(min(1, number), number + 1 - KEPT_ROUNDS), number + 1)
-        rollouts = Rollout.concatenate([Rollout(**load_file(_rollout_file(out, each))) for each in kept])
-        means = _optimise(network, optimizer, rollouts, settings, number)
-        logger.info("round %d: %s", number + 1, ", ".join(f"{name} loss {mean:.3f}" for name, mean in means.items()))
+    def learning_rate(step: int) -> float:
+        step += first_round * settings.steps
+        remaining = 1 - step / (settings.rounds * settings.steps)
+        return settings.lr * min(1, (step + 1) / WARMUP_STEPS, 2 * remaining)
 
-        with whole_file(out / STATE) as partial:
-            state = {"network": network.state_dict(), "optimizer": optimizer.state_dict(), "rounds": number + 1}
-            torch.save(state, partial)
-        _rollout_file(out, number + 1 - KEPT_ROUNDS).unlink(missing_ok=True)
-    progress("training", settings.rounds, settings.rounds)
-
-    _save(network.state_dict(), out / WEIGHTS)
-    return out / WEIGHTS
+    run = SmallRun(
+        directory=out,
+        config={"kind": "point_tracker", **asdict(settings)},
+        engine=EngineSettings(accelerator="cpu", devices=1, checkpoint_every_steps=settings.steps),
+        trainable=SmallTask(TrackerLoss(network), optimizer, learning_rate),
+        batches=RolloutBatches(network, files, settings, out, first_round),
+        run_length=RunLength(
+            steps=(settings.rounds - first_round) * settings.steps,
+            steps_per_epoch=settings.steps,
+            batch_size=settings.batch_size,
+            visits_per_step=settings.batch_size,
+        ),
+        weights=network.state_dict,
+    )
+    return train(run)
 
 
 def _write_clips(
@@ -140,31 +198,3 @@ def _record(network: PointNetwork, files: list[Path], settings: TrackerSettings,
         clips = StoredClip.load(files[index]), StoredClip.load(files[other])
         rollouts.append(roll_out(network, *clips, settings.points, draws))
     return Rollout.concatenate(rollouts)
-
-
-def _optimise(
-    network: PointNetwork, optimizer: torch.optim.Optimizer, rollouts: Rollout, settings: TrackerSettings, number: int
-) -> dict[str, float]:
-    """Take the gradient steps of a round, and return its mean losses."""
-    draws = generator(0, "batches", number)
-    means: dict[str, float] = {}
-    for step in range(number * settings.steps, (number + 1) * settings.steps):
-        remaining = 1 - step / (settings.rounds * settings.steps)
-        optimizer.param_groups[0]["lr"] = settings.lr * min(1, (step + 1) / WARMUP_STEPS, 2 * remaining)
-
-        terms = losses(network, rollouts[torch.from_numpy(draws.integers(len(rollouts), size=settings.batch_size))])
-        optimizer.zero_grad()
-        torch.stack(list(terms.values())).sum().backward()
-        torch.nn.utils.clip_grad_norm_(network.parameters(), 1.0, error_if_nonfinite=True)
-        optimizer.step()
-        means = {name: means.get(name, 0.0) + term.item() / settings.steps for name, term in terms.items()}
-    return means
-
-
-def _rollout_file(out: Path, number: int) -> Path:
-    return out / f"rollouts_{number}.safetensors"
-
-
-def _save(tensors: dict[str, torch.Tensor], file: Path) -> None:
-    with whole_file(file) as partial:
-        save_file({name: values.contiguous() for name, values in tensors.items()}, partial)

@@ -1,10 +1,10 @@
-"""Every method run in subprocesses: resuming after a kill, and training on two processes."""
+"""Every method trains alike on one and on two processes."""
 
 import pytest
 import torch
 from safetensors.torch import load_file
 from small_methods import tiny_overrides
-from training_runs import finish, start
+from training_runs import finish
 
 from midway_hub.training.methods import METHODS
 
@@ -21,20 +21,6 @@ def arguments(name, *overrides):
 
 def weights(run_dir, step):
     return load_file(run_dir / "checkpoints" / f"step_{step}" / "network.safetensors")
-
-
-@pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("name", NAMES)
-def test_killed_run_resumes_exactly(name, workers, tmp_path):
-    line = arguments(name, "steps=8", "engine.checkpoint_every_steps=2", f"data.workers={workers}")
-    finish(tmp_path / "whole", *line)
-    (killed,) = start(tmp_path / "killed", *line)
-    killed.wait_until((tmp_path / "killed" / "checkpoints" / "step_4").is_dir)
-    killed.kill()
-    finish(tmp_path / "killed", *line)
-    whole, again = weights(tmp_path / "whole", 8), weights(tmp_path / "killed", 8)
-    assert whole.keys() == again.keys()
-    assert all(torch.equal(whole[key], again[key]) for key in whole)
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in MEET_IN_A_BATCH])

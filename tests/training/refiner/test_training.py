@@ -15,9 +15,10 @@ from safetensors.torch import load_file
 from midway_hub.tracking.refiner_network import RefinerNetwork
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.refiner.examples import MIN_OVERLAP, RefinerExamples, overlap
-from midway_hub.training.refiner.training import RefinerSettings, RefinerTask, train_refiner
+from midway_hub.training.refiner.training import RefinerSettings, train_refiner
 from midway_hub.training.refiner.windows import StoredWindow, Things
 from midway_hub.training.runs.run import last_values
+from midway_hub.training.tasks.small_networks import SmallTask
 
 SETTINGS = RefinerSettings(windows=6, held_out_windows=2, steps=30, batch_size=2)
 
@@ -71,7 +72,7 @@ def test_interrupted_training_resumes_exactly(trained, tmp_path, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         train_refiner(folders, tmp_path, SETTINGS, progress=interrupt_encoding)
     with monkeypatch.context() as patch:
-        patch.setattr(RefinerTask, "after_update", lambda _, step: step == 9 and os.kill(os.getpid(), signal.SIGTERM))
+        patch.setattr(SmallTask, "after_update", lambda _, step: step == 9 and os.kill(os.getpid(), signal.SIGTERM))
         assert train_refiner(folders, tmp_path, SETTINGS).state == "interrupted"
     assert not (tmp_path / "model.safetensors").exists()
 

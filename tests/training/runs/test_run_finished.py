@@ -138,7 +138,7 @@ def test_verdict_of_a_long_run(monkeypatch, scores, outcome):
     write_labelled(Path("scenes"), {"train": 2, "val": 1})
     remaining = iter(scores)
     monkeypatch.setattr(LabelProbe, "__call__", lambda *_: {"miou": next(remaining)})
-    monkeypatch.setattr("midway_hub.training.runs.run.MIN_JUDGED_STEPS", 2)
+    monkeypatch.setattr("midway_hub.training.runs.verdict.MIN_JUDGED_STEPS", 2)
     labels = ["validation.labels=scenes"] if scores else []
     assert finished("method.warmup_epochs=0", "method.base_lr=0.1", *labels).judge().outcome == outcome
     assert f"{outcome}:" in report_header()

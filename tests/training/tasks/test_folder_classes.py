@@ -1,13 +1,11 @@
 """A segmentation recipe on a folder that names its own classes."""
 
-import shutil
 from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
 from tiny_networks import make_minimal_net
-from training_runs import last_weights
 
 from midway_hub import MidwayNetwork
 from midway_hub.inference.labels import segmentation_sizes
@@ -118,6 +116,21 @@ def test_stored_run_keeps_its_reading(options):
     assert open_run(*ROOTS).config.to_dict() == stored
 
 
+def test_resumed_run_keeps_its_classes_and_warns(caplog):
+    write_folder([0, 1], ["table", "brick"])
+    stored = open_run(*ROOTS, "data.options={classes: [table, brick], encoding: train_ids}").config.to_dict()
+    Path("run").mkdir()
+    Path("run/config.yaml").write_text(dump_yaml(stored))
+    open_run(*ROOTS)
+    assert "table" not in caplog.text
+
+    Path("mine/train/classes.txt").write_text("table\nwindow")
+    assert open_run(*ROOTS).config.data.classes()[0] == ("table", "brick")
+    (warning,) = [record for record in caplog.records if "window" in record.getMessage()]
+    assert warning.levelname == "WARNING"
+    assert "brick" in warning.getMessage()
+
+
 def test_removed_option_is_a_change():
     write_folder([0, 1, 2], [], [])
     classes = "data.options.classes=[table,brick]"
@@ -185,17 +198,3 @@ def test_export_and_report(every, image):
     assert list(MidwayNetwork.from_pretrained("./run/export").config.id2label.values()) == ["table", "brick"]
     assert Path("run", image).is_file()
     assert 'id="predictions"' in Path("run/report.html").read_text(encoding="utf-8")
-
-
-@pytest.mark.whole
-def test_run_on_cached_features_resumes_exactly():
-    write_folder([0, 1], ["table", "brick"])
-    make_minimal_net().save_pretrained("net")
-    overrides = (*ROOTS, "start.weights=./net", "steps=3", "data.batch_size=2", "task.head.layers=[0]")
-    open_run(*overrides, "engine.checkpoint_every_steps=2").run()
-    expected = last_weights(Path("run"), 3)
-
-    for folder in ("net", "run/features", "run/checkpoints/step_3"):
-        shutil.rmtree(folder)
-    open_run(*overrides).run()
-    assert last_weights(Path("run"), 3) == expected

@@ -1,5 +1,8 @@
 """Training the tracker's network: it learns, resumes exactly, and refuses a folder with other settings."""
 
+import os
+import shutil
+import signal
 from dataclasses import replace
 
 import numpy as np
@@ -12,6 +15,7 @@ from safetensors.torch import load_file
 from midway_hub.tracking.point_network import PointNetwork, bundled_network
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.engine.settings import ConfigurationChangedError
+from midway_hub.training.tasks.small_networks import SmallTask
 from midway_hub.training.tracker import clips, rollouts
 from midway_hub.training.tracker.training import TrackerSettings, train_tracker
 
@@ -46,16 +50,42 @@ def test_training_lowers_the_loss(trained):
     assert after < 0.95 * before
 
 
-@pytest.mark.whole
-def test_an_interrupted_training_resumes_exactly(trained, tmp_path):
-    def interrupt(what, done, total):
-        if (what, done) == ("training", 2):
-            raise KeyboardInterrupt
+def interrupt(materials, out, steps, monkeypatch):
+    def stop(task, step):
+        if step == steps - 2:  # the next step is completed too
+            os.kill(os.getpid(), signal.SIGTERM)
 
+    with monkeypatch.context() as patch:
+        patch.setattr(SmallTask, "after_update", stop)
+        outcome = train_tracker(materials, out, SETTINGS)
+    assert (outcome.state, outcome.step) == ("interrupted", steps)
+    assert not (out / "model.safetensors").exists()
+    return outcome.checkpoint
+
+
+@pytest.mark.whole
+def test_resumes_exactly_within_and_between_rounds(trained, tmp_path, monkeypatch):
     materials, out = trained
-    with pytest.raises(KeyboardInterrupt):
-        train_tracker(materials, tmp_path, SETTINGS, progress=interrupt)
-    assert train_tracker(materials, tmp_path, SETTINGS).read_bytes() == (out / "model.safetensors").read_bytes()
+    for steps in (17, 24):
+        interrupt(materials, tmp_path, steps, monkeypatch)
+    train_tracker(materials, tmp_path, SETTINGS)
+    assert (tmp_path / "model.safetensors").read_bytes() == (out / "model.safetensors").read_bytes()
+
+
+@pytest.mark.whole
+def test_state_of_an_earlier_release_resumes(trained, tmp_path, monkeypatch):
+    materials, out = trained
+    checkpoint = interrupt(materials, tmp_path, 2 * SETTINGS.steps, monkeypatch)
+    weights = load_file(checkpoint / "network.safetensors")
+    network = {name.removeprefix("tracker."): values for name, values in weights.items()}
+    optimizer = torch.load(checkpoint / "optimizer.pt")
+    torch.save({"network": network, "optimizer": optimizer, "rounds": 2}, tmp_path / "state.pt")
+    shutil.rmtree(tmp_path / "checkpoints")
+    for name in ("config.yaml", "data.json", "run.json", "metrics.jsonl"):
+        (tmp_path / name).unlink()
+
+    assert train_tracker(materials, tmp_path, SETTINGS).step == SETTINGS.steps
+    assert (tmp_path / "model.safetensors").read_bytes() == (out / "model.safetensors").read_bytes()
 
 
 def test_other_settings_are_refused(trained):

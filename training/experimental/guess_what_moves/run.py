@@ -1,8 +1,8 @@
 """A run of kind `moving_objects`: sample frames, cache their features and flow, and train the head."""
 
-import contextlib
 import logging
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +13,8 @@ from midway_hub.media.outputs import save_picture
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.flow_provider.providers import MidwayFlow
 from midway_hub.training.data.supervised import LoadingSettings, SupervisedBatches
-from midway_hub.training.engine.processes import Collectives, processes_wanted
-from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_of_step
+from midway_hub.training.engine.processes import processes_wanted
+from midway_hub.training.engine.protocol import Derived, Plan
 from midway_hub.training.experimental.guess_what_moves import validation
 from midway_hub.training.experimental.guess_what_moves.cache import CachedExamples, CachedFrame, FrameCache
 from midway_hub.training.experimental.guess_what_moves.sampling import Sample, Selection, Videos, evenly_spaced
@@ -23,6 +23,8 @@ from midway_hub.training.experimental.guess_what_moves.task import MovingObjects
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.runs.finetuning import FEATURES, read_architecture, write_architecture
 from midway_hub.training.runs.run import TrainingRun, last_values
+from midway_hub.training.runs.verdict import Finding
+from midway_hub.training.tasks.config import plan_batches
 
 logger = logging.getLogger("midway_hub")
 
@@ -64,8 +66,7 @@ class MovingObjectsRun(TrainingRun[MovingObjectsConfig]):
 
         # The first process fills the cache. A resumed run finds it filled, and chooses the same frames.
         model = network_with_head(config).to(self.fabric.device)
-        with contextlib.closing(Collectives(self.fabric, self.engine)) as collectives:
-            self.selection, self.files = collectives.on_rank_zero(lambda: self._prepare(videos, model), slow=True)
+        self.selection, self.files = self.collectives.on_rank_zero(lambda: self._prepare(videos, model), slow=True)
         training = {sample: self.files[sample] for sample in self.selection.training}
         held_out = {sample: self.files[sample] for sample in self.selection.held_out}
 
@@ -118,18 +119,10 @@ class MovingObjectsRun(TrainingRun[MovingObjectsConfig]):
             panels = validation.panels_of(sample, CachedFrame.load(self.files[sample]))
             save_picture(strip(panels), folder / f"{index}.jpg")
 
-    def shows_gain(self) -> bool:
-        return super().shows_gain() and self._collapse() is None
-
-    def learned(self) -> str | None:
-        return "; ".join(filter(None, [super().learned(), self._collapse()])) or None
-
-    def failures(self) -> list[str]:
-        return ["collapse"] if self._collapse() else []
-
-    def _collapse(self) -> str | None:
+    def findings(self) -> list[Finding]:
         marked = last_values(self.directory, f"{validation.FlowAgreement.name}/").get(validation.MARKED)
-        return None if marked is None else validation.describe_collapse(marked)
+        collapse = None if marked is None else validation.describe_collapse(marked)
+        return super().findings() + ([Finding(collapse, failures=["collapse"])] if collapse else [])
 
     @classmethod
     def forecast(cls, config: MovingObjectsConfig) -> Plan:
@@ -150,24 +143,15 @@ def make_plan(config: MovingObjectsConfig, *, items: int, world_size: int) -> Pl
         ConfigError: A batch cannot be divided among processes and micro-batches.
     """
     data = config.data
-    share = share_of_step(
-        data.batch_size, "data.batch_size", world_size=world_size, accumulate=config.engine.accumulate
-    )
-    steps_per_epoch = max(1, round(items / data.batch_size))
-    run_length = RunLength(
-        steps=config.total_steps(steps_per_epoch),
-        steps_per_epoch=steps_per_epoch,
-        batch_size=data.batch_size,
-        visits_per_step=data.batch_size,
-    )
+    plan = plan_batches(config, data.batch_size, examples_per_epoch=items, world_size=world_size)
     derived = (
         Derived("processes", world_size, "as launched"),
         Derived("training frames", items, f"data.max_frames={data.max_frames} at most, less the held-out ones"),
         Derived("frames per step", data.batch_size, "data.batch_size"),
-        Derived("steps", run_length.steps, config.told_steps(steps_per_epoch)),
+        Derived("steps", plan.run_length.steps, config.told_steps(plan.run_length.steps_per_epoch)),
         Derived("size of a frame", "x".join(map(str, data.size)), "data.size"),
         Derived("flow by", data.flow_model, "data.flow_model"),
         Derived("peak learning rate", config.task.optimization.lr, "task.optimization.lr, not scaled by batch size"),
         Derived("frozen encoder", config.start.weights, "start.weights"),
     )
-    return Plan(run_length=run_length, lr_batch_size=data.batch_size, visits_per_micro_batch=share, derived=derived)
+    return replace(plan, derived=derived)

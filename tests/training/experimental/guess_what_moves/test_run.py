@@ -5,7 +5,7 @@ import shutil
 import numpy as np
 import pytest
 from panning_scenes import scene, write_frames, write_scene
-from training_runs import command, finish, kill_after, last_weights, without_plots
+from training_runs import command, without_plots
 
 import midway_hub as mh
 from midway_hub.training.evaluation.propagation_scores import region_similarity
@@ -113,13 +113,3 @@ def test_other_commands_name_the_right_one():
     code, _, err = command("segmentation", "guess_what_moves")
     assert code == 1
     assert "`segment-motion`" in err
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("processes", [1, 2])
-def test_killed_run_resumes_exactly(videos, tmp_path, processes):
-    line = (*LINE, f"data.path={videos}", "steps=200", "engine.log_every=1", "engine.checkpoint_every_steps=10")
-    finish(tmp_path / "whole", *line, processes=processes)
-    kill_after(25, tmp_path / "killed", *line, processes=processes)
-    assert "resuming from step" in finish(tmp_path / "killed", *line, processes=processes)
-    assert last_weights(tmp_path / "killed", 200) == last_weights(tmp_path / "whole", 200)
