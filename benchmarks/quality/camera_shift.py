@@ -16,9 +16,10 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.finding import files_in
-from midway_hub.training.evaluation.audit.measure import fit_probe, r_squared
+from midway_hub.training.evaluation.audit.measure import fit_probe
 from midway_hub.training.evaluation.loop import inputs_of
 from midway_hub.training.evaluation.perturbation import SIDE, untrained_copy
+from midway_hub.training.evaluation.probes.solvers import r_squared
 
 MAX_SHIFT = 32  # pixels, along each axis
 PAIRS = 6  # per photograph
@@ -52,7 +53,7 @@ def main() -> None:
     split = 2 * len(paths) // 3 * PAIRS
     for name, net in networks.items():
         latents = torch.cat([shifted_latents(net, paths[i], shifts[i]) for i in track(range(len(paths)), name)])
-        probe = fit_probe(latents[:split], truth[:split], together=PAIRS)
+        probe = fit_probe(latents[:split], truth[:split], rows_per_scene=PAIRS)
         print(f"{name}: R² = {r_squared(probe(latents[split:]), truth[split:]):.3f}")
 
 

@@ -28,7 +28,7 @@ from midway_hub.tracking.propagation_protocols import find_protocol
 from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.evaluation import perturbation
 from midway_hub.training.evaluation.labelled_videos import PROPAGATED
-from midway_hub.training.evaluation.learning import ERROR
+from midway_hub.training.evaluation.probes.learning import ERROR
 from midway_hub.training.evaluation.propagation import evaluate_propagation, network_encoder
 from midway_hub.training.evaluation.segmentation import SegmentationMeter
 from midway_hub.training.evaluation.tapvid_data import open_tracks

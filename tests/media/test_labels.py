@@ -16,7 +16,7 @@ from midway_hub.media.labels import (
 )
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation import build_segmentation_dataset
-from midway_hub.training.evaluation.pretraining import read_labelled_folder
+from midway_hub.training.evaluation.probes.scenes import read_labelled_folder
 
 SIZE = (9, 13)
 rng = np.random.default_rng(0)
@@ -271,10 +271,10 @@ def test_the_labelled_folder_of_probes_reads_stored_numbers_and_upright_pictures
     Image.fromarray(pixels).save(tmp_path / "images/b.png")
     for name in ("a", "b"):
         write_png(tmp_path / f"labels/{name}.png", values, 2)
-    found = read_labelled_folder(tmp_path / "images", tmp_path / "labels", size=32)
-    assert found.labels[0].unique().tolist() == [0, 1, 2, 3]
-    np.testing.assert_array_equal(found.labels[0], values[:, 8:40])
-    np.testing.assert_array_equal(found.frames[0], found.frames[1])
+    frames, labels = read_labelled_folder(tmp_path / "images", tmp_path / "labels", size=32)
+    assert labels[0].unique().tolist() == [0, 1, 2, 3]
+    np.testing.assert_array_equal(labels[0], values[:, 8:40])
+    np.testing.assert_array_equal(frames[0], frames[1])
 
 
 @pytest.mark.parametrize(("largest", "values"), [(1, [0, 1, 2]), (3, [1, 4, 0]), (15, [255, 0, 1]), (254, [255, 3, 0])])

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub.training.data.views.transforms import normalise
-from midway_hub.training.evaluation.pretraining import prediction_error
+from midway_hub.training.evaluation.probes.tokens import prediction_error
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics
 
 

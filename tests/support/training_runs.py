@@ -30,7 +30,7 @@ SHALLOW = ("model.depth=2", "model.levels=[0]", "model.midway_depth=1", "model.p
 
 def without_plots():
     """Return a context in which reports have no plots, which take as long as the rest of a tiny run."""
-    return patch("midway_hub.training.report.page.draw", lambda plot, events=None: Markup())
+    return patch("midway_hub.training.report.plots.Plot.draw", lambda plot, events: Markup())
 
 
 def command(*arguments: object) -> tuple[int, str, str]:

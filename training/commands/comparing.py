@@ -53,6 +53,6 @@ def compare(
     else:
         console.table("Comparison", *comparison.table())
         console.say("\n".join(comparison.notes()))
-    page.write_page(comparison, out)
+    page.write_comparison(comparison, out)
     if not as_json:
         console.say(f"Page: {out}")

@@ -14,7 +14,7 @@ from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.training.comparison.footage import open_footage
 from midway_hub.training.data.clip import ClipSource, SampleError, order_of
 from midway_hub.training.data.views.transforms import normalise
-from midway_hub.training.evaluation.probe_labels import ProbeLabels, check_examples, evenly_spaced, split_by_video
+from midway_hub.training.evaluation.probes.labels import ProbeLabels, check_examples, evenly_spaced, split_by_video
 from midway_hub.training.report.record import RunRecord
 
 NUM_FRAMES = 70

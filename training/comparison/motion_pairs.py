@@ -1,8 +1,7 @@
 """The examples of the motion probe: crops of a run's pairs of frames, with model-labelled optical flow."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import cycle, islice
 
 import numpy as np
@@ -13,7 +12,8 @@ from PIL import Image
 from midway_hub.models.flow_peers import DIS
 from midway_hub.training.comparison.footage import data_settings, open_footage
 from midway_hub.training.data.clip import ClipSource, SampleError, order_of
-from midway_hub.training.evaluation.probe_labels import split_by_video
+from midway_hub.training.evaluation.probes.labels import split_by_video
+from midway_hub.training.evaluation.probes.motion import CropPair, MotionPairs
 from midway_hub.training.report.record import RunRecord
 
 TRAIN_PAIRS = 300
@@ -28,29 +28,6 @@ MIN_MOVING_SHARE = 0.1  # of the crops
 
 FramePairs = dict[tuple[str, tuple[int, ...]], tuple[np.ndarray, np.ndarray]]
 """Two frames (H, W, 3) uint8, by the name of their video and their numbers."""
-
-
-@dataclass(frozen=True)
-class CropPair:
-    """The same square of two frames."""
-
-    source: np.ndarray  # (S, S, 3) uint8
-    target: np.ndarray
-    flow: np.ndarray  # (2, 2, 2): x and y of the mean flow of each quarter, as a share of S
-
-    @property
-    def motion(self) -> float:
-        """The length of the longest of these flows."""
-        return float(np.hypot(*self.flow).max())
-
-
-@dataclass(frozen=True)
-class MotionPairs:
-    """The crops that the probe is fitted to, and those that it is scored on."""
-
-    train: Sequence[CropPair]
-    test: Sequence[CropPair]
-    description: str
 
 
 def label_pairs(record: RunRecord, progress: Callable[[str, int, int], None]) -> MotionPairs:

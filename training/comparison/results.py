@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.files import some_of
-from midway_hub.training.comparison.motion import LATENTS, MATCHING
 from midway_hub.training.comparison.motion_pairs import MotionPairs
-from midway_hub.training.evaluation.learning import ERROR, TRANSFER
-from midway_hub.training.evaluation.probe_labels import ProbeLabels
+from midway_hub.training.evaluation.probes.labels import ProbeLabels
+from midway_hub.training.evaluation.probes.learning import ERROR, TRANSFER
+from midway_hub.training.evaluation.probes.motion import LATENTS, MATCHING
 from midway_hub.training.report.record import RunRecord
 
 PROBE = "probe"
@@ -79,7 +79,11 @@ class Comparison:
     @property
     def columns(self) -> list[str]:
         """The keys of the values that any row has."""
-        return [key for key in COLUMNS if any(row.values(key) for row in self.rows)]
+        return list(filter(self.values, COLUMNS))
+
+    def values(self, key: str) -> list[float]:
+        """Return a value of each entry that has it, in all rows."""
+        return [value for row in self.rows for value in row.values(key)]
 
     def table(self) -> tuple[list[str], list[list[str]]]:
         """Return the header and the rows of the table."""
@@ -91,6 +95,13 @@ class Comparison:
                 settings = [f"{key}={format_setting(value)}" for key, value in row.settings.items()]
                 line.append(some_of(settings, MAX_TABLE_SETTINGS, " "))
         return header, lines
+
+    def settings_table(self) -> tuple[list[str], list[list[str]]]:
+        """Return the header and the rows of a table of all settings that differ between the runs."""
+        runs = [row for row in self.rows if row.entries[0].record]
+        keys = dict.fromkeys(key for row in runs for key in row.settings)
+        lines = [[key, *(format_setting(row.settings.get(key, "not used")) for row in runs)] for key in keys]
+        return ["setting", *(row.name for row in runs)], lines
 
     def notes(self) -> list[str]:
         """Return what a reader of the table has to know."""

@@ -1,6 +1,8 @@
-"""Score runs and checkpoints, one network at a time."""
+"""Score runs and checkpoints, one encoder at a time."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Any
 
@@ -11,18 +13,19 @@ from midway_hub.models.devices import choose_device
 from midway_hub.training.comparison.agreement import label_frames
 from midway_hub.training.comparison.candidates import Candidate
 from midway_hub.training.comparison.filters import FixedFilters
-from midway_hub.training.comparison.masks import MaskProbe
-from midway_hub.training.comparison.motion import MotionProbe
 from midway_hub.training.comparison.motion_pairs import label_pairs
 from midway_hub.training.comparison.results import AGREEMENT, MASKS, PROBE, Comparison, Entry, Row
 from midway_hub.training.comparison.settings import RunSettings
-from midway_hub.training.evaluation.learning import ERROR, TRANSFER
-from midway_hub.training.evaluation.linear_probe import LinearProbe, upsampled_argmax
-from midway_hub.training.evaluation.probe_labels import evenly_spaced, open_probe_labels
+from midway_hub.training.evaluation.probes.labels import evenly_spaced, open_probe_labels
+from midway_hub.training.evaluation.probes.learning import ERROR, TRANSFER
+from midway_hub.training.evaluation.probes.masks import MaskProbe
+from midway_hub.training.evaluation.probes.motion import MotionProbe, encoder_outputs
+from midway_hub.training.evaluation.probes.recognition import LinearProbe, upsampled_argmax
 from midway_hub.training.runs.validation import Validation
 
 NUM_PREVIEWS = 4
 PREVIEW_SIZE = (300, 300)  # pixels, at most
+MAX_SHARING = 4  # networks that are scored together, and so have to fit into memory together
 
 
 def compare(
@@ -74,6 +77,8 @@ def compare(
     except (ImportError, OSError, RuntimeError, ValueError) as error:  # the other scores need no footage
         caveats.append(f"Motion is not scored on {runs[0].directory}: {str(error).rstrip('.')}.")
 
+    probes = _Probes(key, linear=probe, motion=motion_probe, masks=mask_probe)
+
     run_settings = RunSettings(candidates)
     if run_settings.redraws_encoder():
         caveats.append(
@@ -82,44 +87,70 @@ def compare(
         )
     groups = run_settings.group_seeds()
     first = next((group for group in groups if group[0].record), groups[0])
-    total = len(candidates) + len(first) + 1
-    done = iter(range(1, total + 1))
+    runs_in_order = [*first, *(each for group in groups if group is not first for each in group)]
+    titles = []
 
-    def score(candidate: Candidate, network: Any) -> Entry:
-        try:
-            result = probe(network)
-            motion = motion_probe(network) if motion_probe else {}
-        except ValueError as error:
-            raise ValueError(f"{candidate.name}: {error}") from error
-        values = {key: result.miou, **motion, **_training_values(candidate)}
-        if mask_probe is not None:
-            values[MASKS] = mask_probe(network)
-        shown = zip(evenly_spaced(result.logits, NUM_PREVIEWS), previews, strict=True)
-        predictions = [upsampled_argmax(logits, *truth.shape) for logits, (_, truth) in shown]
-        progress("scoring", next(done), total)
-        return Entry(name=candidate.name, values=values, predictions=predictions, record=candidate.record)
+    def load() -> Iterator[tuple[Candidate, Any]]:
+        """Yield the starts just before their runs, with which they may share a frozen encoder."""
+        for candidate in first:
+            title, network = candidate.load_start()
+            titles.append(title)
+            yield Candidate(f"{title} of {candidate.name}"), network.to(chosen_device)
+        for candidate in runs_in_order:
+            yield candidate, candidate.load().to(chosen_device)
+        yield Candidate("fixed filters"), FixedFilters()
 
-    # The candidates
+    # Consecutive networks with the same encoders are scored together
+    entries: list[Entry] = []
+    settings = {}
+    total = len(first) + len(candidates) + 1
     progress("scoring", 0, total)
-    rows = []
-    for group in groups:
-        entries = []
-        for candidate in group:
-            network = candidate.load().to(chosen_device)
-            entries.append(score(candidate, network))
-        settings = run_settings.differing_values(group[-1], network)
-        rows.append(Row(name=", ".join(entry.name for entry in entries), entries=entries, settings=settings))
+    for _, alike in groupby(load(), key=lambda loaded: encoder_outputs(loaded[1])):
+        while together := list(islice(alike, MAX_SHARING)):
+            entries += probes.score(together, [truth.shape for _, truth in previews])
+            settings |= {each.name: run_settings.differing_values(each, network) for each, network in together}
+            progress("scoring", len(entries), total)
 
-    # The references
-    starts = []
-    for candidate in first:
-        title, network = candidate.load_start()
-        starts.append(score(Candidate(f"{title} of {candidate.name}"), network.to(chosen_device)))
-    rows.append(Row(name=f"{title} of {', '.join(each.name for each in first)}", entries=starts, is_reference=True))
-    filters = score(Candidate("fixed filters"), FixedFilters())
-    rows.append(Row(name=filters.name, entries=[filters], is_reference=True))
+    # The candidates in the given order, then the references
+    by_name = {entry.name: entry for entry in entries[len(first) : -1]}
+    rows = [
+        Row(_names(group), entries=[by_name[each.name] for each in group], settings=settings[group[-1].name])
+        for group in groups
+    ]
+    rows.append(Row(f"{titles[-1]} of {_names(first)}", entries=entries[: len(first)], is_reference=True))
+    rows.append(Row(entries[-1].name, entries=entries[-1:], is_reference=True))
     pairs = motion_probe.pairs if motion_probe else None
     return Comparison(rows, score=key, labels=probe.labels, previews=previews, motion=pairs, caveats=tuple(caveats))
+
+
+@dataclass(frozen=True)
+class _Probes:
+    """The probes of a comparison."""
+
+    key: str  # of the linear probe's score
+    linear: LinearProbe
+    motion: MotionProbe | None
+    masks: MaskProbe | None
+
+    def score(self, loaded: Sequence[tuple[Candidate, Any]], sizes: Sequence[tuple[int, ...]]) -> Iterator[Entry]:
+        """Score networks that have the same encoders, and predict the labels of the previews at their `sizes`."""
+        candidates, networks = zip(*loaded, strict=True)
+        try:
+            result = self.linear(networks[0])
+            motion = self.motion(networks) if self.motion else [{}] * len(networks)
+        except ValueError as error:
+            raise ValueError(f"{_names(candidates)}: {error}") from error
+        shared = {self.key: result.miou} | ({MASKS: self.masks(networks[0])} if self.masks else {})
+        shown = zip(evenly_spaced(result.logits, NUM_PREVIEWS), sizes, strict=True)
+        predictions = [upsampled_argmax(logits, *size) for logits, size in shown]
+
+        for candidate, scores in zip(candidates, motion, strict=True):
+            values = shared | scores | _training_values(candidate)
+            yield Entry(name=candidate.name, values=values, predictions=predictions, record=candidate.record)
+
+
+def _names(candidates: Sequence[Candidate]) -> str:
+    return ", ".join(candidate.name for candidate in candidates)
 
 
 def _training_values(candidate: Candidate) -> dict[str, float]:

@@ -21,7 +21,8 @@ from midway_hub.media.splits import SPLITS, find_splits, split_folder
 from midway_hub.processing import load_frame
 from midway_hub.training.engine.run_directory import versions
 from midway_hub.training.evaluation.loop import Progress, Rows, network_settings, plain, shown, write_results
-from midway_hub.training.evaluation.pretraining import knn_predict
+from midway_hub.training.evaluation.probes.recognition import score_labels
+from midway_hub.training.evaluation.probes.solvers import CrossEntropy, fit_linear, knn_predict
 
 Pooling = Literal["cls", "mean", "both"]
 POOLINGS: tuple[Pooling, ...] = get_args(Pooling)
@@ -261,16 +262,13 @@ class ClassScores:
 
 def class_scores(predicted: Tensor, labels: Tensor, classes: tuple[str, ...]) -> ClassScores:
     """Compute the accuracies of predictions (m,) against labels (m,)."""
-    correct = (predicted == labels).double()
-    per_class = {name: correct[labels == label].mean().item() * 100 for label, name in enumerate(classes)}
-    per_class = {name: value for label, (name, value) in enumerate(per_class.items()) if (labels == label).any()}
-    return ClassScores(
-        top1=correct.mean().item() * 100, mean_class=sum(per_class.values()) / len(per_class), classes=per_class
-    )
+    scores = score_labels(len(classes), [(predicted.numpy(), labels.numpy())])
+    per_class = {classes[label]: scores.recall[str(label)] for label in labels.unique().tolist()}
+    return ClassScores(top1=scores.accuracy, mean_class=scores.class_accuracy, classes=per_class)
 
 
 def logistic_predict(train: Tensor, labels: Tensor, test: Tensor, *, classes: int) -> tuple[Tensor, float]:
-    """Classify by multinomial logistic regression with an L2 penalty, which is chosen by validation.
+    """Classify by multinomial logistic regression with an L2 penalty, which is chosen on a random fifth.
 
     Args:
         train: Training features (n, D).
@@ -281,47 +279,11 @@ def logistic_predict(train: Tensor, labels: Tensor, test: Tensor, *, classes: in
     Returns:
         Predicted labels (m,) int64, and the penalty that was chosen from `PENALTIES`.
     """
-    # Standardise with the statistics of the training set.
-    mean = train.double().mean(0)
-    std = train.double().std(0, correction=0).clamp_min(1e-8)
-    inputs = (train.double() - mean) / std
-    queries = (test.double() - mean) / std
-
-    # Choose the penalty on a random fifth of the training set.
-    order = torch.randperm(len(inputs), generator=torch.Generator().manual_seed(VALIDATION_SEED))
-    val_rows = order[: len(order) // 5]
-    fit_rows = order[len(order) // 5 :]
-    best_accuracy = -1.0
-    penalty = PENALTIES[-1]
-    for candidate in PENALTIES:
-        weight, bias = _fit_logistic(inputs[fit_rows], labels[fit_rows], classes, candidate)
-        accuracy = 0.0
-        if len(val_rows):
-            accuracy = ((inputs[val_rows] @ weight + bias).argmax(1) == labels[val_rows]).double().mean().item()
-        if accuracy >= best_accuracy:  # a tie goes to the stronger penalty
-            best_accuracy = accuracy
-            penalty = candidate
-
-    # Refit on the whole training set.
-    weight, bias = _fit_logistic(inputs, labels, classes, penalty)
-    return (queries @ weight + bias).argmax(1), penalty
-
-
-def _fit_logistic(inputs: Tensor, labels: Tensor, classes: int, penalty: float) -> tuple[Tensor, Tensor]:
-    """Minimise cross-entropy + penalty·‖weight‖² with L-BFGS; return weight (D, classes) and bias (classes,)."""
-    weight = torch.zeros(inputs.shape[1], classes, dtype=inputs.dtype, requires_grad=True)
-    bias = torch.zeros(classes, dtype=inputs.dtype, requires_grad=True)
-    optimizer = torch.optim.LBFGS([weight, bias], max_iter=LBFGS_ITERATIONS, line_search_fn="strong_wolfe")
-
-    def closure() -> Tensor:
-        optimizer.zero_grad()
-        loss = F.cross_entropy(inputs @ weight + bias, labels) + penalty * weight.square().sum()
-        loss.backward()
-        return loss
-
-    with torch.enable_grad():
-        optimizer.step(closure)
-    return weight.detach(), bias.detach()
+    order = torch.randperm(len(train), generator=torch.Generator().manual_seed(VALIDATION_SEED))
+    held_out = order.argsort() < len(train) // 5
+    targets = F.one_hot(labels, classes)
+    linear = fit_linear(CrossEntropy(LBFGS_ITERATIONS), train.double(), targets, PENALTIES, held_out=held_out)
+    return linear(test).argmax(1), linear.penalty
 
 
 # -- evaluation --------------------------------------------------------------------------------------------------------

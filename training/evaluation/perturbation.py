@@ -23,10 +23,9 @@ from midway_hub.analysis.perturbation import heatmaps_to_pixels, perturbation_he
 from midway_hub.media.drawing import mark_ring, overlay_heat, stacked, strip
 from midway_hub.media.finding import files_in
 from midway_hub.media.labels import read_binary_mask
-from midway_hub.models.frames import EncodedFrame
 from midway_hub.outputs import Motion
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, evaluate, inputs_of, network_settings, part, shown
-from midway_hub.training.evaluation.pretraining import prediction_error
+from midway_hub.training.evaluation.probes.tokens import Tokens, prediction_error
 from midway_hub.training.evaluation.tapvid import PointVideo, PointVideos
 from midway_hub.training.methods.local_attention import initialise_local_attention
 
@@ -179,7 +178,7 @@ def evaluate_perturbation(
 @torch.no_grad()
 def _measure_video(net: MidwayNetwork, video: VideoPairs) -> tuple[Counter[str], list[Image.Image]]:
     """Return the summed errors of a video's pairs, and a preview of each pair that has points."""
-    frames = [net.encode_frame(pixels, heads=["motion"]) for pixels in inputs_of(net, *video.frames)]
+    frames = [Tokens.encode(net, pixels) for pixels in inputs_of(net, *video.frames)]
     other_motion = net.infer_motion(*inputs_of(net, *video.other_frames)) if video.other_frames else None
     patch_size = net.config.patch_size
 
@@ -187,7 +186,7 @@ def _measure_video(net: MidwayNetwork, video: VideoPairs) -> tuple[Counter[str],
     previews = []
     for index, points in enumerate(video.points):
         source, target = frames[index : index + 2]
-        motion = net.infer_motion(source, target)
+        motion = source.motion_to(target)
         sums.update(_prediction_errors(source, target, motion, other_motion))
         if not len(points.source):
             continue
@@ -209,7 +208,7 @@ def _measure_video(net: MidwayNetwork, video: VideoPairs) -> tuple[Counter[str],
     return sums, previews
 
 
-def _heatmaps(source: EncodedFrame, target: EncodedFrame, motion: Motion, tokens: list[int]) -> dict[str, Tensor]:
+def _heatmaps(source: Tokens, target: Tokens, motion: Motion, tokens: list[int]) -> dict[str, Tensor]:
     """Return each kind of heatmap (N, h, w) of some source patches."""
     net = source.net
     heatmaps = {PEAKS: perturbation_heatmaps(net, motion, tokens)}
@@ -217,23 +216,17 @@ def _heatmaps(source: EncodedFrame, target: EncodedFrame, motion: Motion, tokens
         heatmaps[COSINE_PEAKS] = perturbation_heatmaps(net, motion, tokens, score="cosine")
 
     block = motion.levels[len(motion.levels) // 2]
-    first, second = (F.normalize(net.dynamics_tokens(frame, "teacher")[block][0, 1:]) for frame in (source, target))
+    first, second = (F.normalize(frame.teacher[block][0, 1:]) for frame in (source, target))
     return {**heatmaps, NEAREST: (first[tokens] @ second.T).unflatten(1, motion.grid)}
 
 
-def _prediction_errors(
-    source: EncodedFrame, target: EncodedFrame, motion: Motion, other_motion: Motion | None
-) -> dict[str, float]:
-    net = source.net
-    copied, truth = (
-        net.prediction_targets(net.dynamics_tokens(frame, "teacher"), motion.grid)[motion.levels[-1]]
-        for frame in (source, target)
-    )
+def _prediction_errors(source: Tokens, target: Tokens, motion: Motion, other_motion: Motion | None) -> dict[str, float]:
+    copied = source.features[-1]
     blurred = F.avg_pool2d(copied[:, 1:].mT.unflatten(2, motion.grid), 3, stride=1, padding=1).flatten(2).mT
     predictions = {"copy": copied, OWN: motion.predicted[-1], BLURRED: torch.cat([copied[:, :1], blurred], dim=1)}
     if other_motion is not None:
-        predictions[OTHER] = net.predict(source, other_motion)[-1]
-    return {name: prediction_error(tokens.float(), truth.float()).item() / 2 for name, tokens in predictions.items()}
+        predictions[OTHER] = source.predict(other_motion.latents)[-1]
+    return {name: prediction_error(tokens, target.features[-1]).item() / 2 for name, tokens in predictions.items()}
 
 
 def _scores(videos: Sequence[Mapping[str, float]]) -> PerturbationScores:

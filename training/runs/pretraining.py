@@ -12,7 +12,6 @@ import torch
 from midway_hub._utils.files import read_json, write_json
 from midway_hub.hub import WeightsNotFoundError
 from midway_hub.hub.paths import as_path
-from midway_hub.processing import IMAGENET
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.examples import example_batches
@@ -23,24 +22,15 @@ from midway_hub.training.data.sources import build_source
 from midway_hub.training.data.sources.continuity import check_continuity
 from midway_hub.training.data.sources.frames import FrameSource
 from midway_hub.training.data.sources.videos import VideoSource, find_videos
-from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
 from midway_hub.training.data.views import contact_sheet, draw_views
 from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.loop import Outcome, run_probes
 from midway_hub.training.engine.processes import processes_wanted
-from midway_hub.training.engine.protocol import Derived, Plan, Trainable
+from midway_hub.training.engine.protocol import Derived, Plan
 from midway_hub.training.engine.protocol import Probe as EngineProbe
-from midway_hub.training.evaluation.learning import ERROR, SPREAD, shows_learning
-from midway_hub.training.evaluation.pretraining import (
-    DenseProbe,
-    Probe,
-    ProbeSettings,
-    held_out_pairs,
-    make_probes,
-    read_labelled_folder,
-)
-from midway_hub.training.evaluation.pretraining import run_probes as measure
-from midway_hub.training.evaluation.probe_labels import ProbeLabels, open_probe_labels
+from midway_hub.training.evaluation.probes.labels import ProbeLabels, open_probe_labels
+from midway_hub.training.evaluation.probes.learning import ERROR, SPREAD, shows_learning
+from midway_hub.training.evaluation.probes.scenes import ProbeSettings, read_labelled_folder
 from midway_hub.training.methods import Method, make_method
 from midway_hub.training.methods.extra_losses import check_losses
 from midway_hub.training.recipes.configuration import validate
@@ -61,6 +51,7 @@ from midway_hub.training.runs.validation import (
     INITIAL_METRICS,
     HeldOutFootage,
     LabelProbe,
+    SceneProbe,
     Validation,
     total_warmup_steps,
 )
@@ -149,7 +140,7 @@ class Pretraining(TrainingRun[RunConfig]):
         if not self.resumes and config.needs.frames.count > 1 and data.gap.range[1] > 0:
             check_continuity(cast(FrameSource, open_source(config)))
 
-    def _make_probes(self, labels: ProbeLabels | None) -> Iterator["ScoreMonitor | PretrainingProbe"]:
+    def _make_probes(self, labels: ProbeLabels | None) -> Iterator["ScoreMonitor | SceneProbe"]:
         config = self.config
         steps = self.plan.run_length.steps
         if labels is not None:
@@ -163,11 +154,11 @@ class Pretraining(TrainingRun[RunConfig]):
             if not settings.every_steps:  # only the images, at the start and the end
                 disabled = dict.fromkeys(("coarse_flow", "prediction", "rank"), False)
                 settings = settings.model_copy(update={"every_steps": steps, "worlds": 2, **disabled})
-            dense = PretrainingProbe(config.model_copy(update={"probes": settings}))
+            dense = SceneProbe(settings, config.data.world)
             measured_on = settings.model_dump(mode="json", include={"images", "labels", "size"})
             yield ScoreMonitor(dense, DENSE_SCORE, self.directory, measured_on)
         elif settings.every_steps:
-            yield PretrainingProbe(config)
+            yield SceneProbe(settings, config.data.world)
 
     def _make_monitor(self, parts: "Parts") -> Validation | None:
         config = self.config
@@ -256,7 +247,7 @@ class Pretraining(TrainingRun[RunConfig]):
     def late_probes(self) -> list[EngineProbe]:
         probes = super().late_probes()
         if self.stored is not None and self.stored.probes != self.config.probes:
-            probes += [probe for probe in self.probes if probe.name == PretrainingProbe.name and probe not in probes]
+            probes += [probe for probe in self.probes if probe.name == SceneProbe.name and probe not in probes]
         if self.monitor is not None and not self._last_validation():
             probes.append(self.monitor)
         return probes
@@ -291,7 +282,7 @@ class Pretraining(TrainingRun[RunConfig]):
         # If the run did not probe its dynamics, do that now on a few scenes
         if not any("error_over_trivial" in name for name in metrics) and cast(Method, self.trainable).dynamics:
             settings = ProbeSettings(worlds=4, size=self.config.probes.size, coarse_flow=False, dense=False, rank=False)
-            probe = PretrainingProbe(self.config.model_copy(update={"probes": settings}))
+            probe = SceneProbe(settings, self.config.data.world)
             metrics |= run_probes([probe], self.trainable, self.fabric.device)[0]
 
         # The dense prediction should beat copying the first frame
@@ -484,7 +475,7 @@ def _open_labels(config: RunConfig, *, resumes: bool = False) -> ProbeLabels | N
     probes = config.probes
     if probes.images and probes.labels and probes.dense and not resumes:
         try:
-            DenseProbe(read_labelled_folder(probes.images, probes.labels, size=32))
+            read_labelled_folder(probes.images, probes.labels, size=32)
         except (OSError, ValueError) as error:
             raise ConfigError(f"probes.images={probes.images}: {error}") from error
 
@@ -498,27 +489,3 @@ def _open_labels(config: RunConfig, *, resumes: bool = False) -> ProbeLabels | N
 def _replay_config(config: RunConfig) -> RunConfig:
     """Return the configuration with the replayed data and their seed in place of the run's own."""
     return config.model_copy(update={"data": config.replay.data(config.data), "seed": replay_seed(config.seed)})
-
-
-class PretrainingProbe:
-    """An engine `Probe` that runs the probes of the `probes` section, on held-out scenes rendered at the first call."""
-
-    name = "probe"
-
-    def __init__(self, config: RunConfig) -> None:
-        self.every = config.probes.every_steps
-        self._config = config
-        self._probes: dict[str, Probe] | None = None
-
-    def __call__(self, trainable: Trainable) -> dict[str, float]:
-        network = cast(Any, cast(Method, trainable).readable)
-        if self._probes is None:
-            settings = self._config.probes
-            patch_size = network.config.patch_size
-            processor = getattr(network, "image_processor", None)
-            normalisation = processor.normalisation if processor else IMAGENET
-
-            rendered = render_pairs(self._config.data.world, held_out_seeds(settings.worlds))
-            pairs = held_out_pairs(rendered, size=settings.size, patch_size=patch_size, normalisation=normalisation)
-            self._probes = make_probes(settings, pairs, patch_size=patch_size, normalisation=normalisation)
-        return measure(self._probes, network)

@@ -16,7 +16,7 @@ from midway_hub.training.data.needs import Needs, Views
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import Derived, Plan, RunLength, share_of_step
-from midway_hub.training.evaluation.pretraining import ProbeSettings
+from midway_hub.training.evaluation.probes.scenes import ProbeSettings
 from midway_hub.training.methods import Method, MethodSettings, method_class
 from midway_hub.training.methods.base import all_methods, find_method
 from midway_hub.training.migrations import upgrade_recipe

@@ -1,4 +1,4 @@
-"""Validation during pretraining: the monitor of a run's held-out frame pairs, and the probe of its labels."""
+"""Validation during pretraining: the monitor of a run's held-out frame pairs, and the engine's other probes."""
 
 import logging
 import math
@@ -18,10 +18,11 @@ from midway_hub.training.data.examples import MovingPairs, example_batches
 from midway_hub.training.data.needs import PAIR, Crops, Needs
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
-from midway_hub.training.data.synthetic import held_out_seeds, render_pairs
+from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds, render_pairs
 from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import Review, Trainable
-from midway_hub.training.evaluation.learning import (
+from midway_hub.training.evaluation.probes.labels import ProbeLabels
+from midway_hub.training.evaluation.probes.learning import (
     ERROR,
     SPREAD,
     TRANSFER,
@@ -30,9 +31,15 @@ from midway_hub.training.evaluation.learning import (
     measure_learning,
     measure_transfer,
 )
-from midway_hub.training.evaluation.linear_probe import LinearProbe
-from midway_hub.training.evaluation.pretraining import held_out_pairs
-from midway_hub.training.evaluation.probe_labels import ProbeLabels
+from midway_hub.training.evaluation.probes.recognition import LinearProbe
+from midway_hub.training.evaluation.probes.scenes import (
+    HeldOutPairs,
+    ProbeSettings,
+    held_out_pairs,
+    measure_scenes,
+    read_labelled_folder,
+)
+from midway_hub.training.evaluation.probes.tokens import normalisation_of
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, WholeFrameViews
 from midway_hub.training.report.learning import draw_learning
@@ -206,6 +213,33 @@ class LabelProbe:
     def __call__(self, trainable: Trainable) -> dict[str, float]:
         result = self._probe(cast(Method, trainable).readable)
         return {"miou": result.miou, "accuracy": result.accuracy}
+
+
+class SceneProbe:
+    """The engine's `Probe` of the `probes` section, on held-out scenes that are rendered at the first call."""
+
+    name = "probe"
+
+    def __init__(self, settings: ProbeSettings, world: WorldSettings) -> None:
+        self.every = settings.every_steps
+        self._settings = settings
+        self._world = world
+        self._pairs: HeldOutPairs | None = None
+        self._images: tuple[Tensor, Tensor] | None = None
+
+    def __call__(self, trainable: Trainable) -> dict[str, float]:
+        network = cast(Any, cast(Method, trainable).readable)
+        settings = self._settings
+        if self._pairs is None:
+            crop = {
+                "size": settings.size,
+                "patch_size": network.config.patch_size,
+                "normalisation": normalisation_of(network),
+            }
+            if settings.dense and settings.images and settings.labels:
+                self._images = read_labelled_folder(settings.images, settings.labels, **crop)
+            self._pairs = held_out_pairs(render_pairs(self._world, held_out_seeds(settings.worlds)), **crop)
+        return measure_scenes(network, self._pairs, settings, self._images)
 
 
 def total_warmup_steps(method: Method) -> int:

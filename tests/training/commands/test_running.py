@@ -13,10 +13,11 @@ from midway_hub import MidwayNetwork
 from midway_hub.training.commands.running import START_HERE
 from midway_hub.training.engine.run_directory import read_config
 from midway_hub.training.recipes import list_recipes
-from midway_hub.training.report.page import draw
+from midway_hub.training.report.plots import Plot
 from midway_hub.training.runs.run import KINDS, kind
 
 SCENES = ("data.world.size=[64,64]", "data.world.textures.tiles=4", "data.world.textures.tile_size=64")
+DRAW = Plot.draw
 PROBED = ("probes.every_steps=4", "probes.worlds=4")
 MODEL = (*SHALLOW, "model.depth=4", "model.levels=[2,0]")
 QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "data.workers=0", *SCENES, *MODEL)
@@ -26,7 +27,7 @@ QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "da
 def run_dir(tmp_path_factory):
     """A finished run of four steps on synthetic worlds."""
     folder = tmp_path_factory.mktemp("runs") / "quick"
-    with patch("midway_hub.training.report.page.draw", draw):  # with plots, unlike the other runs
+    with patch("midway_hub.training.report.plots.Plot.draw", DRAW):  # with plots, unlike the other runs
         code, out, err = command("pretrain", "smoke", *QUICK, *PROBED, "--run-dir", folder)
     assert code == 0, err
     assert "finished at step 4" in out

@@ -18,7 +18,7 @@ from midway_hub.media.video.reader import VideoError
 from midway_hub.media.video.writer import write_video
 from midway_hub.outputs import Motion
 from midway_hub.training.data.synthetic import TextureSettings
-from midway_hub.training.evaluation.audit.measure import audit_network, cosine, fit_probe, r_squared
+from midway_hub.training.evaluation.audit.measure import audit_network, fit_probe
 from midway_hub.training.evaluation.audit.page import judge, write_audit
 from midway_hub.training.evaluation.audit.scenes import (
     CAMERA,
@@ -27,6 +27,7 @@ from midway_hub.training.evaluation.audit.scenes import (
     render_scenes,
     video_scenes,
 )
+from midway_hub.training.evaluation.probes.solvers import r_squared
 
 PATCH, SIDE, REACH = 4, 32, 8
 FEW = {"worlds": 48, "textures": TextureSettings(tiles=16, tile_size=64)}
@@ -100,7 +101,7 @@ class ConstructedNetwork(MidwayNetwork):
         self.eval()
 
     def dynamics_tokens(self, frames, network):
-        return {1: tokens_of(frames)}
+        return {1: tokens_of(frames.pixels)}
 
 
 @pytest.fixture(scope="module")
@@ -161,7 +162,6 @@ def test_probe_fits_signal_but_not_noise():
     assert r_squared(fit_probe(latents[:300], wanted[:300])(latents[300:]), wanted[300:].double(), 1.0) > 0.999
     noise = torch.randn(400, 2)
     assert abs(r_squared(fit_probe(latents[:300], noise[:300])(latents[300:]), noise[300:].double())) < 0.15
-    assert cosine(wanted, -2 * wanted) == pytest.approx(-1)
 
 
 def test_five_frames_give_three_scenes(tmp_path):

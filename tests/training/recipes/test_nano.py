@@ -19,7 +19,7 @@ from midway_hub import MidwayNetwork, sample_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.__main__ import app
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.evaluation.learning import ERROR, SPREAD, TRANSFER, find_failures, shows_learning
+from midway_hub.training.evaluation.probes.learning import ERROR, SPREAD, TRANSFER, find_failures, shows_learning
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.pretraining import Pretraining, build_parts
 from midway_hub.training.runs.validation import Validation

@@ -13,7 +13,7 @@ from training_runs import last_weights
 
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.flow_provider.providers import PeerFlow
-from midway_hub.training.evaluation.learning import SPREAD
+from midway_hub.training.evaluation.probes.learning import SPREAD
 from midway_hub.training.methods import METHODS
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.cmp_validation import NEAREST_ERROR, NETWORK_ERROR

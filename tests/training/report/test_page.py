@@ -12,7 +12,7 @@ from PIL import Image
 from run_folders import CONFIG, RUN, metrics, write_run
 
 from midway_hub.training.report import write_report
-from midway_hub.training.report.page import Curve, Plot, draw, make_plots, running_mean
+from midway_hub.training.report.plots import Curve, Plot, make_plots, running_mean
 from midway_hub.training.report.record import read_run
 
 FEW = [{"step": 10, "dynamics_8": 1.5}, {"step": 20, "dynamics_8": 1.0}]  # every plot takes its time to draw
@@ -202,7 +202,7 @@ def test_every_metric_is_drawn_exactly_once(tmp_path):
 def test_long_series_is_compact_and_keeps_peaks():
     steps, values = np.arange(10_000), np.random.default_rng(0).normal(size=10_000)
     values[4321] = 100.0
-    svg = draw(Plot("noise", [Curve("noise", "noise", steps, values, None)], logarithmic=False))
+    svg = Plot("noise", [Curve("noise", "noise", steps, values, None)], logarithmic=False).draw({})
     heights = [float(y) for y in re.findall(r"^L [\d.]+ ([\d.]+)", max(svg.split("<path"), key=len), re.MULTILINE)]
     assert len(svg) < 50_000
     assert min(heights) < 0.2 * np.median(heights)
@@ -221,3 +221,17 @@ def test_out_overwrites_an_existing_file(tmp_path):
     assert write_report(run, out=out) == out
     assert "finished" in out.read_text()
     assert sorted(path.name for path in tmp_path.iterdir()) == ["page.html", "run"]
+
+
+def test_empty_sections_are_left_out(report):
+    page = report.read_text()
+    assert 'id="samples"' in page
+    assert "predictions" not in page.lower()
+
+
+def test_broken_image_is_named(tmp_path):
+    (tmp_path / "broken.png").write_text("no image")
+    page = write_report(write_run(tmp_path / "run", lines=[]), sheets={"samples": tmp_path / "broken.png"}).read_text()
+    assert "broken.png" in page
+    assert "<img" not in page
+    assert str(tmp_path) not in page

@@ -1,32 +1,22 @@
 """The report of an audit: a self-contained HTML page with a verdict, tables and figures for every level."""
 
-import io
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-import torch
-import torch.nn.functional as F
-from markupsafe import Markup
-from PIL import Image
-from torch import Tensor
-
 from midway_hub import MidwayNetwork
-from midway_hub._utils.files import need_empty, no_empty_folder, write_json, write_text
+from midway_hub._utils.files import need_empty, no_empty_folder, write_json
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.shared_paths import without_folders
-from midway_hub.app.pages import embed, facts, folded, html, page, table
-from midway_hub.media.drawing import stacked, strip
 from midway_hub.training.evaluation.audit import measure
-from midway_hub.training.evaluation.audit.scenes import DynamicsRunner, Scenes
+from midway_hub.training.evaluation.audit.figures import draw_level
 from midway_hub.training.evaluation.loop import Rows, plain, shown
+from midway_hub.training.report.templating import write_page
 
 PAGE = "index.html"
 RESULTS = "results.json"
-PANEL_SIZE = 150  # pixels
-NUM_EXAMPLES = 3  # synthetic scenes in the figure of the transfer test
 
 
 # -- verdicts ----------------------------------------------------------------------------------------------------------
@@ -222,121 +212,11 @@ def versions(audit: measure.Audit, level: int) -> list[measure.LevelAudit]:
     return [result for result in audit.levels if result.level == level]
 
 
-# -- figures -----------------------------------------------------------------------------------------------------------
-
-
-@torch.no_grad()
-def _draw_transfer(
-    runner: DynamicsRunner, scenes: Scenes, decoded: Tensor | None, level_index: int, scene_index: int
-) -> Image.Image:
-    """Draw one level's predictions for one scene with its own latents, the donor's and the control's.
-
-    Predicted features are visualised by retrieval: each patch is drawn as the image patch with the most similar
-    features, taken from the subject's two frames and the targets of the donor and the control.
-
-    Args:
-        decoded: The donors' targets as decoded by the appearance probe, (B, 3, h, w), to draw as the last panel.
-    """
-    source, _, target = scenes.subjects[scene_index]
-    patch_size = runner.net.config.patch_size
-    donor, control = (scenes.frames[(scene_index - offset) % len(scenes)] for offset in scenes.donor_offsets)
-    gates = runner.net.config.gating
-
-    # Encode the patches to retrieve from.
-    bank = torch.stack([source, target, donor[2], control[2]])
-    _, bank_tokens = runner.encode(bank)
-    bank_tokens = runner.net.prediction_targets(bank_tokens, runner.grid(bank))
-    bank_features = bank_tokens[runner.levels[level_index]][:, 1:].flatten(0, 1).float()
-
-    # Infer the latents of subject, donor and control, and apply all three to the subject's source frame.
-    pairs = torch.stack([torch.stack([source, target]), donor[[0, 2]], control[[0, 2]]])
-    inferred = runner.infer_latents(pairs, [(0, 1)])[gates][0, 1]
-    latents = tuple(level.to(runner.net.device, runner.net.dtype) for level in inferred)
-    source_tokens, _ = runner.encode(source.expand(3, -1, -1, -1))
-    predicted = runner.dynamics[gates].predict(source_tokens, latents, runner.grid(source))[level_index][:, 1:].float()
-
-    # Assemble three images from the patches whose features are nearest to the predicted ones.
-    nearest = (F.normalize(predicted, dim=-1) @ F.normalize(bank_features).T).argmax(dim=-1).cpu()
-    bank_patches = F.unfold(bank.float(), patch_size, stride=patch_size).transpose(1, 2).flatten(0, 1)
-    with_own, with_donor, with_control = F.fold(
-        bank_patches[nearest].mT, source.shape[1:], patch_size, stride=patch_size
-    )
-
-    frames = {
-        "frame": source,
-        "target": target,
-        "own latents": with_own,
-        "donor's latents": with_donor,
-        "control's latents": with_control,
-        "donor's source": donor[0],
-        "donor's target": donor[2],
-    }
-    if decoded is not None:
-        frames["decoded image"] = decoded[scene_index]
-    size = (PANEL_SIZE, PANEL_SIZE)
-    panels = [(caption, _to_image(frame).resize(size, Image.Resampling.NEAREST)) for caption, frame in frames.items()]
-    return strip(panels, width=PANEL_SIZE)
-
-
-def _to_image(frame: Tensor) -> Image.Image:
-    """Convert a frame (3, H, W) with values from 0 to 255 to a PIL image."""
-    return Image.fromarray(frame.clamp(0, 255).round().to(torch.uint8).permute(1, 2, 0).contiguous().numpy())
-
-
-def _choose_examples(scenes: Scenes, patch_size: int, count: int) -> list[int]:
-    """Return the indices of the clearest scenes: donor and subject have high contrast, and move by a patch or more."""
-    assert scenes.motion is not None
-    contrast = torch.minimum(
-        measure.patch_contrast(scenes.frames[:, 0], patch_size),
-        measure.patch_contrast(scenes.subjects[:, 0], patch_size),
-    )
-    magnitude = scenes.motion[:, -1].norm(dim=1) / patch_size
-    return (contrast * magnitude.clamp(max=1)).argsort(descending=True)[:count].tolist()
-
-
-def _plot_motion(result: measure.LevelAudit) -> Image.Image:
-    """Draw one scatter plot per component, of the probed motion against the true motion."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(2.3 * len(result.points), 2.5), layout="constrained")
-    for axes, (name, points) in zip(figure.subplots(1, len(result.points)), result.points.items(), strict=True):
-        true, probed = np.array(points).T
-        extent = 1.05 * max(np.abs(true).max(), np.abs(probed).max())
-        axes.axline((0, 0), slope=1, color="silver", zorder=0)
-        axes.scatter(true, probed, s=7)
-        limits = (-extent, extent)
-        axes.set(title=name, xlabel="true (pixels)", ylabel="probed (pixels)", xlim=limits, ylim=limits, aspect="equal")
-
-    buffer = io.BytesIO()
-    figure.savefig(buffer, dpi=110)
-    return Image.open(buffer).convert("RGB")
-
-
 # -- page --------------------------------------------------------------------------------------------------------------
-
-_HEADER_TEMPLATE = """
-<h1>What the motion latents of {{ audit.model }} carry</h1>
-{% for each in verdicts %}
-<p><b>Level {{ each.level }}</b><span class="state {{ "good" if each.motion and not each.picture else "bad" }}">
-{{- each }}</span></p>
-{% endfor %}
-"""
-_VERDICT_TEMPLATE = """
-<p><b>Level {{ verdict.level }} {{ verdict }}.</b></p>
-<ul>{% for reason in verdict.reasons %}<li>{{ reason }}</li>{% endfor %}</ul>
-{% if verdict.weak %}<p class="warning">Poorly predicted: {{ weak }}.</p>{% endif %}
-"""
-_TRANSFER_CAPTION = (
-    "Each row shows predictions of a frame's target, drawn with the patches whose features are nearest to the "
-    "predicted ones. {donor} If the latents encode motion, the prediction from the donor's latents resembles the "
-    "frame's own target; if they encode appearance, it resembles the donor's target."
-)
-_SYNTHETIC_DONOR = "The donor is another image with exactly the same motion; the control moves differently."
-_VIDEO_DONOR = "The donor and the control are other moments in the videos."
 
 
 def write_audit(
-    net: MidwayNetwork, out: Path, *, progress: measure.Progress = lambda what, done, total: None, **options: Any
+    net: MidwayNetwork, out: Path, *, progress: Progress = no_progress, **options: Any
 ) -> tuple[measure.Audit, tuple[Verdict, ...]]:
     """Audit a network, and write index.html and results.json.
 
@@ -356,25 +236,26 @@ def write_audit(
         audit, samples = measure.audit_network(net, progress=progress, **options)
         verdicts = tuple(judge(*versions(audit, level)) for level in net.config.levels)
 
-        # One section per level
-        sections = {}
-        for index, verdict in enumerate(verdicts):
+        figures = []
+        for index in range(len(verdicts)):
             progress("drawing", index, len(verdicts))
-            sections[f"Level {verdict.level}"] = Markup().join(_render_level(net, audit, samples, index, verdict))
+            figures.append(draw_level(net, audit, samples, index))
         progress("drawing", len(verdicts), len(verdicts))
 
-        # Write both files.
-        write_json(out / RESULTS, without_folders(plain(results(audit, verdicts, points=True))))
-        metadata = {
-            "weights": audit.network["weights"],
-            "sha256": audit.network["sha256"][:12],
-            "frames": f"{audit.size}×{audit.size}",
-            "synthetic scenes per kind": f"{audit.worlds[0]} to fit, {audit.worlds[1]} to test",
-            "videos": ", ".join(Path(name).name for name in audit.videos["names"]) or "none",
-        }
-        header = html(_HEADER_TEMPLATE, audit=audit, verdicts=verdicts) + facts(metadata)
-        credit = f"by midway-hub audit {audit.model}"
-        write_text(out / PAGE, page(f"Audit of {audit.model}", header, sections, made=credit))
+        write_json(out / RESULTS, without_folders(results(audit, verdicts, points=True)))
+        write_page(
+            out / PAGE,
+            "audit.html",
+            title=f"Audit of {audit.model}",
+            audit=audit,
+            verdicts=verdicts,
+            figures=figures,
+            videos=[Path(name).name for name in audit.videos["names"]],
+            definitions=[(metric.name, definition) for metric, definition in zip(LINES, DEFINITIONS, strict=True)],
+            carried_table=carried_table,
+            motion_table=motion_table,
+            weak_words=weak_words,
+        )
     return audit, verdicts
 
 
@@ -390,36 +271,3 @@ def results(audit: measure.Audit, verdicts: Sequence[Verdict], *, points: bool =
             del level["points"]
     summaries = {str(verdict.level): str(verdict) for verdict in verdicts}
     return {"verdicts": summaries, "said": plain(list(verdicts)), **data}
-
-
-def _render_level(
-    net: MidwayNetwork, audit: measure.Audit, samples: measure.AuditSamples, level_index: int, verdict: Verdict
-) -> Iterator[Markup]:
-    """Yield the HTML fragments of one level's section."""
-    # Verdict and tables
-    yield html(_VERDICT_TEMPLATE, verdict=verdict, weak=weak_words(verdict))
-    yield _render_table(carried_table(audit, verdict.level))
-    definitions = [(metric.name, definition) for metric, definition in zip(LINES, DEFINITIONS, strict=True)]
-    yield folded("How these metrics are computed", table(("metric", "definition"), definitions))
-    yield _render_table(motion_table(audit, verdict.level))
-
-    def draw_examples(scenes: Scenes, decoded: Tensor | None, indices: Sequence[int]) -> Image.Image:
-        return stacked([_draw_transfer(DynamicsRunner(net), scenes, decoded, level_index, index) for index in indices])
-
-    # Figures
-    plots = _plot_motion(versions(audit, verdict.level)[0])
-    example_indices = _choose_examples(samples.worlds, net.config.patch_size, NUM_EXAMPLES)
-    synthetic_examples = draw_examples(samples.worlds, samples.drawn[level_index], example_indices)
-    figures = [
-        ("Motion in held-out synthetic scenes: the linear probe's estimate against the ground truth.", plots),
-        (f"Synthetic scenes. {_TRANSFER_CAPTION.format(donor=_SYNTHETIC_DONOR)}", synthetic_examples),
-    ]
-    if samples.videos is not None:
-        count = len(samples.videos)
-        video_examples = draw_examples(samples.videos, None, sorted({0, count // 3, count // 2}))
-        figures.append((f"Videos. {_TRANSFER_CAPTION.format(donor=_VIDEO_DONOR)}", video_examples))
-    yield embed(figures)
-
-
-def _render_table(rows: Rows) -> Markup:
-    return html("<h3>{{ title }}</h3>{{ body }}", title=rows.title, body=table(rows.header, rows.rows))

@@ -13,27 +13,24 @@ from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
-from midway_hub.training.evaluation.pretraining import (
-    CoarseFlowProbe,
-    DenseProbe,
+from midway_hub.training.evaluation.probes.recognition import score_labels
+from midway_hub.training.evaluation.probes.scenes import (
     HeldOutPairs,
-    LabelledFrames,
-    PredictionProbe,
     ProbeSettings,
-    RankProbe,
-    classification_scores,
     effective_rank,
     held_out_pairs,
-    knn_predict,
-    linear_predict,
-    make_probes,
+    measure_scenes,
     patch_labels,
-    prediction_error,
     read_labelled_folder,
-    run_probes,
 )
+from midway_hub.training.evaluation.probes.tokens import prediction_error
 
 PAIRS = 3
+PROBES = ("coarse_flow", "prediction", "dense", "rank")
+
+
+def probe(name, network, pairs, images=None, **settings):
+    return measure_scenes(network, pairs, ProbeSettings(**{each: each == name for each in PROBES}, **settings), images)
 
 
 def rendered(*, height: int = 64, width: int = 80, shift: int = 16) -> SimpleNamespace:
@@ -63,7 +60,7 @@ class Pixels(MidwayNetwork):
 
     def encode(self, images, **options):
         features = super().encode(images, **options)
-        patches = torch.nn.functional.pixel_unshuffle(images, self.config.patch_size)
+        patches = torch.nn.functional.pixel_unshuffle(getattr(images, "pixels", images), self.config.patch_size)
         return SimpleNamespace(last=patches, cls=features.cls, layers=features.layers)
 
 
@@ -106,7 +103,7 @@ def test_probe_on_rendered_scenes():
 
     made = held_out_pairs(render_pairs(WorldSettings(size=(64, 64), textures=FEW_TILES), held_out_seeds(2)))
     assert made.source.shape == (2, 3, 64, 64)
-    found = CoarseFlowProbe(made, perturbation_pairs=0)(make_tiny_net())
+    found = probe("coarse_flow", make_tiny_net(), made, perturbation_worlds=0)
     assert found["coarse_flow/all/zero/epe"] > 0
 
 
@@ -114,7 +111,7 @@ def test_probe_on_rendered_scenes():
 
 
 def test_pixel_matching_recovers_exact_shift(pairs):
-    found = CoarseFlowProbe(pairs, perturbation_pairs=1, draws=1, batch_size=2)(pixel_network())
+    found = probe("coarse_flow", pixel_network(), pairs, perturbation_worlds=1, perturbation_draws=1, batch_size=2)
     assert found["coarse_flow/all/zero/epe"] == pytest.approx(16)
     assert found["coarse_flow/all/matching/epe"] == 0
     assert found["coarse_flow/all/matching/epe_over_zero"] == 0
@@ -123,7 +120,7 @@ def test_pixel_matching_recovers_exact_shift(pairs):
 
 
 def test_coarse_flow_is_scored_per_level(pairs):
-    found = CoarseFlowProbe(pairs, perturbation_pairs=2, draws=1)(make_deep_net())
+    found = probe("coarse_flow", make_deep_net(), pairs, perturbation_worlds=2, perturbation_draws=1)
     for level in (8, 5, 2):
         for number in ("epe", "hit_0.5", "hit_1", "hit_2", "epe_over_zero"):
             assert math.isfinite(found[f"coarse_flow/level_{level}/{number}"])
@@ -138,11 +135,11 @@ def test_correct_perturbation_peaks_have_zero_error(pairs):
             return torch.cat([source[:, :1], grid.flatten(1, 2)], dim=1)
 
     net = make_deep_net()
-    motions = [net.infer_motion(pair.source, pair.target) for pair in pairs.batches(1, torch.device("cpu"))]
+    motions = list(map(net.infer_motion, pairs.source.split(1), pairs.target.split(1)))
     net.dynamics.levels["5"] = MovesRight()
     remembered = iter(motions)
     net.infer_motion = lambda source, target: next(remembered)
-    found = CoarseFlowProbe(pairs, draws=2)(net)
+    found = probe("coarse_flow", net, pairs, perturbation_draws=2)
     assert found["coarse_flow/level_5/epe"] == 0
     assert found["coarse_flow/level_5/hit_0.5"] == 1
 
@@ -153,7 +150,7 @@ def test_correct_perturbation_peaks_have_zero_error(pairs):
 @torch.no_grad()
 def test_prediction_errors_match_cosine_formula(pairs):
     net = make_deep_net()
-    found = PredictionProbe(pairs, batch_size=2)(net)
+    found = probe("prediction", net, pairs, batch_size=2)
     motion = net.infer_motion(pairs.source, pairs.target)
     source, target = (
         net.encode(frames, layers=[8, 5, 2], output_format="tokens").layers for frames in (pairs.source, pairs.target)
@@ -177,7 +174,7 @@ def test_prediction_errors_match_cosine_formula(pairs):
 
 def test_trivial_error_is_zero_on_static_scenes():
     made = held_out_pairs(rendered(shift=0))
-    assert PredictionProbe(made)(make_tiny_net())["prediction/level_2/trivial"] == pytest.approx(0, abs=1e-6)
+    assert probe("prediction", make_tiny_net(), made)["prediction/level_2/trivial"] == pytest.approx(0, abs=1e-6)
 
 
 def test_opposite_features_have_maximal_error():
@@ -187,8 +184,8 @@ def test_opposite_features_have_maximal_error():
 
 def test_probes_on_network_without_dynamics(pairs):
     net = make_tiny_net(dynamics=False)
-    assert PredictionProbe(pairs)(net) == {}
-    found = CoarseFlowProbe(pairs)(net)
+    assert probe("prediction", net, pairs) == {}
+    found = probe("coarse_flow", net, pairs)
     assert "coarse_flow/all/matching/epe" in found
     assert not any("level" in name for name in found)
 
@@ -217,7 +214,7 @@ def test_zero_features_have_rank_one():
 
 def test_cls_rank_uses_both_frames(pairs):
     net = make_tiny_net()
-    found = RankProbe(pairs, batch_size=2)(net)
+    found = probe("rank", net, pairs, batch_size=2)
     both = torch.cat([net.encode(pairs.source).cls, net.encode(pairs.target).cls])
     assert found["rank/cls"] == pytest.approx(effective_rank(both))
     assert 1 < found["rank/patches"] <= 48
@@ -226,59 +223,10 @@ def test_cls_rank_uses_both_frames(pairs):
 # -- read-outs -----------------------------------------------------------------------------------------------------
 
 
-def test_knn_weights_votes_by_similarity():
-    train = torch.tensor([[1.0, 0.0], [0.9, 0.1], [0.0, 1.0], [0.1, 0.9], [-1.0, 0.0]])
-    labels = torch.tensor([0, 0, 1, 1, 2])
-    test = torch.tensor([[5.0, 0.5], [0.2, 2.0], [-3.0, 0.1]])
-    assert knn_predict(train, labels, test, k=1, classes=3).tolist() == [0, 1, 2]
-    assert knn_predict(train, labels, test, k=3, classes=3).tolist() == [0, 1, 2]
-    # one neighbour at cosine 1 outweighs two at cosine 0.8: exp(0 / 0.07) against 2 · exp(-0.2 / 0.07) = 0.11
-    close = torch.tensor([[1.0, 0.0], [0.8, 0.6], [0.8, -0.6]])
-    assert knn_predict(close, torch.tensor([1, 0, 0]), torch.tensor([[1.0, 0.0]]), k=3, classes=2).tolist() == [1]
-
-
-def test_knn_caps_k_at_training_size():
-    assert knn_predict(torch.eye(2), torch.tensor([1, 1]), torch.eye(2), k=10, classes=2).tolist() == [1, 1]
-
-
-def test_linear_probe_separates_clusters():
-    centres = torch.randn(4, 16)
-    labels = torch.arange(4).repeat(50)
-    features = 3 * centres[labels] + 0.3 * torch.randn(200, 16) + 100
-    predicted = linear_predict(features[:100], labels[:100], features[100:], classes=4)
-    assert (predicted == labels[100:]).all()
-
-
-def test_classifiers_fail_on_random_labels():
-    features, labels = torch.randn(600, 16), torch.randint(4, (600,))
-    for predict in (knn_predict, linear_predict):
-        right = (predict(features[:300], labels[:300], features[300:], classes=4) == labels[300:]).float().mean()
-        assert right < 0.4
-
-
-def test_ridge_solution_minimises_its_objective():
-    train, labels = torch.randn(30, 3, dtype=torch.double), torch.randint(2, (30,))
-    inputs = (train - train.mean(0)) / train.std(0, correction=0)
-    wanted = torch.nn.functional.one_hot(labels, 2).double()
-    weight = torch.zeros(4, 2, dtype=torch.double, requires_grad=True)
-    optimizer = torch.optim.LBFGS([weight], max_iter=200, tolerance_grad=1e-12, line_search_fn="strong_wolfe")
-
-    def objective() -> torch.Tensor:
-        optimizer.zero_grad()
-        error = (inputs @ weight[:3] + weight[3] - wanted).square().mean(0).sum() + 0.5 * weight[:3].square().sum()
-        error.backward()
-        return error
-
-    optimizer.step(objective)
-    test = torch.randn(500, 3, dtype=torch.double)
-    scores = ((test - train.mean(0)) / train.std(0, correction=0)) @ weight[:3] + weight[3]
-    assert linear_predict(train, labels, test, ridge=0.5, classes=2).tolist() == scores.argmax(1).tolist()
-
-
 def test_accuracy_and_miou_match_worked_example():
-    scores = classification_scores(torch.tensor([0, 0, 1, 1, 1]), torch.tensor([0, 1, 1, 1, 0]), classes=4)
-    assert scores["accuracy"] == pytest.approx(3 / 5)
-    assert scores["miou"] == pytest.approx((1 / 3 + 2 / 4) / 2)  # classes 2 and 3 do not occur
+    scores = score_labels(4, [(np.array([0, 0, 1, 1, 1]), np.array([0, 1, 1, 1, 0]))])
+    assert scores.accuracy == pytest.approx(100 * 3 / 5)
+    assert scores.miou == pytest.approx(100 * (1 / 3 + 2 / 4) / 2)  # classes 2 and 3 do not occur
 
 
 def test_patch_label_is_the_majority_class():
@@ -291,21 +239,23 @@ def test_fully_unlabelled_frames_raise():
         patch_labels(torch.full((1, 4, 4), 255), 2)
 
 
-def test_dense_probe_recovers_encoded_labels():
+def test_dense_probe_recovers_encoded_labels(pairs):
     labels = torch.randint(3, (8, 4, 5)).repeat_interleave(16, 1).repeat_interleave(16, 2)
     frames = torch.stack([(labels == 0).float(), (labels == 1).float(), (labels == 2).float()], dim=1)
-    found = DenseProbe(LabelledFrames(frames, labels), neighbors=3, batch_size=3)(pixel_network())
+    found = probe("dense", pixel_network(), pairs, (frames, labels), neighbors=3, batch_size=3)
     assert found["dense/knn/accuracy"] == 1
     assert found["dense/linear/miou"] == 1
     assert found["dense/majority/accuracy"] < 0.6
-    shuffled = LabelledFrames(frames, labels[torch.randperm(8)].flip(1))
-    lost = DenseProbe(shuffled, neighbors=3)(pixel_network())
+    shuffled = (frames, labels[torch.randperm(8)].flip(1))
+    lost = probe("dense", pixel_network(), pairs, shuffled, neighbors=3)
     assert lost["dense/linear/accuracy"] < 0.7
 
 
-def test_dense_probe_needs_two_frames():
-    with pytest.raises(ValueError, match=r"at least 2 labelled frames.*got 1"):
-        DenseProbe(LabelledFrames(torch.zeros(1, 3, 16, 16), torch.zeros(1, 16, 16, dtype=torch.long)))
+def test_dense_probe_needs_two_frames(tmp_path):
+    images, labels = labelled_folder(tmp_path)
+    (labels / "city/0.png").unlink()
+    with pytest.raises(ValueError, match=r"1 of the 3 images.*at least 2"):
+        read_labelled_folder(images, labels)
 
 
 # -- labelled folders ----------------------------------------------------------------------------------------------
@@ -322,10 +272,10 @@ def labelled_folder(root, *, mode: str = "L", size: tuple[int, int] = (80, 48)):
 
 
 def test_images_are_paired_with_label_maps(tmp_path):
-    data = read_labelled_folder(*labelled_folder(tmp_path), size=40)
-    assert data.frames.shape == (2, 3, 32, 32)
-    assert [labels.unique().tolist() for labels in data.labels] == [[3], [4]]
-    red = data.frames[:, 0].mean((1, 2)) * IMAGENET_STD[0] + IMAGENET_MEAN[0]
+    frames, label_maps = read_labelled_folder(*labelled_folder(tmp_path), size=40)
+    assert frames.shape == (2, 3, 32, 32)
+    assert [labels.unique().tolist() for labels in label_maps] == [[3], [4]]
+    red = frames[:, 0].mean((1, 2)) * IMAGENET_STD[0] + IMAGENET_MEAN[0]
     assert (red * 255).tolist() == pytest.approx([0, 40], abs=2)
 
 
@@ -352,38 +302,41 @@ def test_missing_folders_or_labels_raise(tmp_path):
 # -- the suite -----------------------------------------------------------------------------------------------------
 
 
-def test_only_enabled_probes_are_built(pairs):
-    off = {"coarse_flow": False, "prediction": False, "dense": False, "rank": False}
-    assert make_probes(ProbeSettings(**off), pairs) == {}
-    for name in off:
-        assert list(make_probes(ProbeSettings(**{**off, name: True}), pairs)) == [name]
+@pytest.mark.parametrize("name", PROBES)
+def test_only_enabled_probes_run(pairs, name):
+    assert {key.split("/")[0] for key in probe(name, make_tiny_net(), pairs, perturbation_worlds=0)} == {name}
+
+
+def test_probes_share_one_pass(pairs):
+    net = make_tiny_net()
+    passes = []
+    for side in ("student", "teacher"):
+        net.encoder(side).blocks[0].register_forward_hook(lambda *_, side=side: passes.append(side))
+    measure_scenes(net, pairs, ProbeSettings(perturbation_worlds=0))
+    assert sorted(passes) == ["student", "teacher"]
 
 
 def test_probe_metrics_are_finite_and_prefixed(pairs):
-    probes = make_probes(ProbeSettings(worlds=2, perturbation_worlds=1, perturbation_draws=1), pairs)
-    found = run_probes(probes, make_tiny_net())
+    found = measure_scenes(make_tiny_net(), pairs, ProbeSettings(perturbation_worlds=1, perturbation_draws=1))
     assert {name.split("/")[0] for name in found} == {"coarse_flow", "prediction", "dense", "rank"}
     assert all(isinstance(value, float) and math.isfinite(value) for value in found.values())
-    assert all(f"{name}/seconds" in found for name in probes)
 
 
 def test_probes_are_deterministic_without_side_effects(pairs):
     net = make_tiny_net(drop_path_rate=0.2)
     before = {name: value.clone() for name, value in net.state_dict().items()}
-    probes = make_probes(ProbeSettings(perturbation_worlds=1, perturbation_draws=1), pairs)
+    settings = ProbeSettings(perturbation_worlds=1, perturbation_draws=1)
     state = torch.get_rng_state()
-    first, again = run_probes(probes, net), run_probes(probes, net)
+    first, again = measure_scenes(net, pairs, settings), measure_scenes(net, pairs, settings)
     assert torch.equal(state, torch.get_rng_state())
     assert all(torch.equal(before[name], value) for name, value in net.state_dict().items())
     assert not any(parameter.grad is not None for parameter in net.parameters())
-    differing = [name for name in first if first[name] != again[name] and not name.endswith("seconds")]
-    assert differing == []
+    assert first == again
 
 
 def test_dense_probe_uses_labelled_folder(pairs, tmp_path):
-    images, labels = labelled_folder(tmp_path)
-    settings = ProbeSettings(coarse_flow=False, prediction=False, rank=False, size=32, images=images, labels=labels)
-    assert make_probes(settings, pairs)["dense"].data.labels.unique().tolist() == [3, 4]
+    images = read_labelled_folder(*labelled_folder(tmp_path), size=32)
+    assert probe("dense", make_tiny_net(), pairs, images)["dense/majority/accuracy"] == 0  # classes 3, then 4
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ It has no settings, so that all scores on the same labels are comparable. An enc
 `config` with `patch_size`.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -13,16 +14,16 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.processing import IMAGENET
 from midway_hub.training.data.views.transforms import normalise
-from midway_hub.training.evaluation.probe_labels import ProbeLabels, ReadExample
-from midway_hub.training.evaluation.segmentation import SegmentationMeter
+from midway_hub.training.evaluation.probes.labels import ProbeLabels, ReadExample
+from midway_hub.training.evaluation.probes.solvers import CrossEntropy, fit_linear
+from midway_hub.training.evaluation.probes.tokens import normalisation_of
+from midway_hub.training.evaluation.segmentation import SegmentationMeter, SegmentationResult
 
 ROWS = 13  # patches along the short side of an image, whatever their size
 MAX_COLUMNS = 3 * ROWS  # along the long side; a panorama is squeezed
 PENALTY = 1e-4  # on the squared weights
 ITERATIONS = 100  # of L-BFGS
-MIN_STD = 1e-6  # of a feature, so that a constant one is not divided by zero
 BAND_VALUES = 2**20  # logits that are upsampled at once
 
 Grid = tuple[int, int]  # rows and columns
@@ -62,20 +63,17 @@ class LinearProbe:
             self._val = [self._prepare(read, patch_size, training=False) for read in self.labels.val]
             self._patch_size = patch_size
 
-        # Fit to standardised features. The target of a patch is each class's share of its pixels.
+        # Fit. The target of a patch is each class's share of its pixels.
         features = torch.cat([_inputs(network, example.pixels).flatten(0, 1) for example in self._train])
         shares = torch.cat([example.target for example in self._train])
         shares /= shares.sum(1).mean()  # otherwise the penalty would outweigh sparse labels
-        mean = features.mean(0)
-        std = features.std(0).clamp_min(MIN_STD)
-        weight, bias = fit_logistic(features.sub_(mean).div_(std), shares, PENALTY, ITERATIONS)
+        linear = fit_linear(CrossEntropy(ITERATIONS), features, shares, [PENALTY])
 
         # Score
-        logits = [(_inputs(network, example.pixels) - mean) / std @ weight + bias for example in self._val]
-        meter = SegmentationMeter([str(index) for index in range(len(self.labels.classes))])  # names may repeat
-        for scores, example in zip(logits, self._val, strict=True):
-            meter.update(upsampled_argmax(scores, *example.target.shape), example.target.numpy())
-        result = meter.result()
+        logits = [linear(_inputs(network, example.pixels)) for example in self._val]
+        truths = [example.target.numpy() for example in self._val]
+        predictions = (upsampled_argmax(scores, *truth.shape) for scores, truth in zip(logits, truths, strict=True))
+        result = score_labels(len(self.labels.classes), zip(predictions, truths, strict=True))
         miou = fmean(iou for name, iou in result.iou.items() if result.pixels[name])
         return ProbeResult(miou=miou, accuracy=result.accuracy, logits=logits)
 
@@ -88,30 +86,12 @@ class LinearProbe:
         return _Example(pixels=resize_by_area(image, rows * patch_size, columns * patch_size), target=target)
 
 
-def fit_logistic(inputs: Tensor, shares: Tensor, penalty: float, iterations: int) -> tuple[Tensor, Tensor]:
-    """Minimise cross-entropy + penalty·‖weight‖² with L-BFGS.
-
-    Args:
-        inputs: (N, D).
-        shares: (N, K), the weight of each class in each target.
-
-    Returns:
-        The weight (D, K) and the bias (K,).
-    """
-    targets = shares.T.contiguous()  # a softmax over a short last axis is several times slower
-    weight = inputs.new_zeros(len(targets), inputs.shape[1], requires_grad=True)
-    bias = inputs.new_zeros(len(targets), 1, requires_grad=True)
-    optimizer = torch.optim.LBFGS([weight, bias], max_iter=iterations, line_search_fn="strong_wolfe")
-
-    def closure() -> Tensor:
-        optimizer.zero_grad()
-        log_probabilities = torch.addmm(bias, weight, inputs.T).log_softmax(0)
-        loss = penalty * weight.square().sum() - (targets * log_probabilities).sum() / len(inputs)
-        loss.backward()
-        return loss
-
-    optimizer.step(closure)
-    return weight.detach().T, bias.detach()[:, 0]
+def score_labels(classes: int, pairs: Iterable[tuple[np.ndarray, np.ndarray]]) -> SegmentationResult:
+    """Score pairs of predicted and true labels. Classes are named by their index, because their names may repeat."""
+    meter = SegmentationMeter([str(index) for index in range(classes)])
+    for predicted, truth in pairs:
+        meter.update(predicted, truth)
+    return meter.result()
 
 
 def class_shares(labels: Tensor, classes: int, grid: Grid) -> Tensor:
@@ -140,8 +120,7 @@ def patch_features(network: Any, pixels: Tensor) -> Tensor:
     Raises:
         ValueError: They are not finite.
     """
-    processor = getattr(network, "image_processor", None)
-    inputs = normalise(pixels[None], processor.normalisation if processor else IMAGENET)
+    inputs = normalise(pixels[None], normalisation_of(network))
     features = network.encode(inputs.to(network.device)).last[0].float().cpu()
     if not features.sum().isfinite():
         raise ValueError("the encoder's features contain NaN or infinity; use an earlier checkpoint")

@@ -10,11 +10,11 @@ import torch.nn.functional as F
 from labelled_scenes import write_labelled
 
 from midway_hub.training.comparison.filters import FixedFilters
-from midway_hub.training.comparison.masks import MaskProbe
 from midway_hub.training.data.segmentation.classes import CAMVID
-from midway_hub.training.evaluation import linear_probe
-from midway_hub.training.evaluation.linear_probe import LinearProbe, resize_by_area, upsampled_argmax
-from midway_hub.training.evaluation.probe_labels import open_probe_labels
+from midway_hub.training.evaluation.probes import recognition
+from midway_hub.training.evaluation.probes.labels import open_probe_labels
+from midway_hub.training.evaluation.probes.masks import MaskProbe
+from midway_hub.training.evaluation.probes.recognition import LinearProbe, resize_by_area, upsampled_argmax
 
 
 def mean_colours(patch_size, scale=1.0):
@@ -45,7 +45,7 @@ def test_nan_features_are_refused(probe):
 
 
 def test_upsampling_in_bands(monkeypatch):
-    monkeypatch.setattr(linear_probe, "BAND_VALUES", 500)
+    monkeypatch.setattr(recognition, "BAND_VALUES", 500)
     scores = torch.randn(4, 3, 5, generator=torch.Generator().manual_seed(0))
     expected = F.interpolate(scores[None], (20, 31), mode="bilinear")[0].argmax(0)
     np.testing.assert_array_equal(upsampled_argmax(scores.permute(1, 2, 0), 20, 31), expected)

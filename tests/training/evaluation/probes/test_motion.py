@@ -1,5 +1,6 @@
 """The motion probe reads motion where a network has it, and nowhere else."""
 
+import copy
 import dataclasses
 from types import SimpleNamespace
 
@@ -8,10 +9,19 @@ import pytest
 import torch
 import torch.nn.functional as F
 from scipy import ndimage
+from tiny_networks import make_tiny_net
 
 from midway_hub.training.comparison.filters import FixedFilters
-from midway_hub.training.comparison.motion import LATENTS, MATCHING, MotionProbe, describe_pairs, match_patches
-from midway_hub.training.comparison.motion_pairs import CropPair, MotionPairs
+from midway_hub.training.evaluation.probes.motion import (
+    LATENTS,
+    MATCHING,
+    CropPair,
+    MotionPairs,
+    MotionProbe,
+    describe_pairs,
+    encoder_outputs,
+    match_patches,
+)
 
 SIDE = 64
 
@@ -32,20 +42,33 @@ def crops():
 
 
 def score(network, crops):
-    return MotionProbe(MotionPairs(train=crops[:300], test=crops[300:], description=""))(network)
+    return MotionProbe(MotionPairs(train=crops[:300], test=crops[300:], description=""))([network])[0]
+
+
+class Frame:
+    grid = None
+
+    def __init__(self, pixels):
+        self.pixels = pixels
+
+    def tokens(self, network, layers):
+        return FixedFilters().encode(self.pixels).last
 
 
 class FiltersWithLatents(FixedFilters):
-    config = SimpleNamespace(patch_size=8, dynamics=True)
+    config = SimpleNamespace(patch_size=8, dynamics=True, feature_info=SimpleNamespace(dynamics_layers=()))
 
     def __init__(self, latents):
         self.latents = latents
 
-    def encode_frame(self, images, heads):
-        return images
+    def encode_frame(self, images, **options):
+        return Frame(images)
 
-    def infer_motion(self, source, target):
-        return SimpleNamespace(latents=[self.latents(self.encode(source).last, self.encode(target).last)])
+    def encode(self, images, **options):
+        return super().encode(getattr(images, "pixels", images))
+
+    def dynamics(self, source, target, grid):
+        return SimpleNamespace(latents=[self.latents(source, target)])
 
 
 def test_matching_finds_the_flow(crops):
@@ -83,4 +106,29 @@ def test_latents_are_the_finest_levels_minus_their_reverse(tiny_net):
     pixels = torch.randint(256, (3, 2, 3, 128, 128), dtype=torch.uint8)
     first, second = tiny_net.image_processor.normalisation(pixels.flatten(0, 1) / 255).unflatten(0, (3, 2)).unbind(1)
     expected = tiny_net.infer_motion(first, second).latents[-1] - tiny_net.infer_motion(second, first).latents[-1]
-    torch.testing.assert_close(describe_pairs(tiny_net, pixels)[LATENTS], expected.flatten(1), rtol=1e-3, atol=1e-5)
+    torch.testing.assert_close(describe_pairs([tiny_net], pixels, False)[0], expected.flatten(1), rtol=1e-3, atol=1e-5)
+
+
+@torch.no_grad()
+def test_networks_share_their_encoder(crops):
+    first = make_tiny_net()
+    second = copy.deepcopy(first)
+    for parameter in second.dynamics.parameters():
+        parameter.add_(0.1 * torch.randn_like(parameter))
+    assert encoder_outputs(first) == encoder_outputs(second)
+
+    probe = MotionProbe(MotionPairs(train=crops[:12], test=crops[12:16], description=""))
+    alone = probe([first]) + probe([second])
+    assert alone[0][LATENTS] != alone[1][LATENTS]
+    second.encode_frame = None
+    assert probe([first, second]) == alone
+
+
+@torch.no_grad()
+@pytest.mark.parametrize("side", ["student", "teacher"])
+def test_other_encoders_are_told_apart(side):
+    net = make_tiny_net()
+    net.encoder("teacher").load_state_dict(net.encoder("student").state_dict())
+    before = encoder_outputs(net)
+    next(net.encoder(side).blocks[0].parameters()).mul_(1.01)
+    assert (len(before), len(encoder_outputs(net))) == (1, 2)

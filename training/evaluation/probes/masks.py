@@ -10,8 +10,14 @@ import torch.nn.functional as F
 
 from midway_hub.models.heads import IGNORE
 from midway_hub.training.evaluation.labelled_videos import LabelledSequence, folder_sequences
-from midway_hub.training.evaluation.linear_probe import class_shares, patch_features, resize_by_area, upsampled_argmax
-from midway_hub.training.evaluation.probe_labels import evenly_spaced
+from midway_hub.training.evaluation.probes.labels import evenly_spaced
+from midway_hub.training.evaluation.probes.recognition import (
+    class_shares,
+    patch_features,
+    resize_by_area,
+    upsampled_argmax,
+)
+from midway_hub.training.evaluation.propagation_scores import region_similarity
 
 GRID = (16, 28)  # rows and columns of patches
 FRAMES = (0, 8, 16, 24)  # the first is the source, which each of the others is matched with
@@ -74,6 +80,5 @@ def _mean_overlap(network: Any, video: LabelledSequence) -> float:
         votes = ((similarity / TEMPERATURE).softmax(dim=1)[..., None] * shares[nearest]).sum(dim=1)
         prediction = upsampled_argmax(votes.unflatten(0, GRID), *truth.shape)
         for label in objects & _objects(truth):
-            predicted = (prediction == label) & (truth != IGNORE)
-            overlaps.append((predicted & (truth == label)).sum() / (predicted | (truth == label)).sum())
+            overlaps.append(region_similarity((prediction == label) & (truth != IGNORE), truth == label))
     return fmean(overlaps)

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from midway_hub.training.evaluation.learning import ERROR, SPREAD, find_failures, measure_learning
+from midway_hub.training.evaluation.probes.learning import ERROR, SPREAD, find_failures, measure_learning
 from midway_hub.training.methods import METHODS
 from midway_hub.training.runs.pretraining import make_trainable
 from midway_hub.training.runs.pretraining_config import load_config, make_plan

@@ -5,8 +5,8 @@ import pytest
 from labelled_scenes import write_labelled
 from PIL import Image
 
-from midway_hub.training.evaluation import probe_labels
-from midway_hub.training.evaluation.probe_labels import open_probe_labels
+from midway_hub.training.evaluation.probes import labels as probe_labels
+from midway_hub.training.evaluation.probes.labels import open_probe_labels
 
 
 @pytest.mark.parametrize(

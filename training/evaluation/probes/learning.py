@@ -1,6 +1,5 @@
 """Whether a pretraining run is learning: three metrics on held-out frame pairs, and the warnings that they lead to."""
 
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any, cast
 
@@ -8,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.training.evaluation.pretraining import prediction_error
+from midway_hub.training.evaluation.probes.tokens import Tokens, concatenated
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, FrozenEncoderNetwork
 from midway_hub.training.methods.losses import feature_spread
@@ -22,8 +21,6 @@ COPYING_ERROR = 0.95  # a predictor whose relative error is above this counts as
 IMPROVED_ERROR = 0.99  # a prediction counts as improved below this fraction of its initial error
 BLURRING_TRANSFER = 0.9  # latents whose transfer error is above this count as carrying no motion
 SHIFTS = ((1, 0), (-1, 0), (0, 1), (0, -1))  # patches, across and down
-
-Tokens = Mapping[int, Tensor]
 
 
 @torch.no_grad()
@@ -43,27 +40,23 @@ def measure_learning(method: Method, batches: Iterable[Mapping[str, Tensor]]) ->
         they read; without, it is that of the plain features.
     """
     model = cast(Any, method.readable)
-    patches: dict[int, list[Tensor]] = defaultdict(list)
+    patches = []
     errors = []
     for batch in batches:
         inputs = {name: values.to(model.device) for name, values in batch.items()}
         if not model.config.dynamics:
-            patches[-1].append(model.encode(inputs[FRAMES].flatten(0, 1)).last.flatten(2).mT)
+            patches.append({-1: model.encode(inputs[FRAMES].flatten(0, 1)).last.flatten(2).mT})
             continue
 
-        student, teacher, grid = _encode(method, inputs)
-        for block, tokens in model.prediction_targets(student, grid).items():
-            patches[block].append(tokens[:, 1:])
+        source = _encode(method, inputs)
+        target = source.map(swap_frames)
+        student = model.prediction_targets(source.student, source.grid)
+        patches.append({block: tokens[:, 1:] for block, tokens in student.items()})
+        errors.append([target.errors(each).mean() for each in (source.motion_to(target).predicted, source.features)])
 
-        motion = model.dynamics(student, {block: swap_frames(tokens) for block, tokens in teacher.items()}, grid)
-        copies = model.prediction_targets(teacher, grid)
-        for level, predicted in zip(motion.levels, motion.predicted, strict=True):
-            target = swap_frames(copies[level])
-            errors.append(torch.stack([prediction_error(each, target).mean() for each in (predicted, copies[level])]))
-
-    metrics = {SPREAD: min(feature_spread(torch.cat(frames)).item() for frames in patches.values())}
+    metrics = {SPREAD: min(feature_spread(frames).item() for frames in concatenated(patches).values())}
     if errors:
-        prediction, copying = torch.stack(errors).mean(dim=0).tolist()
+        prediction, copying = torch.tensor(errors).mean(dim=0).tolist()
         metrics[ERROR] = prediction / max(copying, 1e-12)
     return metrics
 
@@ -87,40 +80,35 @@ def measure_transfer(method: Method, images: Tensor) -> float:
     height, width = images.shape[-2:]
     larger = F.interpolate(images.to(model.device), (height + 2 * patch, width + 2 * patch), mode="bilinear")
 
-    def encode(x: int, y: int) -> tuple[Tokens, Tokens, tuple[int, int]]:
+    def encode(x: int, y: int) -> Tokens:
         return _encode(method, {FRAMES: larger[:, None, :, (1 + y) * patch :, (1 + x) * patch :][..., :height, :width]})
 
-    source, _, grid = encode(0, 0)
-    predictions = {}
-    targets = {}
-    for shift in SHIFTS:
-        _, target, _ = encode(*shift)
-        motion = model.dynamics(source, target, grid)
-        predictions[shift] = model.dynamics.predict(source, [each.roll(1, 0) for each in motion.latents], grid)[-1]
-        targets[shift] = model.prediction_targets(target, grid)[motion.levels[-1]]
-
+    source = encode(0, 0)
+    targets = {shift: encode(*shift) for shift in SHIFTS}
+    predictions = {
+        shift: source.predict([latents.roll(1, 0) for latents in source.motion_to(target).latents])
+        for shift, target in targets.items()
+    }
     right, wrong = (
-        sum(float(prediction_error(predictions[sign * x, sign * y], targets[x, y]).mean()) for x, y in SHIFTS)
+        sum(targets[x, y].errors(predictions[sign * x, sign * y])[:, -1].mean().item() for x, y in SHIFTS)
         for sign in (1, -1)
     )
     return right / wrong if wrong > 0 else 1.0
 
 
-def _encode(method: Method, batch: Mapping[str, Tensor]) -> tuple[Tokens, Tokens, tuple[int, int]]:
-    """Return the student's and the teacher's tokens (2B, 1+N, D) by block, and their patch grid."""
+def _encode(method: Method, batch: Mapping[str, Tensor]) -> Tokens:
+    """Return the tokens of a batch's frames, of which those of a frozen encoder may be cached."""
     model = cast(Any, method.readable)
     network = method.network
+    if not isinstance(network, FrozenEncoderNetwork):
+        return Tokens.encode(model, batch[FRAMES].flatten(0, 1))
+
+    grid = network.grid
     if FRAMES in batch:
         height, width = batch[FRAMES].shape[-2:]
         grid = (height // model.patch_size, width // model.patch_size)
-    else:
-        grid = cast(FrozenEncoderNetwork, network).grid
-
-    if isinstance(network, FrozenEncoderNetwork):
-        tokens = network.tokens(batch)
-        return tokens, tokens, grid
-    frames = model.encode_frame(batch[FRAMES].flatten(0, 1), heads=["motion"])
-    return model.dynamics_tokens(frames, "student"), model.dynamics_tokens(frames, "teacher"), grid
+    tokens = network.tokens(batch)
+    return Tokens(model, student=tokens, teacher=tokens, grid=grid)
 
 
 def describe_learning(metrics: Mapping[str, float], initial: Mapping[str, float]) -> str:

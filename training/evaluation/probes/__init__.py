@@ -1,0 +1,1 @@
+"""The probes that judge a network: during a run, in `compare`, and in `audit`."""
