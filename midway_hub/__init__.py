@@ -11,12 +11,13 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from midway_hub._utils import auto_classes as _auto_classes
 from midway_hub._utils.version import __version__
+from midway_hub.auto import classes as _auto_classes
 
 if TYPE_CHECKING:
     from midway_hub.actions.functions import classify, embed_clip
     from midway_hub.actions.result import ClassificationResult
+    from midway_hub.auto.encoders import load_encoder
     from midway_hub.config import MidwayConfig
     from midway_hub.inference.feature_files import load_features
     from midway_hub.inference.functions import (
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
     from midway_hub.media.video import open_video
     from midway_hub.migrations.adapters import migrate_adapter_config
     from midway_hub.migrations.optimizer_states import migrate_optimizer_state
-    from midway_hub.models.auto import load_encoder
     from midway_hub.models.backbone import MidwayBackbone
     from midway_hub.models.network import MidwayNetwork
     from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
@@ -64,7 +64,7 @@ _NAMES = {
     "media.clip": "FrameOrigin",
     "media.samples": "sample_clip",
     "media.video": "open_video",
-    "models.auto": "load_encoder",
+    "auto.encoders": "load_encoder",
     "models.network": "MidwayNetwork",
     "models.backbone": "MidwayBackbone",
     "outputs": "ClipOutput Features FlowOutput Motion SegmentationOutput",

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from numbers import Integral
+from pathlib import Path
 from typing import Any, ClassVar, Self, cast
 
 from transformers import PreTrainedConfig
@@ -231,25 +232,32 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         Returns:
             The configuration's values, and the keywords that were not used.
         """
-        if registry.is_completed_name(pretrained_model_name_or_path):
-            from midway_hub.hub.completed import completed_folder, completed_repository
+        from midway_hub.hub.completed import completed_folder, completed_repository
+        from midway_hub.hub.weight_files import with_absolute_encoder
 
-            name = str(pretrained_model_name_or_path)
-            folder = completed_folder(name, kwargs.get("cache_dir"))
-            return super().get_config_dict(folder if folder.is_dir() else completed_repository(name), **kwargs)
-        if not registry.is_name(pretrained_model_name_or_path):
-            try:
-                return super().get_config_dict(pretrained_model_name_or_path, **kwargs)
-            except RecursionError:
-                raise ValueError(f"the configuration of {pretrained_model_name_or_path} is nested too deeply") from None
-        entry = registry.get_entry(str(pretrained_model_name_or_path))
-        if entry.bundled and entry.base is None and not entry.head_only:
-            return super().get_config_dict(registry.bundled_folder(entry), **kwargs)
-        return registry.config_of(entry), kwargs
+        source = pretrained_model_name_or_path
+        if registry.is_completed_name(source):
+            folder = completed_folder(str(source), kwargs.get("cache_dir"))
+            source = folder if folder.is_dir() else completed_repository(str(source))
+        elif registry.is_name(source):
+            entry = registry.get_entry(str(source))
+            if not entry.bundled or entry.base is not None or entry.head_only:
+                return registry.config_of(entry), kwargs
+            source = registry.bundled_folder(entry)
+
+        try:
+            values, unused = super().get_config_dict(source, **kwargs)
+        except RecursionError:
+            raise ValueError(f"the configuration of {source} is nested too deeply") from None
+        return with_absolute_encoder(values, Path(source, kwargs.get("subfolder") or "")), unused
 
     @classmethod
     def from_dict(cls, config_dict: dict[str, Any], **kwargs: Any) -> Any:
         """Make a configuration as transformers does. `LABEL_KEYWORDS` count as unused, since a model needs them too."""
+        if kwargs.get("name_or_path"):  # from `AutoConfig`, which reads the file itself
+            from midway_hub.hub.weight_files import with_absolute_encoder
+
+            config_dict = with_absolute_encoder(config_dict, Path(kwargs["name_or_path"]))
         labels = {name: kwargs[name] for name in LABEL_KEYWORDS if name in kwargs}
         if not kwargs.get("return_unused_kwargs"):
             return super().from_dict(config_dict, **kwargs)

@@ -12,8 +12,6 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
-import psutil
-
 from midway_hub._utils.deletion import delete_tree
 
 ABANDONED_AFTER = 24 * 3600  # seconds without a write, after which a process on another host counts as dead
@@ -78,6 +76,8 @@ def _remove_if_abandoned(path: Path, *, warn: bool) -> None:
 
 def _is_running(pid: int) -> bool:
     """Return whether a process exists, and is not a killed one that its parent has yet to collect."""
+    import psutil  # which torch.hub does not require
+
     try:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.Error:

@@ -20,7 +20,7 @@ from midway_hub._utils.urls import redact_urls
 from midway_hub.actions.collection import MAX_NAMED, ClipCollection, ClipEntry, read_collection
 from midway_hub.actions.descriptor import DESCRIPTOR
 from midway_hub.actions.embedding import ClipEncoder, map_windows
-from midway_hub.hub.weight_files import own_cache
+from midway_hub.hub.cache import own_cache
 from midway_hub.inference.jobs.provenance import network_request
 from midway_hub.inference.jobs.records import fingerprint_files
 from midway_hub.media.clip import Clip, Reading, VideoClip

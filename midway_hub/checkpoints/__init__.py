@@ -1,7 +1,14 @@
-"""Work on whole checkpoints: resolving, verifying, prefetching, uploading and publishing them."""
+"""Between a network and its files.
 
-from midway_hub.models.storage.cards import write_model_card
-from midway_hub.models.storage.resolving import resolve, resolve_heads
-from midway_hub.models.storage.upload import push_folder, push_to_hub
+resolving, composition    a name or path becomes a checked local folder
+loading, saving           that folder becomes a network, and back; `untrained` builds one without weights
+convert, authors          the authors' `.pth` files; `pickles` converts those of this package
+cards, markdown           model cards
+upload, publishing        one folder to the Hub; all of this project's checkpoints
+verify, prediction        testing a checkpoint on this machine
+"""
 
-__all__ = ["push_folder", "push_to_hub", "resolve", "resolve_heads", "write_model_card"]
+from midway_hub.checkpoints.resolving import resolve
+from midway_hub.checkpoints.upload import push_folder
+
+__all__ = ["push_folder", "resolve"]

@@ -9,16 +9,17 @@ from pathlib import Path
 
 from huggingface_hub import CommitOperationAdd, HfApi, RepoFile, constants
 
+from midway_hub._utils.files import hash_file
 from midway_hub._utils.plugins import REPOSITORY, SOURCE
 from midway_hub._utils.version import __version__
+from midway_hub.checkpoints.cards import card_of
+from midway_hub.checkpoints.resolving import resolve, resolve_heads
+from midway_hub.checkpoints.upload import checkpoint_files, commit_operations, hub_client, name_repository
 from midway_hub.hub.completed import HEAD_FOLDER, TRIAL, completed_folder
-from midway_hub.hub.connection import WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError
 from midway_hub.hub.credits import origins_of, write_credits
-from midway_hub.hub.weight_files import CARD, CREDITS, HEADS, hash_file
+from midway_hub.hub.errors import NOT_DOWNLOADED
+from midway_hub.hub.weight_files import CARD, CREDITS, HEADS
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage.cards import card_of
-from midway_hub.models.storage.resolving import resolve, resolve_heads
-from midway_hub.models.storage.upload import checkpoint_files, commit_operations, hub_client, name_repository
 from midway_hub.registry import COMPLETED, PREDECESSORS, TOYS, RegisteredName, get_entry, own_models
 
 logger = logging.getLogger("midway_hub")
@@ -114,14 +115,14 @@ def _registered_files(name: str, card: str, folder: Path, cache_dir: str | Path 
     try:
         resolved = resolve(RegisteredName(name), cache_dir=cache_dir)
         heads = resolve_heads(RegisteredName(name), cache_dir=cache_dir)  # for continued pretraining
-    except (WeightsNotFoundError, WeightsAccessError, WeightsUnavailableError) as error:
+    except NOT_DOWNLOADED as error:
         if get_entry(name).bundled:
             raise
         logger.warning("%s is not published, because it could not be downloaded: %s", name, error)
         return {}
 
     (folder / CARD).write_bytes(card.encode())
-    write_credits(folder, origins_of(resolved, name))
+    write_credits(folder, origins_of(resolved))
     files = {**checkpoint_files(resolved.directory), CARD: folder / CARD, CREDITS: folder / CREDITS}
     return files if heads is None else {**files, HEADS: heads}
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from midway_hub._utils.files import whole_file
 from midway_hub.checkpoints.prediction import prediction_errors
-from midway_hub.hub.connection import WeightsNotFoundError
+from midway_hub.hub.errors import WeightsNotFoundError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import GOLDEN
 from midway_hub.models.encoders.config import FrozenEncoderConfig

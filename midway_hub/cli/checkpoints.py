@@ -14,12 +14,20 @@ from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.options import CacheDir, Json, Name, Offline, Revision
 from midway_hub.cli.results import show
-from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, HEAD_TASKS, PREDECESSORS, RECOMMENDED, TOYS
+from midway_hub.registry import (
+    DEFAULT_CHECKPOINT,
+    FLOW_MODEL,
+    HEAD_TASKS,
+    PREDECESSORS,
+    RECOMMENDED,
+    TOYS,
+    RegistryEntry,
+)
 from midway_hub.registry.names import COMPLETED, NON_COMMERCIAL
 
 if TYPE_CHECKING:
+    from midway_hub.checkpoints.cards import Description, Weights
     from midway_hub.config import MidwayConfig
-    from midway_hub.models.storage.cards import Description, Weights
 
 EXCERPT = 12  # lines of a model card that are shown
 DEFAULT_NOTES = {DEFAULT_CHECKPOINT: "The default of all tasks but flow.", FLOW_MODEL: "The default of flow."}
@@ -93,16 +101,15 @@ def info(
       midway-hub info midway_dinov2_v3
       midway-hub info path/to/checkpoint
     """
-    from midway_hub.hub.registered import Registered
-    from midway_hub.hub.resolution import locate
-    from midway_hub.models.storage.cards import card_of, describe
+    from midway_hub.checkpoints.cards import card_of, describe
+    from midway_hub.hub.sources import locate
 
-    location = locate(name, revision, cache_dir, offline)
-    if isinstance(location, Registered):
+    location = locate(name, revision, cache_dir=cache_dir, local_files_only=offline)
+    if isinstance(location, RegistryEntry):
         if as_json:
-            console.print_json(asdict(location.entry))
+            console.print_json(asdict(location))
         else:
-            console.markdown(card_of(location.entry.name))
+            console.markdown(card_of(location.name))
         return
     description = describe(location, cache_dir)
     if as_json:
@@ -116,7 +123,7 @@ def info(
 
 
 def _described(found: Description) -> dict[str, Any]:
-    from midway_hub.models.storage.cards import head_facts
+    from midway_hub.checkpoints.cards import head_facts
 
     config = found.config
     if isinstance(config, dict):
@@ -191,7 +198,7 @@ def download(name: Name, revision: Revision = None, cache_dir: CacheDir = None, 
     Examples:
       midway-hub download midway_dinov2_v3
     """
-    from midway_hub.checkpoints.prefetch import prefetch
+    from midway_hub.auto.prefetch import prefetch
 
     with console.download_lines():
         facts = prefetch(name, revision=revision, cache_dir=cache_dir)
@@ -211,21 +218,22 @@ def convert(
 ) -> None:
     """Convert a pickle to safetensors or .npz.
 
-    It takes the authors' .pth files, and the networks and results that any release of this package has pickled.
-    No pickled code is executed.
+    It takes the authors' .pth files, and a MidwayNetwork, a MidwayBackbone or results that any release of this package
+    has pickled. No pickled code is executed.
 
     Examples:
       midway-hub convert midway-bdd-vit-s-ep300.pth -o vits
       midway-hub convert flow.pickle -o flow.npz
     """
-    from midway_hub.migrations.pickles import convert_pickle
-    from midway_hub.models.storage.cards import write_model_card
-    from midway_hub.models.storage.convert import convert_checkpoint
+    from midway_hub.checkpoints.cards import write_model_card
+    from midway_hub.checkpoints.convert import convert_checkpoint
+    from midway_hub.checkpoints.pickles import convert_pickle
+    from midway_hub.migrations.pickles import is_own_pickle
 
     if folder is not None and out is not None:
         raise ValueError(f"got two output folders, {folder} and -o {out}; give only one")
-    if facts := convert_pickle(file.expanduser(), out or folder, overwrite=overwrite):
-        console.facts(facts, as_json=as_json)
+    if is_own_pickle(file.expanduser()):
+        console.facts(convert_pickle(file.expanduser(), out or folder, overwrite=overwrite), as_json=as_json)
         return
 
     out = out or folder or Path(file.stem)

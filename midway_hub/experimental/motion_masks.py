@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.experimental.motion_segmenter import MotionSegmenter, masks_of
-from midway_hub.hub.local_files import segmenter_folder
+from midway_hub.hub.weight_files import segmenter_folder
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.network import MidwayNetwork

@@ -11,13 +11,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers import PreTrainedConfig, PreTrainedModel
 
+from midway_hub.checkpoints.loading import align
 from midway_hub.config import MidwayConfig, normalise_layers
 from midway_hub.hub.weight_files import replacing_checkpoint
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.global_state import quiet_loading, without_bars
 from midway_hub.models.layers.recording import make_recordable, recorded
-from midway_hub.models.storage.alignment import align
 from midway_hub.models.weight_checks import check_keys
 from midway_hub.outputs import Features
 from midway_hub.processing import MidwayImageProcessor

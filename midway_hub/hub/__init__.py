@@ -1,6 +1,15 @@
-"""Find, download and check the files of checkpoints. Nothing here needs a network's code."""
+"""From a name to a local folder: finding, downloading and checking the files of checkpoints. No model is imported.
 
-from midway_hub.hub.connection import (
+sources         what a name or a path means, and the folder of each kind of source
+published       registered names on the Hub: their pinned commit, the mirror, and the conversion of a `.pth`
+repository      the download of one file, and its checksum
+weight_files    the files of a checkpoint's folder
+cache           what this package derives and keeps: digests, and converted or composed folders
+credits         the licences of the weights that a checkpoint comes from
+completed       this project's organisation, and the authors' checkpoints with heads
+"""
+
+from midway_hub.hub.errors import (
     CorruptWeightsError,
     FallbackWarning,
     WeightsAccessError,
@@ -8,26 +17,12 @@ from midway_hub.hub.connection import (
     WeightsNotFoundError,
     WeightsUnavailableError,
 )
-from midway_hub.hub.credits import Origin, origin_of
-from midway_hub.hub.local_files import beside
-from midway_hub.hub.preprocessing import resolve_preprocessor
-from midway_hub.hub.resolved import Resolved
-from midway_hub.hub.weight_files import check_safetensors, shapes_of
-from midway_hub.registry import UnknownModelError
 
 __all__ = [
     "CorruptWeightsError",
     "FallbackWarning",
-    "Origin",
-    "Resolved",
-    "UnknownModelError",
     "WeightsAccessError",
     "WeightsError",
     "WeightsNotFoundError",
     "WeightsUnavailableError",
-    "beside",
-    "check_safetensors",
-    "origin_of",
-    "resolve_preprocessor",
-    "shapes_of",
 ]

@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 from midway_hub._utils.files import whole_folder
-from midway_hub.hub.weight_files import own_cache
+from midway_hub.hub.cache import own_cache
 from midway_hub.registry import UnknownModelError, suggest
 
 # `make configure` sets it; the variable MIDWAY_HUB_ORGANISATION replaces it, even if that is empty.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
@@ -17,13 +18,12 @@ from yaml import YAMLError
 
 from midway_hub._utils.files import write_json
 from midway_hub._utils.shared_paths import without_folders
-from midway_hub.hub.connection import WeightsError
-from midway_hub.hub.registered import Registered
+from midway_hub.hub.cache import read_note
+from midway_hub.hub.errors import WeightsError
 from midway_hub.hub.repository import Repository
-from midway_hub.hub.resolution import locate
-from midway_hub.hub.resolved import Resolved
-from midway_hub.hub.weight_files import CARD, CONVERSION, CREDITS, read_note
-from midway_hub.registry import ENCODERS, get_entry, is_encoder, of_file, of_repository
+from midway_hub.hub.sources import Resolved, locate
+from midway_hub.hub.weight_files import CARD, CONVERSION, CREDITS
+from midway_hub.registry import ENCODERS, RegistryEntry, get_entry, is_encoder, of_file, of_repository
 
 OUR_LICENCE = "apache-2.0"
 
@@ -59,35 +59,24 @@ def encoder_origin(source: str) -> Origin:
     return ENCODER_ORIGINS.get(ENCODERS.get(source, source), Origin(without_folders(source)))
 
 
-def origin_of(
-    name_or_path: str | os.PathLike[str],
-    *,
-    revision: str | None = None,
-    cache_dir: str | os.PathLike[str] | None = None,
-    token: str | bool | None = None,
-) -> Origin:
-    """Return the origin of a checkpoint: the registered checkpoint that it derives from, or else itself.
-
-    Arguments are those of `resolve`.
-    """
+def origin_of(name_or_path: str | os.PathLike[str], *, revision: str | None = None) -> Origin:
+    """Return the origin of a checkpoint: the registered checkpoint that it derives from, or else itself."""
     if is_encoder(name_or_path):
         return encoder_origin(str(name_or_path))
-    location = locate(name_or_path, revision, cache_dir, token=token)
-    if isinstance(location, Registered):
-        return registered_origin(location.entry.name)
-    if isinstance(location, Path):
-        folder = location if location.is_dir() else location.parent
-        return next(iter(folder_origins(folder, location.name)), Origin(location.name))
-    return origin_of_repository(location)
+    source = locate(name_or_path, revision)
+    if isinstance(source, RegistryEntry):
+        return registered_origin(source.name)
+    if isinstance(source, Repository):
+        return origin_of_repository(source)
+    folder = source if source.is_dir() else source.parent
+    return next(iter(_folder_origins(folder, source.name)), Origin(source.name))
 
 
 def origin_of_repository(repository: Repository) -> Origin:
     """Return the origin of a Hub repository's weights, from its card. They need not be a Midway Network's."""
-    try:
-        card = repository.fetch_if_published(CARD)
-    except WeightsError:  # the weights are in the cache, and the Hub is unreachable
-        card = None
-    return _origin_from_card(card, repository.repo_id, repo_id=repository.repo_id)
+    with suppress(WeightsError):  # it has no card, or the Hub is unreachable
+        return _origin_from_card(repository.fetch(CARD), repository.repo_id, repository.repo_id)
+    return Origin(repository.repo_id, repository.repo_id)
 
 
 def registered_origin(name: str) -> Origin:
@@ -97,27 +86,20 @@ def registered_origin(name: str) -> Origin:
     return Origin(entry.name, repo_id, entry.licence, entry.citation)
 
 
-def origins_of(resolved: Resolved, name_or_path: str | os.PathLike[str]) -> tuple[Origin, ...]:
-    """List the licensed weights that a checkpoint contains or was made from, without asking the Hub.
+def origins_of(files: Resolved) -> tuple[Origin, ...]:
+    """List the licensed weights that a checkpoint contains or was made from, without asking the Hub."""
+    if files.is_local:
+        return _folder_origins(files.directory, Path(files.name).name)
+    if files.kind == "Hub repo":
+        return _folder_origins(files.directory, files.name, repo_id=files.name)
 
-    Args:
-        resolved: The checkpoint's files.
-        name_or_path: What they were resolved from.
-    """
-    if resolved.kind == "registry name":
-        entry = get_entry(resolved.name)
-        own = registered_origin(entry.name)
-        parts = [entry.base, *(str(head.name) for head in entry.heads)] if entry.base else []
-        part_origins = map(registered_origin, parts)
-        others = [part for part in part_origins if part.citation != own.citation or part.licence != own.licence]
-        return merged([own], others)
-    if resolved.commit is not None:
-        return folder_origins(resolved.directory, resolved.name, repo_id=resolved.name)
-    file = Path(name_or_path).expanduser()
-    return folder_origins(file.parent if file.is_file() else resolved.directory, resolved.name)
+    entry = get_entry(files.name)
+    own = registered_origin(entry.name)
+    parts = map(registered_origin, [entry.base, *(str(head.name) for head in entry.heads)] if entry.base else [])
+    return merged([own], (part for part in parts if (part.citation, part.licence) != (own.citation, own.licence)))
 
 
-def folder_origins(folder: Path, name: str, *, repo_id: str | None = None) -> tuple[Origin, ...]:
+def _folder_origins(folder: Path, name: str, *, repo_id: str | None = None) -> tuple[Origin, ...]:
     """List the licensed weights that a folder names: in its conversion record, its card and its credits."""
     released = of_file(str(read_note(folder / CONVERSION).get("source", {}).get("file")))
     recorded = merged([registered_origin(released)] if released else [], read_credits(folder))
@@ -160,13 +142,10 @@ def write_credits(folder: Path, origins: Sequence[Origin]) -> None:
         (folder / CREDITS).unlink(missing_ok=True)
 
 
-def _origin_from_card(card: Path | None, name: str, repo_id: str | None = None) -> Origin:
-    if card is None or not card.is_file():
-        return Origin(name, repo_id)
-    try:
-        header = metadata_load(card) or {}
-    except (OSError, ValueError, YAMLError):  # a broken card must not prevent loading the weights
-        header = {}
+def _origin_from_card(card: Path, name: str, repo_id: str | None) -> Origin:
+    header = {}
+    with suppress(OSError, ValueError, YAMLError):  # a missing or broken card must not prevent loading the weights
+        header = (card.is_file() and metadata_load(card)) or {}
 
     bases = header.get("base_model")
     for base in bases if isinstance(bases, list) else [bases]:

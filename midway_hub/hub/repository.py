@@ -1,327 +1,318 @@
-"""Download files of Hub repositories through huggingface_hub's cache, and verify their checksums."""
+"""Download the files of a Hub repository into the Hugging Face cache, and verify their checksums."""
 
-import contextlib
+from __future__ import annotations
+
 import os
 import re
-import uuid
-from dataclasses import dataclass, field, replace
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from huggingface_hub import (
-    HfApi,
+    HfFileMetadata,
     constants,
     errors,
     get_hf_file_metadata,
+    get_token,
     hf_hub_download,
     hf_hub_url,
     try_to_load_from_cache,
 )
-from huggingface_hub.file_download import http_get, repo_folder_name
-from huggingface_hub.utils import WeakFileLock, build_hf_headers
+from huggingface_hub.utils import tqdm
 
 from midway_hub._utils.caches import writable_cache
+from midway_hub._utils.progress import download_watcher
+from midway_hub._utils.retries import PASSING, asked_to_wait
 from midway_hub._utils.version import __version__
-from midway_hub.hub import weight_files
-from midway_hub.hub.connection import (
-    Connectivity,
+from midway_hub.hub.cache import digest, key_of, own_cache, read_note, write_note
+from midway_hub.hub.errors import (
     CorruptWeightsError,
     MissingFromRepositoryError,
+    WeightsAccessError,
     WeightsError,
     WeightsNotFoundError,
     WeightsUnavailableError,
-    limited_waits,
-    plain_errors,
-    progress_options,
-    usable_token,
 )
-from midway_hub.hub.weight_files import cached_digest, digest, forget_digest, own_cache
-from midway_hub.registry import get_entry, of_repository
+from midway_hub.hub.weight_files import read_header, shard_names
+from midway_hub.registry import FLOW_MODEL
 
-_MODEL_FILES = (".safetensors", ".bin", ".json")
+BACKOFF = (1.0, 2.0, 4.0, 8.0, 8.0)  # seconds before each further request to a busy Hub that names no delay
+LONGEST_WAIT = 30.0  # seconds in all, per file
+REFUSALS = (401, 403)  # HTTP statuses
+
 _COMMIT = re.compile(r"[0-9a-f]{40}")
-_DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # git's id of a small file, sha256 of a large one
+_CHECKSUM = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")  # git's id of a small file, sha256 of a large one
+_download_lock = threading.Lock()
 
 
 @dataclass(frozen=True)
 class Repository:
-    """One revision of a Hub repository, accessed through one cache.
+    """One revision of a Hub repository, accessed through one cache. The attributes are as in `hf_hub_download`.
 
-    `subfolder`, `variant` and `force_download` are as in transformers.
-
-    Attributes:
-        revision: Branch, tag or commit; None: `main`.
-        cache_dir: None: the default cache of huggingface_hub.
-        connectivity: The connectivity check of this load, which copies for other revisions share.
+    If the default cache is read-only, downloads go to a temporary one, unless other files of the commit are `in_cache`.
     """
 
     repo_id: str
     revision: str | None = None
-    cache_dir: Path | None = None
+    cache_dir: str | os.PathLike[str] | None = None
     local_files_only: bool = False
     token: str | bool | None = None
-    connectivity: Connectivity = field(default_factory=Connectivity, compare=False, repr=False)
-    subfolder: str = ""
-    variant: str | None = None
     force_download: bool = False
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "token", usable_token(self.token))
-
-    @property
-    def offline(self) -> str:
-        """The reason why the network must not be used; empty if it may be used."""
-        if self.local_files_only:
-            return "local_files_only=True"
-        return "HF_HUB_OFFLINE or TRANSFORMERS_OFFLINE is set" if constants.HF_HUB_OFFLINE else ""
-
-    @property
-    def hub_cache(self) -> Path:
-        """Where huggingface_hub keeps downloads: a temporary folder if the default is read-only and lacks them."""
-        folder = Path(constants.HF_HUB_CACHE if self.cache_dir is None else self.cache_dir).expanduser().resolve()
-        is_cached = os.access(folder / f"models--{self.repo_id.replace('/', '--')}", os.R_OK)
-        return folder if self.cache_dir is not None or self.offline or is_cached else writable_cache(folder).resolve()
-
-    @property
-    def root(self) -> Path:
-        """Where this package keeps its own records and conversions."""
-        return own_cache(self.cache_dir)
+    in_cache: bool = False
 
     @property
     def is_commit(self) -> bool:
-        return self.revision is not None and _COMMIT.fullmatch(self.revision) is not None
+        return _COMMIT.fullmatch(self.revision or "") is not None
 
-    def fetch(self, filename: str, *, sha256: str | None = None) -> Path:
-        """Download a file unless it is cached, and verify it against the Hub's checksum and, if given, `sha256`.
+    def fetch(self, filename: str) -> Path:
+        """Return a file of the cache. Unless its commit is pinned, the Hub is asked whether it has a newer one.
 
         Raises:
             WeightsError: The file could not be obtained.
-            CorruptWeightsError: It differs from `sha256`, or is damaged. A damaged file is removed, so that the next
-                call downloads it again.
+            CorruptWeightsError: It is damaged. It was removed, so that the next call downloads it again.
         """
-        with plain_errors(self.repo_id, filename, self.revision, self.hub_cache, offline=self.offline):
-            if not self.offline and not isinstance(self._cached(filename), str):
-                self.connectivity.need(self.repo_id, filename, self.revision, self.token)
-            is_fresh = self.prefetch(filename)
-            downloaded = hf_hub_download(
-                self.repo_id,
-                filename,
-                revision=self.revision,
-                cache_dir=self.hub_cache,
-                local_files_only=bool(self.offline),
-                force_download=self.force_download and not self.offline and not is_fresh,
-                token=self.token,
-                library_name="midway_hub",
-                library_version=__version__,
-                **progress_options(filename),
+        with _explained_errors(self, filename):
+            cached = self._cached(filename)
+            is_offline = self.local_files_only or constants.HF_HUB_OFFLINE
+            is_settled = self.is_commit and cached is not None and not self.force_download
+            path = cached if is_offline or is_settled else self._download(filename, cached)
+
+        if path is None:
+            cause = (
+                "local_files_only=True" if self.local_files_only else "HF_HUB_OFFLINE or TRANSFORMERS_OFFLINE is set"
             )
-        path = Path(downloaded)
-        self._verify(path, filename, sha256)
-        if sha256 is not None and (actual := digest(path, self.root)) != sha256:
-            raise CorruptWeightsError(
-                f"{filename} of {self.repo_id!r} was downloaded intact but differs from the file that the registry "
-                f"pins: sha256 {actual}, expected {sha256}. Update midway_hub, or choose a revision with revision=."
+            raise WeightsNotFoundError(
+                f"Offline ({cause}), and {self._describe(filename)} is not in the cache {self._cache}. Load it once "
+                "with network access, or point cache_dir= (or HF_HUB_CACHE) at a cache that contains it."
             )
-        return path
-
-    def prefetch(self, filename: str) -> bool:
-        """Download weights by plain HTTP, if huggingface_hub would get them from Xet, whose host firewalls may block.
-
-        The file becomes a blob of the cache, which the next `hf_hub_download` of any library finds and links.
-
-        Returns:
-            Whether the cache now has such a blob.
-
-        Raises:
-            WeightsError: The download failed.
-        """
-        cached = self._cached(filename)
-        is_wanted = self.force_download or not isinstance(cached, str)
-        if self.offline or constants.HF_HUB_DISABLE_XET or filename.endswith(".json") or not is_wanted:
-            return False
-
-        url = hf_hub_url(self.repo_id, filename, revision=self.revision)
-        try:
-            with limited_waits(0):
-                metadata = get_hf_file_metadata(url, token=self.token, timeout=constants.HF_HUB_ETAG_TIMEOUT)
-        except (OSError, errors.HTTPError):
-            return False  # the download that follows waits for a busy Hub, or reports the cause
-        if metadata.xet_file_data is None or not _DIGEST.fullmatch(metadata.etag or ""):
-            return False
-
-        folder = repo_folder_name(repo_id=self.repo_id, repo_type="model")
-        blob = self.hub_cache / folder / "blobs" / str(metadata.etag)
-        lock = self.hub_cache / ".locks" / folder / f"{metadata.etag}.lock"
-        with plain_errors(self.repo_id, filename, self.revision, self.hub_cache, offline=""):
-            lock.parent.mkdir(parents=True, exist_ok=True)
-            with WeakFileLock(lock):
-                if self.force_download or not blob.exists():
-                    self._download_blob(url, blob, filename, metadata.size)
-            if isinstance(cached, str):  # without symbolic links, it is a copy of the earlier blob
-                Path(cached).unlink(missing_ok=True)
-        return True
-
-    def _download_blob(self, url: str, blob: Path, filename: str, size: int | None) -> None:
-        headers = build_hf_headers(token=self.token, library_name="midway_hub", library_version=__version__)
-        partial = blob.with_name(f"{blob.name}.{uuid.uuid4().hex[:8]}.incomplete")
-        blob.parent.mkdir(parents=True, exist_ok=True)
-        try:
-            with partial.open("wb") as file:
-                options = progress_options(filename)
-                http_get(url, file, headers=headers, expected_size=size, displayed_filename=filename, **options)
-            partial.replace(blob)
-        finally:
-            partial.unlink(missing_ok=True)
+        if not isinstance(path, str):
+            raise MissingFromRepositoryError(f"Hub repository {self.repo_id!r} has no {filename} at {self._at}.")
+        self._verify(Path(path), filename)
+        return Path(path)
 
     def fetch_if_published(self, filename: str) -> Path | None:
         """Like `fetch`, but return None if the repository does not contain the file."""
-        with contextlib.suppress(MissingFromRepositoryError):
+        with suppress(MissingFromRepositoryError):
             return self.fetch(filename)
         return None
 
-    def fetch_checkpoint(self, folder: str = "", *, weights: bool = True, extras: tuple[str, ...] = ()) -> Path:
-        """Fetch a checkpoint's configuration, metadata files and weights.
+    def fetch_first(self, names: Sequence[str]) -> Path:
+        """Fetch the first of some files that the repository contains; of an index, also the shards that it lists."""
+        for name in sorted(names, key=lambda name: not isinstance(self._cached(name), str)):  # cached ones first
+            if path := self.fetch_if_published(name):
+                for shard in shard_names(path) if ".index." in name else ():
+                    self.fetch(name.removesuffix(path.name) + shard)
+                return path
+        raise MissingFromRepositoryError(f"Hub repository {self.repo_id!r} has neither {' nor '.join(names)}.")
 
-        Args:
-            folder: The checkpoint's folder in the repository; default: `subfolder`.
-            weights: Whether to fetch the weights.
-            extras: Further files to fetch if they exist.
+    def pinned_to(self, path: Path) -> Repository:
+        """Return this repository at the commit of a fetched file, so that further files belong to that one."""
+        return replace(self, revision=commit_of(path), in_cache=path.is_relative_to(self._cache))
 
-        Returns:
-            The checkpoint's folder in the cache.
+    def _cached(self, filename: str) -> Any:
+        """Return a file's path in the cache, None if it is not cached, or a sentinel if it is known not to exist."""
+        return try_to_load_from_cache(self.repo_id, filename, self._cache, self.revision)
 
-        Raises:
-            WeightsError: As for `fetch`.
-            ValueError: It is another type of model.
-        """
-        folder = folder or self.subfolder
-        prefix = f"{folder}/" if folder else ""
+    def _download(self, filename: str, cached: Any) -> Any:
+        """Download a file unless `cached` is up to date or the Hub does not answer; the result is as for `_cached`."""
         try:
-            config = self.fetch(prefix + weight_files.CONFIG)
-        except WeightsError as error:
-            names = [
-                name for name in of_repository(self.repo_id) if weight_files.is_pickle(str(get_entry(name).filename))
-            ]
-            if folder or not names:
+            metadata = self._ask(filename, waits=BACKOFF if cached is None else ())
+        except errors.EntryNotFoundError:
+            pass  # `hf_hub_download` records this in the cache, for offline use
+        except errors.RevisionNotFoundError:
+            raise
+        except (OSError, errors.HTTPError):
+            if cached is None or self.force_download:
                 raise
-            raise type(error)(
-                f"Hub repository {self.repo_id!r} has files of weights without a {weight_files.CONFIG}. Load one by "
-                f"its registry name: {', '.join(map(repr, names))}."
-            ) from error
-        weight_files.check_model_type(weight_files.read_object(config), str(config), self.repo_id)
-        pinned = replace(self, revision=commit_of(config))
-        for name in (weight_files.PREPROCESSOR, weight_files.CONVERSION, weight_files.CREDITS, *extras):
-            pinned._fetch_if_there(prefix + name)
-        if weights:
-            pinned._fetch_weights(prefix)
-        return config.parent
+            return cached
+        else:
+            if isinstance(cached, str) and commit_of(Path(cached)) == metadata.commit_hash and not self.force_download:
+                return cached
+            write_note(self._checksum_note(str(metadata.commit_hash), filename), {"checksum": metadata.etag})
 
-    def verify_cached(self) -> None:
-        """Check the files that another library has downloaded into the cache, without asking the Hub.
+        with _plain_http():
+            return hf_hub_download(
+                self.repo_id,
+                filename,
+                revision=self.revision,
+                cache_dir=self._cache if self.cache_dir is not None or self.in_cache else writable_cache(self._cache),
+                force_download=self.force_download,
+                token=self._token,
+                library_name="midway_hub",
+                library_version=__version__,
+                **_progress_options(filename),
+            )
 
-        Raises:
-            CorruptWeightsError: A file is damaged. It was removed, so that the next call downloads it again.
+    def _ask(self, filename: str, waits: Sequence[float]) -> HfFileMetadata:
+        """Request a file's commit and checksum.
+
+        huggingface_hub would retry for half a minute without a connection, and wait as long as a busy Hub asks it to.
         """
-        offline = replace(self, local_files_only=True)
-        for path in self._cached_files():
-            offline._verify(path, path.name)
+        url = hf_hub_url(self.repo_id, filename, revision=self.revision)
+        waited = 0.0
+        for backoff in waits:
+            try:
+                return get_hf_file_metadata(url, token=self._token)
+            except errors.HfHubHTTPError as error:
+                wait = asked_to_wait(error.response.status_code, error.response.headers) or backoff
+                waited += wait
+                if error.response.status_code not in PASSING or waited > LONGEST_WAIT:
+                    raise
+                time.sleep(wait)
+        return get_hf_file_metadata(url, token=self._token)
 
-    def discard_cached(self) -> None:
-        """Remove the weights and settings of this revision from the cache, so that they are downloaded again."""
-        for path in self._cached_files():
-            self._discard(path)
-
-    def _cached_files(self) -> list[Path]:
-        """List the cached weights and settings at the top of the repository."""
-        with contextlib.suppress(errors.HFValidationError):  # an invalid name has no files
-            for name in (weight_files.CONFIG, weight_files.WEIGHTS):
-                if isinstance(cached := self._cached(name), str):
-                    paths = sorted(Path(cached).parent.iterdir())
-                    return [path for path in paths if path.suffix in _MODEL_FILES and path.is_file()]
-        return []
-
-    def _verify(self, path: Path, filename: str, sha256: str | None = None) -> None:
-        """Compare a cached file with the Hub's checksum, or else with `sha256`, and remove it if it is damaged."""
+    def _verify(self, path: Path, filename: str) -> None:
+        """Compare a file with the checksum that the Hub gave at its download, and remove it if it is damaged."""
+        expected = str(read_note(self._checksum_note(commit_of(path), filename)).get("checksum"))
         try:
-            if path.suffix == ".safetensors":
-                weight_files.read_header(path)
-            expected = self._published_digest(path, filename) or sha256
-            if expected and (actual := digest(path, self.root, git=len(expected) == 40)) != expected:
+            if path.suffix == ".safetensors":  # all that can be checked of a file that another library downloaded
+                read_header(path)
+            if _CHECKSUM.fullmatch(expected) and digest(path, self._root, git=len(expected) == 40) != expected:
                 raise CorruptWeightsError(
-                    f"{path} does not match the published file: its {path.stat().st_size} bytes have checksum "
-                    f"{actual}, expected {expected}."
+                    f"{path} does not match the published file: its {path.stat().st_size} bytes do not have the "
+                    f"checksum {expected}."
                 )
         except CorruptWeightsError as error:
-            self._discard(path)
+            if path.resolve().is_relative_to(self._cache):  # the file that it links to
+                path.resolve().unlink(missing_ok=True)
+            path.unlink(missing_ok=True)
             raise CorruptWeightsError(
                 f"{error} The damaged file was removed from the cache; try again to download it."
             ) from error
 
-    def _fetch_weights(self, prefix: str) -> None:
-        single, index = (prefix + name for name in weight_files.weight_names(self.variant))
-        known_sharded = isinstance(self._cached(index), str) and not isinstance(self._cached(single), str)
-        if not known_sharded and self.fetch_if_published(single):
-            return
-        index_path = self.fetch_if_published(index)
-        if index_path is None:
-            raise MissingFromRepositoryError(self._no_safetensors_message())
-        for name in weight_files.shard_names(index_path):
-            self.fetch(prefix + name)
+    def _checksum_note(self, commit: str, filename: str) -> Path:
+        return self._root / "checksums" / f"{key_of(f'{self.repo_id}/{commit}/{filename}')}.json"
 
-    def _fetch_if_there(self, filename: str) -> None:
-        known = self._cached(filename)
-        if known is not None and not isinstance(known, str):  # the cache records that the file does not exist
-            return
-        try:
-            self.fetch_if_published(filename)
-        except (WeightsNotFoundError, WeightsUnavailableError) as error:
-            if filename.endswith(weight_files.PREPROCESSOR):  # other settings would give wrong results
-                raise type(error)(f"The preprocessing settings of {self.repo_id!r} are unknown. {error}") from error
+    @property
+    def _root(self) -> Path:
+        return own_cache(self.cache_dir)
 
-    def _cached(self, filename: str) -> Any:
-        """Return a file's path in the cache, None if it is not cached, or a sentinel if it is known not to exist."""
-        return try_to_load_from_cache(self.repo_id, filename, cache_dir=self.hub_cache, revision=self.revision)
+    @property
+    def _cache(self) -> Path:
+        return Path(constants.HF_HUB_CACHE if self.cache_dir is None else self.cache_dir).expanduser().resolve()
 
-    def _no_safetensors_message(self) -> str:
-        message = f"Hub repository {self.repo_id!r} has {weight_files.neither_file(self.variant)}."
-        names = of_repository(self.repo_id)
-        if names:
-            return f"{message} Load its weights by registry name: {', '.join(map(repr, names))}."
-        with contextlib.suppress(Exception), limited_waits(0):  # the list is optional and must not hide the error
-            filenames = HfApi(token=self.token).list_repo_files(self.repo_id, revision=self.revision)
-            message += f" It contains: {', '.join(filenames[:12])}{', ...' if len(filenames) > 12 else ''}."
-            for pickle in filter(weight_files.is_pickle, filenames):
-                return (
-                    f"{message} Pickled files are not loaded from a repository: if you trust {pickle}, download it "
-                    f"and run `midway-hub convert {pickle} -o OUT`."
-                )
-        return message
+    @property
+    def _token(self) -> str | bool | None:
+        """The token to send: none if the stored one cannot be read, as in a closed home folder."""
+        with suppress(OSError):
+            return self.token if self.token is not None or get_token() else None
+        return False
 
-    def _published_digest(self, path: Path, filename: str) -> str | None:
-        """Return the Hub's checksum of a cached file, or None if it is unknown."""
-        if path.is_symlink():  # the cache names a blob after the Hub's checksum
-            name = path.readlink().name
-            return name if _DIGEST.fullmatch(name) else None
-        verified_before = cached_digest(path, self.root)
-        if verified_before or self.offline:
-            return verified_before
-        commit = commit_of(path)
-        with plain_errors(self.repo_id, filename, commit, self.hub_cache, offline=""):
-            for file in HfApi(token=self.token).get_paths_info(self.repo_id, [filename], revision=commit):
-                return getattr(getattr(file, "lfs", None), "sha256", None) or getattr(file, "blob_id", None)
-        return None
+    @property
+    def _at(self) -> str:
+        return f"revision {self.revision or constants.DEFAULT_REVISION!r}"
 
-    def _discard(self, path: Path) -> None:
-        # A snapshot entry is a link to a blob, which may itself be a link into a store shared by repositories.
-        forget_digest(path, self.root)
-        while True:
-            target = Path(os.path.normpath(path.parent / path.readlink())) if path.is_symlink() else None
-            path.unlink(missing_ok=True)
-            if target is None or not target.is_relative_to(self.hub_cache):
-                return
-            path = target
+    def _describe(self, filename: str) -> str:
+        return f"{filename} of Hub repository {self.repo_id!r} at {self._at}"
 
 
 def commit_of(path: Path) -> str:
-    """Return the commit of a cached file or folder, from its path."""
-    return next(inner.name for inner in (path, *path.parents) if inner.parent.name == "snapshots")
+    """Return the commit of a cached file or folder, after which huggingface_hub names the folder of a snapshot."""
+    return next(part for part in reversed(path.parts) if _COMMIT.fullmatch(part))
+
+
+@contextmanager
+def _plain_http() -> Iterator[None]:
+    """Download without Xet, whose host firewalls may block. huggingface_hub has only a process-wide switch for this."""
+    with _download_lock:
+        before = constants.HF_HUB_DISABLE_XET
+        constants.HF_HUB_DISABLE_XET = True
+        try:
+            yield
+        finally:
+            constants.HF_HUB_DISABLE_XET = before
+
+
+def _progress_options(filename: str) -> dict[str, Any]:
+    """Return the arguments that make `hf_hub_download` report its progress; empty if there is no watcher."""
+    report = download_watcher(filename)
+    if report is None:
+        return {}
+
+    class ReportingBar(tqdm):
+        """The Hub's progress bar, which is silent without a terminal, extended to report to the watcher."""
+
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            self._received = int(kwargs.get("initial") or 0)
+            self._size = int(kwargs.get("total") or 0)
+            super().__init__(*args, **kwargs)
+
+        def update(self, n: float | None = 1) -> bool | None:
+            self._received += int(n or 0)
+            report(self._received, self._size)  # type: ignore[misc]
+            return super().update(n)
+
+    return {"tqdm_class": ReportingBar}
+
+
+# Errors
+
+
+@contextmanager
+def _explained_errors(repository: Repository, filename: str) -> Iterator[None]:
+    """Translate huggingface_hub's errors into ones that give the cause and a remedy."""
+    hub = constants.ENDPOINT
+    repo_id = repository.repo_id
+    what = repository._describe(filename)
+    try:
+        yield
+    except errors.GatedRepoError as error:
+        raise WeightsAccessError(
+            f"Hub repository {repo_id!r} is gated. Accept its terms at {hub}/{repo_id}, then log in with "
+            "`hf auth login` or pass token=."
+        ) from error
+    except errors.RepositoryNotFoundError as error:
+        raise WeightsNotFoundError(
+            f"There is no Hub repository {repo_id!r} at {hub} (or it is private), and no file or folder of that name "
+            f"in {Path.cwd()}. Check the spelling; for a private repository, log in with `hf auth login` or pass "
+            "token=."
+        ) from error
+    except errors.RevisionNotFoundError as error:
+        raise WeightsNotFoundError(
+            f"Hub repository {repo_id!r} has no {repository._at}. Its branches, tags and commits are listed at "
+            f"{hub}/{repo_id}/commits/main."
+        ) from error
+    except errors.RemoteEntryNotFoundError as error:
+        raise MissingFromRepositoryError(
+            f"Hub repository {repo_id!r} has no {filename} at {repository._at}."
+        ) from error
+    except errors.HfHubHTTPError as error:
+        raise _status_error(error.response, what) from error
+    except errors.HFValidationError as error:
+        raise ValueError(f"{repo_id!r} is not a valid Hub repository id; expected 'owner/name': {error}") from error
+    except (OSError, errors.HTTPError) as error:
+        cause = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
+        if "Consistency check failed" in cause:
+            raise CorruptWeightsError(f"The download of {what} is incomplete ({cause}); try again.") from error
+        if isinstance(error, OSError) and error.errno is not None:
+            raise WeightsError(error.errno, f"{error.strerror} while storing {what}", error.filename) from error
+        raise WeightsUnavailableError(
+            f"{hub} could not be reached ({cause}) and {what} is not in the cache {repository._cache}. Check the "
+            "connection and try again."
+        ) from error
+
+
+def _status_error(response: Any, what: str) -> WeightsError:
+    """Explain an HTTP status. For a refusal, a token is blamed only if one was sent."""
+    status = response.status_code
+    if status not in REFUSALS:
+        wait = asked_to_wait(status, response.headers)
+        delay = "" if wait is None else f" (retry after {wait:.0f} seconds)"
+        return WeightsUnavailableError(
+            f"{what} is not cached: the Hub at {constants.ENDPOINT} returned HTTP {status}{delay}. Try again later; "
+            "logging in with `hf auth login` raises the rate limit."
+        )
+
+    cause = "No token was sent: if the repository is private or gated, log in with `hf auth login`."
+    if "authorization" in response.request.headers:
+        cause = "The token is invalid, has expired, or has no read access: log in again, or pass another token=."
+    return WeightsAccessError(
+        f"The Hub denied access to {what} (HTTP {status}). {cause} If it is public, a proxy or firewall may be "
+        f"blocking {constants.ENDPOINT}: set HF_ENDPOINT to a mirror, or get the model with `midway-hub download` on "
+        f"another machine, copy its Hugging Face cache (HF_HOME) here, and use --offline. For flow and tracks, "
+        f"{FLOW_MODEL} needs no download."
+    )

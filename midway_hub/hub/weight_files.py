@@ -1,30 +1,20 @@
-"""The files of a checkpoint folder: their names, integrity checks and checksums."""
+"""The files of a checkpoint folder: their names, how they are checked, and how they are replaced."""
 
 import contextlib
-import hashlib
-import os
 import re
-import shutil
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from huggingface_hub import constants
 from safetensors import SafetensorError, safe_open
 
-from midway_hub._utils.files import (
-    DamagedFileError,
-    apply_umask,
-    hash_file,
-    read_json,
-    refuse_irregular,
-    shown,
-    whole_file,
-    write_json,
-)
-from midway_hub.hub.connection import CorruptWeightsError, WeightsNotFoundError
+from midway_hub._utils.files import DamagedFileError, apply_umask, read_json, refuse_irregular, shown
+from midway_hub._utils.shared_paths import located, stored_path
+from midway_hub.hub.cache import read_note
+from midway_hub.hub.errors import CorruptWeightsError, WeightsNotFoundError
+from midway_hub.registry import MOTION_SEGMENTER, PICKLE_SUFFIXES, weights_folder
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
@@ -42,7 +32,7 @@ SEGMENTER_TYPE = "midway_motion_segmenter"
 OTHER_MODEL_TYPES = {"midway_conv": "a convolutional encoder", SEGMENTER_TYPE: "a motion segmenter"}
 """The other types of model that this package saves; `load_encoder` loads them."""
 
-_PICKLES = (".pth", ".pt", ".bin", ".ckpt", ".pkl")
+_ENCODER_FOLDER = re.compile(r"(timm:local-dir:|transformers:|midway:)(.+)", re.DOTALL)
 
 Shape = tuple[int, ...]
 
@@ -160,13 +150,13 @@ def shard_names(index: Path) -> list[str]:
         raise CorruptWeightsError(f"{index} has no 'weight_map' (the mapping from tensors to shard files).")
     names = {str(name) for name in weight_map.values()}
     for name in names:
-        if Path(name).name != name or "\\" in name or not name.endswith(".safetensors"):
+        if Path(name).name != name or "\\" in name or Path(name).suffix not in index.suffixes:
             raise CorruptWeightsError(f"{index} lists {name!r}, which is not a safetensors file in the same folder.")
     return sorted(names)
 
 
-def check_directory(directory: Path, variant: str | None = None) -> dict[str, Shape]:
-    """Check that a folder contains a complete checkpoint of this package, and return its tensor shapes by name.
+def check_directory(directory: Path, variant: str | None = None) -> None:
+    """Check that a folder contains a complete checkpoint of this package.
 
     Raises:
         WeightsNotFoundError: The configuration, the weights or a shard is missing; the message names it.
@@ -174,38 +164,34 @@ def check_directory(directory: Path, variant: str | None = None) -> dict[str, Sh
         ValueError: The configuration is another model's.
     """
     contents = sorted(path.name for path in directory.iterdir())
+    advice = f"It contains: {', '.join(contents) or 'nothing'}. Pass the folder that save_pretrained() wrote."
     if CONFIG not in contents:
-        raise WeightsNotFoundError(
-            f"{directory} has no {CONFIG}, so it is not a saved MidwayNetwork. It contains: "
-            f"{', '.join(contents) or 'nothing'}. Pass the folder that save_pretrained() wrote."
-        )
-    check_model_type(read_object(directory / CONFIG), str(directory / CONFIG), directory)
+        raise WeightsNotFoundError(f"{directory} has no {CONFIG}, so it is not a saved MidwayNetwork. {advice}")
+    check_model_type(read_object(directory / CONFIG), directory)
+
     files = weight_files(directory, variant)
     if not files:
-        raise WeightsNotFoundError(
-            f"{directory} has {neither_file(variant)}.{_missing_weights_advice(directory, contents)}"
-        )
-    missing = [path.name for path in files if not path.exists()]
-    if missing:
+        for name in contents:
+            if is_pickle(name):
+                advice = f"Convert {name} first: `midway-hub convert {directory / name} -o OUT`."
+            elif name.endswith(".safetensors"):
+                advice = f"To load {name}, pass that file: {directory / name}."
+        wanted = " nor ".join(weight_names(variant)) + (f" (variant={variant!r})" if variant else "")
+        raise WeightsNotFoundError(f"{directory} has neither {wanted}. {advice}")
+    if missing := [path.name for path in files if not path.exists()]:
         raise WeightsNotFoundError(
             f"{directory} is missing {len(missing)} of {len(files)} shards: {', '.join(missing)}. Copy or download "
             "the checkpoint again."
         )
-    return {name: shape for path in files for name, shape in read_header(path).shapes.items()}
+    for path in files:
+        read_header(path)
 
 
-def neither_file(variant: str | None) -> str:
-    """Name the weight files that were looked for, for an error message."""
-    single, index = weight_names(variant)
-    return f"neither {single} nor {index}" + ("" if variant is None else f" (variant={variant!r})")
-
-
-def check_model_type(config: Mapping[str, Any], where: str, source: Path | str) -> None:
+def check_model_type(config: Mapping[str, Any], source: Path | str) -> None:
     """Refuse a configuration that is neither a Midway Network's nor a head's.
 
     Args:
         config: The contents of a `config.json`.
-        where: Where it was read, for the message.
         source: The model's folder, or its Hub repository as a string.
 
     Raises:
@@ -224,7 +210,9 @@ def check_model_type(config: Mapping[str, Any], where: str, source: Path | str) 
         advice = f"It is {OTHER_MODEL_TYPES[model_type]}; load it with midway_hub.load_encoder."
     else:
         advice = f"To use a ViT from transformers as an encoder, pass {f'transformers:{source}'!r}."
-    raise ValueError(f"{where} describes a model of type {shown(model_type)}, not {MODEL_TYPE!r}. {advice}")
+    raise ValueError(
+        f"The {CONFIG} of {source} describes a model of type {shown(model_type)}, not {MODEL_TYPE!r}. {advice}"
+    )
 
 
 def stored_type(folder: str | Path) -> str | None:
@@ -245,82 +233,29 @@ def read_object(path: Path) -> dict[str, Any]:
 
 
 def is_pickle(name: str) -> bool:
-    return name.lower().endswith(_PICKLES)
+    return name.lower().endswith(PICKLE_SUFFIXES)
 
 
-def _missing_weights_advice(directory: Path, contents: list[str]) -> str:
-    for name in filter(is_pickle, contents):
-        return f" Convert {name} first: `midway-hub convert {directory / name} -o OUT`."
-    for name in contents:
-        if name.endswith(".safetensors"):
-            return f" To load {name}, pass that file: {directory / name}."
-    return f" It contains: {', '.join(contents)}."
+def segmenter_folder(name: str | Path) -> Path:
+    """Return the folder of a motion segmenter: a path, or that of the bundled `motion_segmenter_pico`."""
+    return weights_folder() / MOTION_SEGMENTER if str(name) == MOTION_SEGMENTER else Path(name)
 
 
-# The package's cache. Files are hashed once: a digest is cached until the file's size or time stamp changes.
+def is_segmenter(folder: str | Path) -> bool:
+    """Return whether a folder contains a motion segmenter."""
+    return stored_type(folder) == SEGMENTER_TYPE
 
 
-def own_cache(cache_dir: str | os.PathLike[str] | None) -> Path:
-    """Return this package's cache folder, in `cache_dir` or the Hugging Face assets cache. It need not exist."""
-    return Path(constants.HF_ASSETS_CACHE if cache_dir is None else cache_dir).expanduser().absolute() / "midway_hub"
+def relative_source(source: str, folder: Path) -> str:
+    """Return how the `config.json` in a folder names an encoder: a local one without its absolute path."""
+    match = _ENCODER_FOLDER.fullmatch(source)
+    return match[1] + stored_path(match[2], folder) if match and Path(match[2]).is_absolute() else source
 
 
-def link_or_copy(source: Path, target: Path) -> None:
-    """Atomically make `target` a symbolic link to an absolute path, or a copy where there are no links."""
-    with whole_file(target, durable=False) as link:
-        with contextlib.suppress(OSError, NotImplementedError):
-            link.symlink_to(source)
-        if not link.exists():
-            shutil.copyfile(source, link)
-
-
-def digest(path: Path, root: Path, *, git: bool = False) -> str:
-    """Return a file's sha256 or git blob id. The result is cached in `root` (`own_cache`) if that is writable."""
-    real = Path(os.path.realpath(path))
-    note = _digest_note(path, root)
-    kind = "git" if git else "sha256"
-
-    cached = read_note(note)
-    before = _file_state(real)
-    if cached.get("file") != before:
-        cached = {"file": before}
-    if kind not in cached:
-        cached[kind] = hash_file(real, git=git)
-        if _file_state(real) == before:  # it did not change while it was hashed
-            write_note(note, cached)
-    return str(cached[kind])
-
-
-def cached_digest(path: Path, root: Path) -> str | None:
-    """Return the digest that a file had when it was last hashed, even if it has changed since."""
-    cached = read_note(_digest_note(path, root))
-    return cached.get("sha256") or cached.get("git")
-
-
-def forget_digest(path: Path, root: Path) -> None:
-    """Remove a file's cached digest."""
-    with contextlib.suppress(OSError):
-        _digest_note(path, root).unlink()
-
-
-def read_note(path: Path) -> dict[str, Any]:
-    """Read an optional JSON object, such as a record in the cache; empty if it is missing or damaged."""
-    with contextlib.suppress(OSError, ValueError):
-        return read_json(path)
-    return {}
-
-
-def write_note(path: Path, content: dict[str, Any]) -> None:
-    """Atomically write a JSON record to the cache; do nothing if the cache is not writable."""
-    with contextlib.suppress(OSError):
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_json(path, content)
-
-
-def _file_state(path: Path) -> dict[str, Any]:
-    stat = path.stat()
-    return {"path": str(path), "size": stat.st_size, "mtime_ns": stat.st_mtime_ns}
-
-
-def _digest_note(path: Path, root: Path) -> Path:
-    return root / "digests" / f"{hashlib.sha256(os.path.realpath(path).encode()).hexdigest()[:32]}.json"
+def with_absolute_encoder(config: dict[str, Any], path: Path) -> dict[str, Any]:
+    """Undo `relative_source` in the contents of a `config.json`; `path` is that file or its folder."""
+    folder = path.parent if path.is_file() else path
+    encoder = config.get("encoder")
+    if isinstance(encoder, dict) and (match := _ENCODER_FOLDER.fullmatch(str(encoder.get("source")))):
+        return {**config, "encoder": {**encoder, "source": match[1] + located(match[2], folder)}}
+    return config

@@ -25,7 +25,7 @@ from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.parallel import with_workers
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.warnings import warn_user
-from midway_hub.hub.local_files import is_segmenter, segmenter_folder
+from midway_hub.hub.weight_files import is_segmenter, segmenter_folder
 from midway_hub.inference.flow import FlowOptions, predict_pairs
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import carry_between, keyframe_interval, smooth_along_flow

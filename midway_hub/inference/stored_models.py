@@ -93,9 +93,9 @@ def model_of_head(head: str | os.PathLike[str] | None, *, offline: bool) -> Stor
     """Read a saved head, or a checkpoint whose head is used. The errors are those of `attach_head`."""
     if head is None:
         return None
+    from midway_hub.checkpoints.resolving import resolve_part
     from midway_hub.hub.credits import read_credits
     from midway_hub.hub.weight_files import CONFIG, read_object
-    from midway_hub.models.storage.resolving import resolve_part
 
     folder = resolve_part(head, local_files_only=offline).directory
     config = read_object(folder / CONFIG)

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import asdict, dataclass, field, replace
-from email.utils import parsedate_to_datetime
 from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple, Self
 from urllib.parse import unquote, urljoin, urlparse, urlsplit
@@ -25,6 +24,7 @@ from urllib3.exceptions import TimeoutError as SocketTimeout
 from midway_hub._utils.caches import writable_cache
 from midway_hub._utils.files import fitting, write_json
 from midway_hub._utils.progress import download_watcher
+from midway_hub._utils.retries import PASSING, asked_to_wait, seconds_until
 from midway_hub._utils.urls import redact_urls, without_secrets
 from midway_hub.media.finding import kind_of
 
@@ -35,11 +35,9 @@ MAX_CACHED_BYTES = 2 * 2**30
 MAX_REDIRECTS = 5
 LONGEST_WAIT = 30.0  # longest wait in seconds that a busy server may ask for; it counts towards the timeout
 TRIES = 5
-PASSING = (408, 425, 429, 500, 502, 503, 504)  # status codes of servers that may answer otherwise in a while
 _SOCKET_TIMEOUT = 10.0
 _CHUNK_BYTES = 64 * 2**10
 _ANY_FILE_TYPES = ("", "application/octet-stream", "binary/octet-stream", "application/x-binary")
-_RATE_LIMIT = re.compile(r"\br\s*=\s*0\b.*\bt\s*=\s*(\d{1,12})")
 _LFS_POINTER = b"version https://git-lfs"
 
 _session: ContextVar[requests.Session | None] = ContextVar("session", default=None)
@@ -63,31 +61,6 @@ class RateLimitError(FetchError):
     def __init__(self, message: str, wait: float | None = None) -> None:
         super().__init__(message)
         self.wait = wait
-
-
-def asked_to_wait(status: int, headers: Mapping[str, str]) -> float | None:
-    """Return for how many seconds a busy server asks to wait; None if it does not.
-
-    The Hub says so by `ratelimit`, which counts before `Retry-After`, a number of seconds or a date.
-    """
-    if status not in PASSING:
-        return None
-    said = {name.lower(): value.strip() for name, value in headers.items()}
-    if status == 429 and (limit := _RATE_LIMIT.search(said.get("ratelimit", ""))):
-        return float(limit[1])
-    after = said.get("retry-after", "")
-    if re.fullmatch(r"[0-9]{1,12}", after):
-        return float(after)
-    try:
-        return max(0.0, _seconds_until(after, said))
-    except (ValueError, TypeError, OverflowError):  # nothing is said, or no date
-        return None
-
-
-def _seconds_until(date: str, headers: Mapping[str, str]) -> float:
-    """Return the seconds from when a response was sent, by its server's clock, to a date in it."""
-    sent = parsedate_to_datetime(headers["date"]).timestamp() if "date" in headers else time.time()
-    return parsedate_to_datetime(date).timestamp() - sent
 
 
 @contextmanager
@@ -400,7 +373,7 @@ class _Copy:
         now, lifetime = time.time(), 0.0
         if not rules.keys() & {"no-store", "no-cache"} and headers.get("vary", "").strip() != "*":
             with suppress(KeyError, ValueError, TypeError, OverflowError):  # not said, or no date or number
-                life = int(rules["max-age"]) if "max-age" in rules else _seconds_until(headers["expires"], headers)
+                life = int(rules["max-age"]) if "max-age" in rules else seconds_until(headers["expires"], headers)
                 lifetime = max(0.0, life - int(headers.get("age", "0")))
         stored = {} if "no-store" in rules else headers
         validators = {asked: stored[said] for said, asked in _VALIDATORS.items() if said in stored}

@@ -1,24 +1,23 @@
-"""Convert pickled results to .npz, and a pickled network to a checkpoint's folder.
+"""Read the results and the networks that any release has pickled, as plain data.
 
-A pickle names private modules, which change between releases. So it is read as data: nothing that it names is imported
-or run, and its objects are recognised by their class names and attributes.
+A pickle names private modules, which change between releases. So nothing that it names is imported or run, and its
+objects are recognised by their class names and attributes.
 """
 
+import io
+import mmap
+import warnings
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
-from midway_hub._utils.files import whole_file
-from midway_hub.config import MidwayConfig
-from midway_hub.hub.credits import Origin
-from midway_hub.hub.pickles import ConversionError, Inert, load_objects
-from midway_hub.models.backbone import MidwayBackbone
-from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.storage.convert import check_source, staged_folder
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub._utils.pickles import ConversionError, Inert, Unpickler, is_archive, read_or_explain
 
 Key = tuple[str, ...]  # the keys and indices that lead to an object within a pickle
 
@@ -26,34 +25,80 @@ PROCESSOR_SETTINGS = ("fit", "size", "multiple", "image_mean", "image_std", "res
 MAX_DEPTH = 32  # of nested containers and modules
 
 
-def convert_pickle(file: Path, out: Path | None = None, *, overwrite: bool = False) -> dict[str, Any] | None:
-    """Convert the results or the network that any release has pickled, alone or within lists and dictionaries.
+@dataclass(frozen=True)
+class PickledNetwork:
+    """The contents of a pickled `MidwayNetwork` or `MidwayBackbone`."""
 
-    Args:
-        file: Written by `pickle` or `torch.save`. It is not changed.
-        out: An .npz file for results, or a folder for a network; default: named after `file`.
-        overwrite: Replace an existing file, or the checkpoint in a folder.
+    class_name: str
+    config: dict[str, Any]
+    weights: dict[str, Tensor]
+    processor: dict[str, Any]  # empty if it had the default one
+    origins: list[dict[str, Any]]
 
-    Returns:
-        A summary of what was written; None if the file contains neither results nor a network.
+
+def is_own_pickle(file: Path) -> bool:
+    """Return whether a file names a module of this package, without unpickling it."""
+    if not file.is_file() or not file.stat().st_size:
+        return False
+    with file.open("rb") as stream, mmap.mmap(stream.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        return content.find(b"midway_hub.") >= 0
+
+
+def read_own_pickle(file: Path) -> PickledNetwork | dict[Key, dict[str, np.ndarray]]:
+    """Read a network, or the arrays of each result, from a file of `pickle` or `torch.save`.
 
     Raises:
-        ConversionError: The file is damaged, its objects do not fit one output, or the output exists.
+        ConversionError: The file is damaged, or contains neither one network nor only results.
     """
-    check_source(file)
-    objects = dict(_find_objects(load_objects(file), (), set()))
+    objects = dict(_find_objects(_load_objects(file), (), set()))
     networks = [each for each in objects.values() if _is_network(each)]
-    if not objects:
-        return None
-    if networks and len(objects) > 1:
-        raise ConversionError(f"{file} contains {len(objects)} networks and results; expected one network, or results")
+    if not objects or (networks and len(objects) > 1):
+        raise ConversionError(
+            f"{file} contains {len(objects)} networks and results; expected one MidwayNetwork or MidwayBackbone, or "
+            "results. Open any other object with the release that pickled it, and use its save_pretrained"
+        )
+    return _read_network(networks[0]) if networks else {key: _arrays_of(result) for key, result in objects.items()}
 
-    try:
-        if networks:
-            return _write_network(networks[0], out or Path(file.stem), overwrite=overwrite)
-        return _write_results(objects, out or Path(f"{file.stem}.npz"), overwrite=overwrite)
-    except (AttributeError, KeyError, TypeError, RuntimeError) as error:
-        raise ConversionError(f"{file} has unexpected contents, and nothing was written: {error}") from error
+
+class _ObjectUnpickler(Unpickler):
+    """Gives an `Inert` for every other call too. Whole objects need this for their hooks, enumerations and the like."""
+
+    refuses_calls = False
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("torch.storage", "_load_from_bytes"):  # a tensor outside of `torch.save`
+            return lambda content: torch.load(io.BytesIO(content), "cpu", _OBJECT_MODULE, weights_only=False)
+        if (module, name) == ("torch._tensor", "_rebuild_from_type_v2"):  # a tensor with attributes
+            return lambda rebuild, kind, arguments, state: rebuild(*arguments)
+        return super().find_class(module, name)
+
+
+_OBJECT_MODULE = SimpleNamespace(
+    __name__=__name__,
+    Unpickler=_ObjectUnpickler,
+    load=lambda file, **options: _ObjectUnpickler(file, **options).load(),
+)
+
+
+def _load_objects(path: Path) -> Any:
+    """Read a file of `pickle` or `torch.save`. Whatever it would call or construct becomes an `Inert`.
+
+    Raises:
+        ConversionError: The file is damaged.
+    """
+    is_zip = is_archive(path)
+
+    def read() -> Any:
+        if not is_zip:
+            with path.open("rb") as file:
+                first = _ObjectUnpickler(file, encoding="latin1").load()
+            if not isinstance(first, int):  # the oldest format of torch starts with a magic number
+                return first
+        return torch.load(path, "cpu", _OBJECT_MODULE, weights_only=False, mmap=is_zip)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # about the source code of pickled modules
+        return read_or_explain(path, read)
 
 
 def _find_objects(value: Any, key: Key, visited: set[int]) -> Iterator[tuple[Key, Inert]]:
@@ -99,22 +144,6 @@ def _is_array_result(value: Any) -> bool:
     return bool(_class_name(value)) and len(value.arguments) >= 3 and isinstance(value.arguments[0], np.ndarray)
 
 
-def _write_results(results: dict[Key, Inert], out: Path, *, overwrite: bool) -> dict[str, Any]:
-    if out.suffix != ".npz":
-        raise ConversionError(f"results are converted to an .npz file, got {out}")
-    if out.exists() and not overwrite:
-        raise ConversionError(f"{out} exists; choose another file, or use --overwrite to replace it")
-
-    arrays = {
-        "/".join([*key, name]): array for key, result in results.items() for name, array in _arrays_of(result).items()
-    }
-    if any(array.dtype.hasobject for array in arrays.values()):
-        raise TypeError("an array contains objects")
-    with whole_file(out) as partial, partial.open("wb") as stream:
-        np.savez_compressed(stream, **arrays)  # type: ignore[arg-type]
-    return {"file": str(out), "results": len(results), "arrays": len(arrays)}
-
-
 def _arrays_of(result: Inert) -> dict[str, np.ndarray]:
     """Return the public attributes of a result by name. A list of arrays becomes NAME/0, NAME/1 and so on."""
     if _is_array_result(result):
@@ -158,27 +187,18 @@ def _is_network(value: Any) -> bool:
     return _class_name(state.get("config")) == "MidwayConfig" and "student" in state.get("_modules", ())
 
 
-def _write_network(pickled: Inert, out: Path, *, overwrite: bool) -> dict[str, Any]:
+def _read_network(pickled: Inert) -> PickledNetwork:
     state = _attributes(pickled)
     settings = _attributes(state["config"])
     public = {name: value for name, value in settings.items() if not name.startswith("_")}
-    config = MidwayConfig.from_dict({**public, "out_indices": settings.get("_out_indices")})
-    weights = _state_dict(pickled, "")
-
-    with staged_folder(out, overwrite=overwrite) as folder:
-        net = MidwayBackbone(config) if _class_name(pickled) == "MidwayBackbone" else MidwayNetwork(config)
-        dtypes = {tensor.dtype for tensor in weights.values() if tensor.is_floating_point()}
-        if len(dtypes) == 1:  # float32 represents a mixture exactly
-            net.to(dtypes.pop())
-        net.load_state_dict(weights)
-
-        if processor := _attributes(state.get("_image_processor")):
-            net.image_processor = MidwayImageProcessor(
-                **{name: processor[name] for name in PROCESSOR_SETTINGS if name in processor}
-            )
-        net.origins = tuple(Origin(**_attributes(origin)) for origin in state.get("origins", ()))
-        net.save_pretrained(folder)
-    return {"folder": str(out), "parameters": sum(parameter.numel() for parameter in net.parameters())}
+    processor = _attributes(state.get("_image_processor"))
+    return PickledNetwork(
+        class_name=_class_name(pickled),
+        config={**public, "out_indices": settings.get("_out_indices")},
+        weights=_state_dict(pickled, ""),
+        processor={name: processor[name] for name in PROCESSOR_SETTINGS if name in processor},
+        origins=[_attributes(origin) for origin in state.get("origins", ())],
+    )
 
 
 def _state_dict(module: Any, prefix: str) -> dict[str, Tensor]:

@@ -2,21 +2,18 @@
 
 The network:
     network                  `MidwayNetwork`, whose methods call the functions of the other modules
-    module                   what all models share as modules of transformers
+    pretrained               its base class, with `from_pretrained` and `save_pretrained`
     encoders/, dynamics/     the two parts of the paper's model
     heads/, layers/          the heads for flow and segmentation; building blocks
     frames, pair_decoder     one encoder pass that all parts share; CroCo's decoder
     rules                    validation of configurations
 
-Loading and saving:
-    pretrained               `from_pretrained` and `save_pretrained`
-    load_options             their arguments
+What `checkpoints/` needs of a network to load and save it:
     load_report              where the weights came from
     states, weight_checks    what files store; refusing weights that do not fit
     parts                    heads as files of their own
-    storage/                 conversion, composition, cards and uploads
-    auto, cache, untrained   loading without naming a class; keeping networks; `pretrained=False`
-    global_state             what transformers changes while it loads
+    own_classes              `id2label` and `num_labels`
+    cache, global_state      keeping loaded networks; what transformers changes while it loads
 
 Running it:
     features                                           tokens in the layouts of this package, timm and DINOv2

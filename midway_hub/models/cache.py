@@ -53,7 +53,7 @@ class ModelCache:
         self, name: str, fallback: str, device: torch.device, warn: Callable[[str], None], **options: Any
     ) -> tuple[MidwayNetwork, str]:
         """Return a checkpoint and its name; as long as it cannot be downloaded, warn and return `fallback`."""
-        from midway_hub.hub.connection import CorruptWeightsError, WeightsError
+        from midway_hub.hub.errors import CorruptWeightsError, WeightsError
 
         started = time.monotonic()
         offline = options.get("local_files_only") or started < self._retry_at
@@ -73,6 +73,6 @@ class ModelCache:
 
 def warn_caller(message: str) -> None:
     """Issue a `FallbackWarning` from the line that called into this package."""
-    from midway_hub.hub.connection import FallbackWarning
+    from midway_hub.hub.errors import FallbackWarning
 
     warn_user(message, FallbackWarning)

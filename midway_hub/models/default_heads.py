@@ -23,7 +23,7 @@ from midway_hub.models.head_hint import default_head_name
 from midway_hub.models.heads.base import MissingHeadError
 
 if TYPE_CHECKING:
-    from midway_hub.hub.resolved import Resolved
+    from midway_hub.hub.sources import Resolved
     from midway_hub.models.heads.base import Head
     from midway_hub.models.network import MidwayNetwork
 
@@ -130,13 +130,13 @@ def _load(
     net: MidwayNetwork, task: str, name: str, earlier: _LoadedHead | None, *, offline: bool | None
 ) -> _LoadedHead:
     """Attach the first of a name's sources that fits to a view of the network."""
-    from midway_hub.models.parts import IncompatibleHeadError
+    from midway_hub.models.parts import IncompatibleHeadError, attach_heads
 
     reasons: list[str] = []
     for files in chain([earlier.files] if earlier else [], _sources(net, name, reasons, offline=offline)):
         view = _view(net)
         try:
-            view.load_report = view._attach(registry.HeadSource(name, task), files, net.load_report)
+            attach_heads(view, registry.HeadSource(name, task), files)
         except IncompatibleHeadError:
             reasons.append(f"The head in {files.source} was trained on other weights than this encoder's.")
             continue
@@ -153,9 +153,9 @@ def _load(
 
 def _sources(net: MidwayNetwork, name: str, reasons: list[str], *, offline: bool | None) -> Iterator[Resolved]:
     """Yield the files that may contain a head, the local ones first; add to `reasons` why others are unavailable."""
+    from midway_hub.checkpoints.resolving import resolve_part, resolve_published_head
     from midway_hub.hub.completed import completed_folder, own_repository
-    from midway_hub.hub.connection import CorruptWeightsError, WeightsError
-    from midway_hub.models.storage.resolving import resolve_part, resolve_published_head
+    from midway_hub.hub.errors import CorruptWeightsError, WeightsError
 
     cache_dir = net._download_options.get("cache_dir")
     if offline is None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,14 +25,23 @@ from midway_hub._utils.files import some_of, whole_file, write_json
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.config import MidwayConfig
-from midway_hub.hub.connection import CorruptWeightsError
-from midway_hub.hub.local_files import beside
-from midway_hub.hub.resolved import Resolved
-from midway_hub.hub.weight_files import CONFIG, HEAD_TYPE, INDEX, WEIGHTS, read_object, stored_type, weight_files
+from midway_hub.hub.credits import merged, origins_of, write_credits
+from midway_hub.hub.errors import CorruptWeightsError
+from midway_hub.hub.sources import Resolved
+from midway_hub.hub.weight_files import (
+    CONFIG,
+    HEAD_TYPE,
+    INDEX,
+    PREPROCESSOR,
+    WEIGHTS,
+    read_object,
+    stored_type,
+    weight_files,
+)
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.encoders.importing import includes_encoder
 from midway_hub.models.heads.base import Head, build_head, head_config
-from midway_hub.models.states import below, stored_form
+from midway_hub.models.states import below, stored_form, weight_samples
 from midway_hub.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.registry import HEAD_TASKS, HeadSource
 
@@ -66,24 +74,14 @@ class Trunk:
         return cls(*stored_form(net), net.image_processor.normalisation)
 
     @classmethod
-    def of_checkpoint(
-        cls, checkpoint: Resolved, source: str | Path | None = None, *, without_heads: Iterable[str] = ()
-    ) -> Trunk:
-        """Open a checkpoint without building its network.
-
-        Args:
-            checkpoint: Its files.
-            source: As for `beside`.
-            without_heads: The tasks whose heads are about to be replaced, so that their code is not needed.
-        """
-        values, _ = MidwayConfig.get_config_dict(checkpoint.directory)
+    def of_checkpoint(cls, files: Resolved, *, without_heads: Iterable[str] = ()) -> Trunk:
+        """Open a checkpoint without building its network. The code of the heads of some tasks need not be there."""
+        values, _ = MidwayConfig.get_config_dict(files.directory)
         config = MidwayConfig.from_dict(values | {f"{task}_head": None for task in without_heads})
-        default = Normalisation.of_transformers(config.encoder) if config.encoder else Normalisation()
-        processor = read_processor(beside(checkpoint.directory, source), normalisation=default)
-        tensors = map_tensors(checkpoint)
+        tensors = map_tensors(files)
         if includes_encoder(config, tensors):  # the configuration already identifies these weights
             tensors = {key: tensor for key, tensor in tensors.items() if not key.startswith("student.")}
-        return cls(config, tensors, processor.normalisation)
+        return cls(config, tensors, stored_processor(files.directory, config).normalisation)
 
     def head_normalisation(self, task: str) -> Normalisation:
         """Return the normalisation that the network's head was trained with."""
@@ -102,7 +100,7 @@ class Trunk:
 
         Returns:
             For each module, one sha256 per precision of `HASHED_IN`; empty for a pixel-only head. A built-in encoder
-            also has its setting `position_resizing`, which the records of earlier releases lack.
+            also has its setting `position_resizing`, which is compared only if a head has recorded it.
         """
         requires = set(requires)
         if not requires:
@@ -161,8 +159,12 @@ def check_head_folder(directory: Path) -> None:
         raise FileExistsError(f"{directory / taken[0]} belongs to another model; save the head in a separate folder.")
 
 
-def write_head(net: MidwayNetwork, task: str, directory: Path) -> None:
+def write_head(net: Any, task: str, directory: Path) -> None:
     """Write one head of a network into a folder; see `MidwayNetwork.save_head`."""
+    if task not in require_heads(net).heads:
+        raise ValueError(
+            f"this network has no head for task {task!r}; available heads: {', '.join(net.heads) or 'none'}"
+        )
     check_head_folder(directory)
     head = net.heads[task]
     trunk = Trunk.of_network(net)
@@ -181,9 +183,10 @@ def write_head(net: MidwayNetwork, task: str, directory: Path) -> None:
     with whole_file(directory / WEIGHTS) as partial:
         save_file(weights, partial, metadata={"format": "pt"})
         write_json(directory / CONFIG, config)
+    write_credits(directory, net.origins)
 
 
-def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
+def _read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
     """Read the heads that a source asks for, from a saved head or from a whole checkpoint.
 
     Raises:
@@ -201,7 +204,7 @@ def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
     if config["model_type"] == HEAD_TYPE:
         return [_read_saved_head(source, task, config, files) for task in tasks]
 
-    trunk = Trunk.of_checkpoint(files, os.fspath(source.name))
+    trunk = Trunk.of_checkpoint(files)
     return [
         StoredHead(
             source=source,
@@ -235,33 +238,38 @@ def _read_saved_head(source: HeadSource, task: str, config: Mapping[str, Any], f
     )
 
 
-def attach(net: MidwayNetwork, heads: Sequence[StoredHead], trunk: Trunk) -> None:
-    """Attach heads to a network, all of them or none.
+def require_heads(model: Any) -> MidwayNetwork:
+    """Return a model, unless it is of a class that has no heads."""
+    if not hasattr(model, "set_head"):
+        raise ValueError(f"{type(model).__name__} does not support heads; load the checkpoint with MidwayNetwork")
+    return model
 
-    Args:
-        net: The network.
-        heads: What `read_heads` returned.
-        trunk: The network's weights.
+
+def attach_heads(model: Any, source: HeadSource, files: Resolved) -> None:
+    """Attach the heads that a source asks for, all of them or none, and record where they came from.
 
     Raises:
         IncompatibleHeadError: A head was trained on other features.
-        ValueError: Its settings or weights do not fit its configuration.
+        ValueError: There is no such head, or its settings or weights do not fit its configuration.
     """
-    for stored in heads:
-        _check_features(stored, trunk)
-    modules = [_build(stored, net.config) for stored in heads]
-
-    for stored, module in zip(heads, modules, strict=True):
-        net.set_head(module)
+    net = require_heads(model)
+    trunk = Trunk.of_network(net)
+    for stored, head in [(stored, _build(stored, trunk)) for stored in _read_heads(source, files)]:
+        net.set_head(head)
         _record_normalisation(net.config, stored, trunk)
+        net._loaded_samples = {**net._loaded_samples, **weight_samples([(f"{stored.task}_head", head)])}
+        if net.load_report is not None:
+            net.load_report = net.load_report.with_head(stored.task, files, source.settings)
+    net.origins = merged(net.origins, origins_of(files))
 
 
-def attached_config(trunk: Trunk, heads: Sequence[StoredHead]) -> MidwayConfig:
-    """Return the configuration that `attach` would give a network, without building it; errors are the same."""
+def composed_config(base: Resolved, heads: Sequence[tuple[HeadSource, Resolved]]) -> MidwayConfig:
+    """Return the configuration that `attach_heads` would give a checkpoint, without building its network."""
+    stored_heads = [stored for source, files in heads for stored in _read_heads(source, files)]
+    trunk = Trunk.of_checkpoint(base, without_heads=[stored.task for stored in stored_heads])
     config = trunk.config
-    for stored in heads:
-        _check_features(stored, trunk)
-        config = config.with_head(stored.task, _build(stored, trunk.config).config)
+    for stored in stored_heads:
+        config = config.with_head(stored.task, _build(stored, trunk).config)
         _record_normalisation(config, stored, trunk)
     return config
 
@@ -299,8 +307,10 @@ def _check_features(stored: StoredHead, trunk: Trunk) -> None:
         )
 
 
-def _build(stored: StoredHead, network: MidwayConfig) -> Head:
-    """Build a head with the source's settings, and load its weights."""
+def _build(stored: StoredHead, trunk: Trunk) -> Head:
+    """Check that a head fits a trunk, build it with the source's settings, and load its weights."""
+    _check_features(stored, trunk)
+    network = trunk.config
     settings = stored.source.settings
     with torch.random.fork_rng(devices=()):  # the drawn weights are replaced; the caller's random state stays
         head = build_head(stored.task, {**stored.config, **settings}, network.feature_info)
@@ -312,8 +322,8 @@ def _build(stored: StoredHead, network: MidwayConfig) -> Head:
             raise ValueError(f"The settings {dict(settings)} change which features {stored.name} reads.")
 
     expected = {key: tuple(value.shape) for key, value in head.state_dict().items()}
-    found = {key: tuple(value.shape) for key, value in stored.weights.items()}
-    if wrong := sorted(key for key in expected.keys() | found.keys() if expected.get(key) != found.get(key)):
+    actual = {key: tuple(value.shape) for key, value in stored.weights.items()}
+    if wrong := sorted(key for key in expected.keys() | actual.keys() if expected.get(key) != actual.get(key)):
         cause = f"the settings {dict(settings)}" if settings else "its configuration"
         raise ValueError(
             f"The weights of {stored.name} do not match {cause}; keys that are missing, unexpected or have the wrong "
@@ -328,3 +338,10 @@ def map_tensors(files: Resolved) -> dict[str, Tensor]:
     return {
         key: tensor for path in weight_files(files.directory, files.variant) for key, tensor in load_file(path).items()
     }
+
+
+def stored_processor(folder: Path | None, config: MidwayConfig) -> MidwayImageProcessor:
+    """Return the processor in a folder. Without one, an external encoder's normalisation applies, or ImageNet's."""
+    file = folder / PREPROCESSOR if folder is not None and (folder / PREPROCESSOR).is_file() else None
+    normalisation = Normalisation.of_transformers(config.encoder) if config.encoder else Normalisation()
+    return read_processor(file, patch_size=config.patch_size, normalisation=normalisation)

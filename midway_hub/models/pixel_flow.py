@@ -33,7 +33,7 @@ class PixelFlow:
         entry = registry.get_entry(auxiliary.flow_head)
         file = registry.bundled_folder(entry) / "model.safetensors"
         if hash_file(file) != entry.sha256:
-            from midway_hub.hub.connection import CorruptWeightsError
+            from midway_hub.hub.errors import CorruptWeightsError
 
             raise CorruptWeightsError(f"{file} does not have the published checksum; reinstall midway-hub")
 

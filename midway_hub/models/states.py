@@ -6,17 +6,21 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from midway_hub._utils.warnings import warn_user
 from midway_hub.config import MidwayConfig
 from midway_hub.models.encoders.frozen import load_published
 from midway_hub.models.encoders.importing import known_source, with_builtin_encoder
-from midway_hub.models.encoders.published import WRAPPED, PublishedMixin
+from midway_hub.models.encoders.published import PRECISIONS, WRAPPED, PublishedMixin
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.layers.sampling import sample_weights
+
+SAMPLED = 16  # values of each tensor that are kept at loading, to tell whether it has been trained since
 
 
 def without_published_weights(module: nn.Module, state: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
@@ -44,7 +48,7 @@ def stored_form(net: Any, state: Mapping[str, Tensor] | None = None) -> tuple[Mi
         config = copy.deepcopy(config)
         config.encoder = net.student.config.to_dict()  # which has the hash, even if the configuration has only a name
         return with_builtin_encoder(config), state
-    stored_prefix = f"student.{WRAPPED}module."  # the format of files, which is that of every release
+    stored_prefix = f"student.{WRAPPED}module."
     return config, {key.replace("student.module.", stored_prefix, 1): value for key, value in state.items()}
 
 
@@ -91,3 +95,19 @@ def _has_other_parts(net: nn.Module, state: Mapping[str, Tensor], prefix: str) -
 def below(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
     """Return the tensors whose keys start with a prefix, without it."""
     return {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
+
+
+def weight_samples(parts: Iterable[tuple[str, nn.Module]]) -> dict[str, Tensor]:
+    """Return a few values of the weights of each named module."""
+    return {name: sample_weights(part, SAMPLED) for name, part in parts}
+
+
+def differs_from_samples(net: Any, samples: Mapping[str, Tensor]) -> bool:
+    """Return whether a network's weights differ from their `weight_samples` by more than their precision."""
+    for name, part in net.named_children():
+        loaded = samples.get("teacher" if name == "student" and getattr(net, "kept_teacher", False) else name)
+        if loaded is not None:
+            sample = sample_weights(part, SAMPLED)
+            if not any(torch.equal(sample, loaded.to(dtype).float()) for dtype in PRECISIONS):
+                return True
+    return False

@@ -163,7 +163,7 @@ class MidwayImageProcessor(BaseImageProcessor):
             TypeError: A keyword is unknown, such as `do_normalize` or `crop_size` of other processors.
             ValueError: Its `preprocessor_config.json` is invalid or belongs to another processor.
         """
-        from midway_hub.hub.preprocessing import resolve_preprocessor
+        from midway_hub.hub.preprocessing import find_preprocessor
 
         options: dict[str, Any] = {"local_files_only": local_files_only, "token": token}
         if force_download or kwargs.get("subfolder"):  # transformers' own ways, for repositories and folders
@@ -171,9 +171,11 @@ class MidwayImageProcessor(BaseImageProcessor):
             return super().from_pretrained(pretrained_model_name_or_path, cache_dir, **options, **kwargs)
         if kwargs.pop("_from_auto", False) and Path(pretrained_model_name_or_path).exists():
             revision = None  # AutoImageProcessor names one for folders too
-        found = resolve_preprocessor(pretrained_model_name_or_path, revision=revision, cache_dir=cache_dir, **options)
-        otherwise = Normalisation(found.image_mean, found.image_std)
-        made = read_processor(found.file, patch_size=found.patch_size, normalisation=otherwise)
+        file, patch_size, entry = find_preprocessor(
+            pretrained_model_name_or_path, revision, cache_dir=cache_dir, **options
+        )
+        otherwise = Normalisation() if entry is None else Normalisation(entry.mean, entry.std)
+        made = read_processor(file, patch_size=patch_size, normalisation=otherwise)
         return cls.from_dict(made.to_dict(), **kwargs)
 
     @classmethod

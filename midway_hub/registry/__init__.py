@@ -3,6 +3,7 @@
 from midway_hub.registry.catalog import own_models
 from midway_hub.registry.entries import HeadSource, Measured, RegistryEntry, Reported, compose, register_checkpoint
 from midway_hub.registry.lookup import (
+    PICKLE_SUFFIXES,
     UnknownModelError,
     best_first,
     bundled_folder,
@@ -16,6 +17,7 @@ from midway_hub.registry.lookup import (
     is_name,
     list_heads,
     list_models,
+    looks_like_path,
     of_file,
     of_repository,
     offline_flow_models,

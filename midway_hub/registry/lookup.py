@@ -35,7 +35,9 @@ class UnknownModelError(ValueError):
     """A name that is not in the registry; the message lists close ones."""
 
 
+PICKLE_SUFFIXES = (".pth", ".pt", ".bin", ".ckpt", ".pkl")
 MAX_GUESSES = 3  # of what an unknown name was meant to be
+_PATH_PREFIX = re.compile(r"[./~\\]|[A-Za-z]:[\\/]|file:")
 _TIMM_NAME = re.compile(r"[a-z0-9]+_\w*patch\d+")  # how timm names vision transformers
 
 
@@ -117,6 +119,13 @@ def is_encoder(text: object) -> bool:
     if not isinstance(text, str):
         return False
     return (text.partition("@")[0] in ENCODERS or text.startswith(("timm:", "transformers:"))) and not _is_hidden(text)
+
+
+def looks_like_path(text: str) -> bool:
+    """Return whether a string has the form of a path rather than a name."""
+    is_deep = text.count("/") > 1 or "\\" in text or text.endswith("/")
+    is_file = text.lower().endswith((".safetensors", ".json", *PICKLE_SUFFIXES))
+    return is_deep or is_file or _PATH_PREFIX.match(text) is not None
 
 
 def _is_hidden(name: str) -> bool:

@@ -11,7 +11,7 @@ from scipy import ndimage
 from torch import Tensor
 
 from midway_hub._utils.files import shown
-from midway_hub.hub.connection import WeightsError
+from midway_hub.hub.errors import WeightsError
 from midway_hub.hub.repository import Repository
 from midway_hub.media.bars import Bars
 from midway_hub.media.clip import check_integer

@@ -7,12 +7,11 @@ from pathlib import Path
 import pytest
 from commands import run_cli
 from hub_files import TINY, WEIGHTS
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
 from tiny_networks import make_tiny_net
 
-from midway_hub.checkpoints import write_model_card
+from midway_hub.checkpoints.cards import describe, write_model_card
 from midway_hub.cli.checkpoints import excerpt
-from midway_hub.models.storage.cards import describe
 from midway_hub.processing import MidwayImageProcessor
 from midway_hub.registry import TOY_MODEL, list_models
 
@@ -106,18 +105,13 @@ def test_the_parameters_of_shards_are_counted_together(tmp_path):
     assert (shards.parameters, shards.dtypes) == (whole.parameters, whole.dtypes)
 
 
-@pytest.mark.parametrize("kind", ["beside", "embedded"])
-def test_a_single_file_is_described_like_its_folder(saved, tmp_path, monkeypatch, kind):
+def test_a_single_file_is_described_like_its_folder(saved, tmp_path, monkeypatch):
     monkeypatch.setenv("HF_HOME", str(tmp_path / "home"))
     folder = saved(flow_head=FLOW)
     file = tmp_path / "alone" / "mine.safetensors"
     file.parent.mkdir()
-    config = (folder / "config.json").read_text()
-    if kind == "beside":
-        shutil.copy(folder / WEIGHTS, file)
-        (file.parent / "config.json").write_text(config)
-    else:
-        save_file(load_file(folder / WEIGHTS), file, metadata={"config": config})
+    shutil.copy(folder / WEIGHTS, file)
+    shutil.copy(folder / "config.json", file.parent)
     found = json.loads(info(file, "--json", "--cache-dir", tmp_path / "cache"))
     assert found["source"] == f"file {file}"
     assert found["config"]["flow_head"]["tile"] == [32, 48]

@@ -12,7 +12,7 @@ from user_files import write_user_files
 from midway_hub import MidwayNetwork
 from midway_hub.checkpoints import resolve
 from midway_hub.cli import app
-from midway_hub.hub.connection import WeightsError
+from midway_hub.hub.errors import WeightsError
 from midway_hub.registry import (
     DEFAULT_CHECKPOINT,
     FLOW_MODEL,

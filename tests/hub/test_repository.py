@@ -3,19 +3,18 @@
 import contextlib
 import shutil
 from collections.abc import Iterator
-from importlib import import_module
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hub_client import Cache, Client, RemoteError
 from hub_files import CONFIG, TINY, WEIGHTS, safetensors_bytes, sharded
 from hub_server import Hub
-from huggingface_hub import errors, get_session
-from huggingface_hub.errors import HfHubHTTPError
+from huggingface_hub import hf_hub_url
 from transformers import Dinov2Config, Dinov2Model
 
-from midway_hub.hub import connection
-from midway_hub.hub.connection import _charge_wait, limited_waits
+from midway_hub.hub import WeightsUnavailableError, repository
 
 
 @pytest.mark.whole
@@ -204,40 +203,6 @@ def test_cached_load_without_connection_is_immediate(
     assert offline["sha256"] == online["sha256"]
 
 
-def test_connectivity_is_checked_once(hub: Hub, cache: Cache) -> None:
-    hub.put("org/tiny", TINY)
-    cache.resolve("org/tiny")
-    asked = [path for method, path, _ in hub.log if method == "HEAD"]
-    assert asked.count("/org/tiny/resolve/main/config.json") == 2  # whether it is there, and what it is
-    assert sum(path.endswith(f"/{WEIGHTS}") for path in asked) == 1
-
-
-@pytest.mark.parametrize("kind", ["ConnectError", "ConnectTimeout", "ProxyError"])
-def test_failed_connectivity_check_is_not_repeated(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    asked = []
-
-    def fail(url: str, **_: object) -> None:
-        asked.append(url)
-        raise type(kind, (Exception,), {})("no route")
-
-    monkeypatch.setattr(connection, "get_hf_file_metadata", fail)
-    once = connection.Connectivity()
-    for name in ("config.json", WEIGHTS):
-        with pytest.raises(errors.LocalEntryNotFoundError) as caught:
-            once.need("org/tiny", name, None, None)
-        assert str(caught.value.__cause__) == "no route"
-    assert len(asked) == 1
-
-
-@pytest.mark.parametrize("kind", ["ReadTimeout", "HfHubHTTPError", "RemoteProtocolError"])
-def test_bad_response_counts_as_reachable(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    def fail(url: str, **_: object) -> None:
-        raise type(kind, (Exception,), {})("later")
-
-    monkeypatch.setattr(connection, "get_hf_file_metadata", fail)
-    connection.Connectivity().need("org/tiny", "config.json", None, None)
-
-
 @pytest.mark.parametrize(
     ("status", "headers"),
     [
@@ -264,7 +229,7 @@ def test_long_retry_delay_is_not_awaited(hub: Hub, cache: Cache, status: int, he
 def test_external_encoder_waits_are_bounded(hub: Hub, process: Client, encoder: str) -> None:
     hub.put("org/busy", TINY)
     hub.faults.status["org/busy"] = (503, {"Retry-After": "86400"})
-    with pytest.raises(RemoteError, match=f"{encoder} cannot be loaded: .* retry after 86400 seconds") as caught:
+    with pytest.raises(RemoteError, match=f"{encoder} could not be loaded: .*retry after 86400 seconds") as caught:
         process.call("load_encoder", encoder)
     assert "WeightsUnavailableError" in caught.value.kinds
 
@@ -290,23 +255,20 @@ def test_busy_hub_does_not_block_cache(hub: Hub, cache: Cache) -> None:
     assert cache.resolve("org/tiny")["sha256"] == online["sha256"]
 
 
-def test_short_waits_share_one_budget() -> None:
-    http = import_module(type(get_session()).__module__.partition(".")[0])  # httpx, or httpx2 from huggingface_hub 2 on
-    request = http.Request("HEAD", "http://127.0.0.1/org/tiny")
-    answer = http.Response(429, headers={"Retry-After": "9"}, request=request)
-    with limited_waits(25):
-        _charge_wait(answer)
-        _charge_wait(answer)
-        with pytest.raises(HfHubHTTPError):
-            _charge_wait(answer)
-    _charge_wait(answer)  # outside of the block, huggingface_hub does as it always does
+def test_busy_hub_is_asked_again_for_half_a_minute(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hub.faults.status["org/tiny"] = (429, {"Retry-After": "9"})
+    waits: list[float] = []
+    monkeypatch.setattr(repository, "hf_hub_url", partial(hf_hub_url, endpoint=hub.url))
+    monkeypatch.setattr(repository, "time", SimpleNamespace(sleep=waits.append))
+    with pytest.raises(WeightsUnavailableError, match="429"):
+        repository.Repository("org/tiny", cache_dir=tmp_path, token=False).fetch("config.json")
+    assert waits == [9, 9, 9]
 
 
-def test_repository_without_safetensors_lists_its_files(hub: Hub, cache: Cache) -> None:
+def test_repository_without_safetensors_is_refused(hub: Hub, cache: Cache) -> None:
     hub.put("org/old", {"config.json": CONFIG, "pytorch_model.bin": b"pickle"})
     error = cache.refused("org/old")
     assert "has neither model.safetensors nor model.safetensors.index.json" in error.message
-    assert "midway-hub convert pytorch_model.bin -o OUT" in error.message
     assert hub.bodies("pytorch_model.bin") == 0
 
 

@@ -166,4 +166,4 @@ def test_external_encoder_is_downloaded_then_cached(hub, closed, tmp_path):
         HF_HUB_OFFLINE="1",
     )
     assert unknown.stdout == ran.stdout
-    assert "WeightsError: the encoder transformers:them/dinov2" in unknown.stderr
+    assert "WeightsNotFoundError: the encoder transformers:them/dinov2" in unknown.stderr

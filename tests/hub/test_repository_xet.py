@@ -42,9 +42,10 @@ def test_damaged_download_is_not_kept(hub, client, tmp_path):
 
 
 @pytest.mark.whole
-def test_external_encoder(hub, client, tmp_path):
+@pytest.mark.parametrize("shard_size", ["1GB", 20_000])
+def test_external_encoder(hub, client, tmp_path, shard_size):
     sizes = {"hidden_size": 12, "num_hidden_layers": 1, "num_attention_heads": 1, "patch_size": 14, "image_size": 28}
-    Dinov2Model(Dinov2Config(**sizes)).save_pretrained(tmp_path / "dinov2")
+    Dinov2Model(Dinov2Config(**sizes)).save_pretrained(tmp_path / "dinov2", max_shard_size=shard_size)
     hub.put("org/dinov2", {path.name: path.read_bytes() for path in (tmp_path / "dinov2").iterdir()})
     client.call("load_encoder", "transformers:org/dinov2", cache_dir=str(tmp_path / "cache"))
-    assert hub.bodies(WEIGHTS) == 1
+    assert {hub.bodies(path.name) for path in (tmp_path / "dinov2").glob("*.safetensors")} == {1}

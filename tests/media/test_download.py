@@ -21,7 +21,8 @@ import torch
 from locations import ROOT
 from PIL import Image
 
-from midway_hub.media.download import FetchError, asked_to_wait, download_file, fetch
+from midway_hub._utils.retries import asked_to_wait
+from midway_hub.media.download import FetchError, download_file, fetch
 from midway_hub.processing import MidwayImageProcessor, load_frame
 
 BODY = bytes(range(256)) * 40

@@ -16,7 +16,7 @@ from torch import nn
 from torch.testing import assert_close
 
 from midway_hub import MidwayNetwork, migrate_optimizer_state
-from midway_hub.migrations.pickles import convert_pickle
+from midway_hub.checkpoints.pickles import convert_pickle
 
 pytestmark = pytest.mark.filterwarnings("ignore:(All weights|The state dict has no)")
 

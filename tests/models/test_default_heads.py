@@ -23,9 +23,7 @@ from midway_hub._utils.reuse import network_identity
 from midway_hub.app import figures
 from midway_hub.export.writing import export_part
 from midway_hub.hub.completed import completed_folder
-from midway_hub.hub.registered import Published
-from midway_hub.hub.resolved import Resolved
-from midway_hub.hub.weight_files import shapes_of
+from midway_hub.hub.sources import Resolved
 from midway_hub.inference import loading
 from midway_hub.models.cache import ModelCache
 from midway_hub.models.head_hint import head_hint
@@ -41,14 +39,16 @@ HEAD = {"name": "guided", "classes": ("road", "car"), "palette": ((1, 1, 1), (2,
 
 @pytest.fixture(autouse=True)
 def _authors_weights(tmp_path, monkeypatch):
-    """A tiny network stands for each of the authors' downloads; `tests/hub/test_registered_mirror.py` has those."""
+    """A tiny network stands for each of the authors' downloads; `tests/hub/test_published_mirror.py` has those."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(constants, "HF_ASSETS_CACHE", tmp_path / "cache")
     monkeypatch.setattr(loading, "_networks", ModelCache(2, loading._version))
     make_minimal_net().save_pretrained("authors")
     folder = tmp_path / "authors"
-    files = Resolved(folder, "", "", commit=None, sha256={}, shapes=shapes_of(folder), kind="registry name")
-    monkeypatch.setattr(Published, "open", lambda self, converter: replace(files, name=self.entry.name))
+    files = Resolved(kind="registry name", name="", directory=folder, sha256={})
+    monkeypatch.setattr(
+        "midway_hub.checkpoints.resolving.open_published", lambda entry, *_, **__: replace(files, name=entry.name)
+    )
 
 
 def complete(name="midway_vits_seg", **changes):

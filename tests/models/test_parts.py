@@ -9,7 +9,7 @@ from safetensors.torch import load_file, save_file
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayImageProcessor, MidwayNetwork
-from midway_hub.checkpoints import write_model_card
+from midway_hub.checkpoints.cards import write_model_card
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.hub import CorruptWeightsError
 from midway_hub.models.heads.base import MissingHeadError

@@ -199,8 +199,8 @@ def test_weights_of_a_single_file_and_of_several_start_on_64_bytes(tmp_path, min
     minimal_net.save_pretrained(tmp_path / "several", max_shard_size="500KB")
     assert len(list((tmp_path / "several").glob("model-*.safetensors"))) > 1
     assert starts_well(MidwayNetwork.from_pretrained(tmp_path / "several"))
-    config = {"config": minimal_net.config.to_json_string(), "format": "pt"}
-    save_file(minimal_net.state_dict(), tmp_path / "alone.safetensors", metadata=config)
+    minimal_net.config.save_pretrained(tmp_path)
+    save_file(minimal_net.state_dict(), tmp_path / "alone.safetensors", metadata={"format": "pt"})
     assert starts_well(MidwayNetwork.from_pretrained(tmp_path / "alone.safetensors", cache_dir=tmp_path / "cache"))
 
 

@@ -15,10 +15,10 @@ from transformers import AutoModel, AutoModelForSemanticSegmentation
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
+from midway_hub.checkpoints.cards import generated_card
 from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.pixel_flow import PixelFlow
 from midway_hub.models.states import stored_form
-from midway_hub.models.storage.cards import generated_card
 from midway_hub.tracking.flow_tracking import flow_network
 
 DEFAULT = "midway_dinov2_v2"

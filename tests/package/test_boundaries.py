@@ -11,6 +11,7 @@ from source_trees import imports_in, tree_of
 
 PACKAGE = ROOT / "midway_hub"
 SET_APART = {"experimental", "baselines"}
+LOADS_AND_SAVES = ("pretrained.py", "default_heads.py")  # transformers makes these methods of a model
 PUBLIC_API = ROOT / "docs" / "public_api.txt"
 
 EVERYDAY_USE = """
@@ -69,21 +70,24 @@ def test_living_code_imports_what_is_set_apart_only_on_first_use():
 @pytest.mark.parametrize(
     ("folder", "above"),
     [
-        ("hub", ("models", "config", "processing", "checkpoints")),
+        ("registry", ("hub", "media", "models", "config", "checkpoints")),
+        ("hub", ("media", "models", "config", "processing", "checkpoints")),
         ("processing", ("models", "config", "checkpoints")),
-        ("models", ("checkpoints", "inference", "tracking", "training", "cli")),
+        ("models", ("checkpoints", "inference", "tracking", "experimental", "training", "cli")),
+        ("checkpoints", ("inference", "tracking", "experimental", "training", "cli")),
     ],
 )
 def test_model_api_has_no_circle(folder, above):
-    forbidden = tuple(f"midway_hub.{name}." for name in above)
     for file in (PACKAGE / folder).rglob("*.py"):
+        names = set(above) - {"checkpoints"} if file.name in LOADS_AND_SAVES else above
+        forbidden = tuple(f"midway_hub.{name}." for name in names)
         imported = imported_modules(imports_in(tree_of(file)))
         assert [name for name in imported if f"{name}.".startswith(forbidden)] == [], file
 
 
 def test_top_of_the_package_is_small():
     entries = [path for path in PACKAGE.iterdir() if path.suffix == ".py" or (path / "__init__.py").is_file()]
-    assert len([path for path in entries if path.name not in ("model_cards", "__main__.py")]) <= 24
+    assert len([path for path in entries if path.name not in ("model_cards", "__main__.py")]) <= 25
 
 
 def test_public_api_is_the_listed_one():

@@ -12,7 +12,6 @@ import transformers
 from commands import run_cli
 from evaluation_sets import InMemory, flow_sample
 from PIL import Image
-from safetensors.torch import save_file
 from small_demo import shrink_demo
 from tiny_networks import make_minimal_net
 
@@ -22,8 +21,6 @@ from midway_hub.app.clips import VideoClip
 from midway_hub.app.demo import run_demo
 from midway_hub.app.figures import Pair, features
 from midway_hub.checkpoints.verify import describe_network
-from midway_hub.hub.connection import WeightsUnavailableError
-from midway_hub.hub.repository import Repository
 from midway_hub.inference.jobs.features import extract_features
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.encoders.vit import MidwayEncoder
@@ -93,12 +90,6 @@ def test_a_weight_file_of_any_name_goes_with_the_processor_beside_it(folder, tmp
     assert MidwayImageProcessor.from_pretrained(tmp_path / "best.safetensors").image_std == STD
 
 
-def test_a_weight_file_with_its_configuration_inside_tells_the_patch_size(tmp_path):
-    config = json.dumps({"model_type": "midway", "patch_size": 14, "image_size": 224})
-    save_file({"one": torch.zeros(1)}, tmp_path / "net.safetensors", metadata={"config": config})
-    assert MidwayImageProcessor.from_pretrained(tmp_path / "net.safetensors").multiple == 14
-
-
 @pytest.mark.parametrize(("name", "patch"), [(PICO, 8), ("midway_pico_untrained", 16), ("midway_vits_bdd100k", 16)])
 def test_registry_names_are_taken_and_nothing_is_fetched_for_them(monkeypatch, name, patch):
     monkeypatch.setattr("socket.socket.connect", lambda *_: pytest.fail("the network was asked"))
@@ -110,7 +101,7 @@ def test_registry_names_are_taken_and_nothing_is_fetched_for_them(monkeypatch, n
 def test_a_registered_checkpoint_is_normalised_as_the_registry_says(monkeypatch):
     entry = get_entry("midway_vits_bdd100k")
     other = replace(entry, mean=MEAN, std=STD)
-    monkeypatch.setattr("midway_hub.hub.resolution.get_entry", lambda name: other)
+    monkeypatch.setattr("midway_hub.registry.get_entry", lambda name: other)
     assert MidwayImageProcessor.from_pretrained("midway_vits_bdd100k").image_std == STD
 
 
@@ -338,20 +329,6 @@ def test_the_fit_of_a_checkpoint_is_that_of_its_features_unless_a_size_is_asked_
         out = tmp_path / f"out{len(options)}"
         run_cli("features", tmp_path / "a.png", "-o", out, "--format", "npz", "-m", path, *options)
         assert np.load(next(out.glob("*.npz")))["last"].shape[-2:] == grid
-
-
-@pytest.mark.parametrize("why", ["offline", "unreachable"])
-def test_a_repository_whose_processor_cannot_be_seen_is_not_taken_for_one_without(monkeypatch, tmp_path, caplog, why):
-    repository = Repository("me/net", "0" * 40, tmp_path, local_files_only=why == "offline")
-
-    def unreachable(self, filename):
-        raise WeightsUnavailableError("the Hub could not be reached")
-
-    monkeypatch.setattr(Repository, "fetch", unreachable)
-    repository._fetch_if_there("conversion.json")
-    assert not caplog.text
-    with pytest.raises(WeightsUnavailableError, match="me/net"):
-        repository._fetch_if_there(FILE)
 
 
 # -- what is odd -------------------------------------------------------------------------------------------------------

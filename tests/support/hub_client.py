@@ -212,26 +212,27 @@ def run_code(code: str, folder: str) -> None:
 
 def prefetch(name: str, cache_dir: str) -> dict[str, Any]:
     """Do what `midway-hub download` does."""
-    from midway_hub.checkpoints.prefetch import prefetch
+    from midway_hub.auto.prefetch import prefetch
 
     return prefetch(name, cache_dir=Path(cache_dir))
 
 
 def describe(name: str, **kwargs: Any) -> dict[str, Any]:
     """Say what a checkpoint is."""
-    from midway_hub.hub.resolution import locate
-    from midway_hub.models.storage.cards import describe
+    from midway_hub.checkpoints.cards import describe
+    from midway_hub.hub.sources import locate
 
     found = describe(locate(name, **kwargs))
     return {**dataclasses.asdict(found), "config": found.config.to_dict()}
 
 
 def _answer(request: dict[str, Any], lines: list[str], hashed: list[str]) -> dict[str, Any]:
-    from midway_hub import checkpoints, hub
+    from midway_hub.checkpoints import resolving, upload
+    from midway_hub.hub import credits
 
     lines.clear()
     hashed.clear()
-    function = {**vars(hub), **vars(checkpoints), **globals()}[request["function"]]
+    function = {**vars(credits), **vars(resolving), **vars(upload), **globals()}[request["function"]]
     try:
         value = function(*request["args"], **request["kwargs"])
     except Exception as error:
@@ -245,7 +246,7 @@ def _serve(connection: Connection, environment: dict[str, str]) -> None:
     """Answer requests until the other end sends None or is closed."""
     os.environ.clear()
     os.environ.update(environment)
-    from midway_hub.hub import weight_files
+    from midway_hub.hub import cache
 
     lines: list[str] = []
     hashed: list[str] = []
@@ -253,13 +254,13 @@ def _serve(connection: Connection, environment: dict[str, str]) -> None:
     handler.emit = lambda record: lines.append(f"{record.levelname}: {record.getMessage()}")  # type: ignore[method-assign]
     logging.getLogger("midway_hub").addHandler(handler)
     logging.getLogger("midway_hub").setLevel(logging.INFO)
-    really_hash = weight_files.hash_file
+    really_hash = cache.hash_file
 
     def counted(path: Path, **options: Any) -> str:
         hashed.append(str(path))
         return really_hash(path, **options)
 
-    weight_files.hash_file = counted
+    cache.hash_file = counted
     with contextlib.suppress(EOFError):
         while request := connection.recv():
             connection.send(json.dumps(_answer(request, lines, hashed), default=str))

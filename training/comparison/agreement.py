@@ -9,7 +9,7 @@ import torch
 from PIL import Image
 
 from midway_hub import MidwayNetwork
-from midway_hub.hub.connection import WeightsError
+from midway_hub.hub.errors import WeightsError
 from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.training.comparison.footage import open_footage
 from midway_hub.training.data.clip import ClipSource, SampleError, order_of

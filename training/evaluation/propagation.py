@@ -15,13 +15,13 @@ from torch import Tensor, nn
 from midway_hub import MidwayNetwork, propagate
 from midway_hub._utils.array_files import save_npy
 from midway_hub._utils.reuse import IDENTITY, network_identity
+from midway_hub.auto import encoders
 from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.inference.keyframes import propagate_by_keyframes
 from midway_hub.media.clip import check_integer
 from midway_hub.media.drawing import strip
 from midway_hub.media.labels import label_map, object_numbers
 from midway_hub.media.outputs import refuse_existing
-from midway_hub.models import auto
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.devices import checked_device
 from midway_hub.models.encoders.conv import ConvNetwork
@@ -114,7 +114,7 @@ def load_encoder(
     """
     precision = best_precision(device) if checked_precision(dtype) == "best" else getattr(torch, dtype)
     if not name.startswith(TIMM_PREFIX):
-        network = auto.load_encoder(name, device=device, dtype=precision)
+        network = encoders.load_encoder(name, device=device, dtype=precision)
         if isinstance(network, ConvNetwork):
             return conv_encoder(network, name=name, layer=layer)
         return network_encoder(network, name=name, features=features, layer=layer)

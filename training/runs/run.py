@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
 
 from midway_hub._utils.files import write_json
-from midway_hub.hub import WeightsNotFoundError, origin_of
+from midway_hub.hub import WeightsNotFoundError
+from midway_hub.hub.credits import origin_of
 from midway_hub.training import migrations
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.settings import comparable

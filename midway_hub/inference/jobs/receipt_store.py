@@ -25,7 +25,7 @@ from huggingface_hub.utils import WeakFileLock
 
 from midway_hub._utils.files import delete_oldest, explain_full_disk, read_json, remove_partials, whole_file, write_json
 from midway_hub._utils.reuse import describe_mismatch
-from midway_hub.hub.weight_files import own_cache
+from midway_hub.hub.cache import own_cache
 from midway_hub.inference.jobs.records import ARCHIVE, record_lock
 
 RECEIPTS = ".receipts"  # the folder of journals, among the outputs

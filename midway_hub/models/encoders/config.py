@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Self
 
 from midway_hub._utils.files import shown
 from midway_hub.models.rules import PartConfig, Rule, is_number, several
-from midway_hub.registry import ENCODERS, IMAGENET_MEAN, IMAGENET_STD
+from midway_hub.registry import ENCODERS, IMAGENET_MEAN, IMAGENET_STD, looks_like_path
 
 MAKERS = ("timm", "transformers", "midway")  # libraries that load encoders
 FOLDER_OF_TIMMS = "local-dir:"  # prefix of timm's name for a model in a folder
@@ -66,10 +66,18 @@ class FrozenEncoderConfig(PartConfig):
     def trained(self) -> bool:
         return self.revision != UNTRAINED
 
+    @property
+    def is_local(self) -> bool:
+        """Whether it is given by a local path, which other machines cannot load."""
+        if self.library == "timm":
+            return self.name.startswith(FOLDER_OF_TIMMS)
+        return looks_like_path(self.name) or Path(self.name).exists()
+
     def without_folder(self) -> str:
-        """Return its name for publication: of an absolute path, only the last part is shown."""
-        path = PureWindowsPath(self.name.removeprefix(FOLDER_OF_TIMMS))  # which reads the paths of both systems
-        return f"{self.library}:PATH/{path.name}" if path.root else str(self)
+        """Return its name for publication: of a path, only the last part is shown."""
+        name = self.name.removeprefix(FOLDER_OF_TIMMS)
+        path = PureWindowsPath(name)  # which reads the paths of both systems
+        return f"{self.library}:PATH/{path.name}" if path.root or name.startswith((".", "~")) else str(self)
 
     def __str__(self) -> str:
         return self.source + (f"@{self.revision}" if self.revision else "")

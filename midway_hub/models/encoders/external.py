@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from midway_hub.hub.connection import CorruptWeightsError
+from midway_hub.hub.errors import CorruptWeightsError
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.published import PublishedMixin
 from midway_hub.models.global_state import quiet_loading

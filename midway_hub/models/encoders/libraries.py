@@ -1,4 +1,7 @@
-"""Loading external encoders from timm, transformers and checkpoints of this package."""
+"""Loading external encoders from timm, transformers and checkpoints of this package.
+
+Their files are downloaded and verified as those of a checkpoint are, and the library then reads a local folder.
+"""
 
 from __future__ import annotations
 
@@ -9,31 +12,25 @@ import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import timm
 import torch
-from huggingface_hub import constants, try_to_load_from_cache
+from huggingface_hub import constants
 from torch import Tensor, nn
 
 import midway_hub
-from midway_hub.hub.connection import (
-    WeightsError,
-    WeightsUnavailableError,
-    cache_alone,
-    downloads,
-    hub_answers,
-    usable_token,
-)
+from midway_hub.hub.cache import own_cache, read_note, write_note
 from midway_hub.hub.credits import origin_of_repository
-from midway_hub.hub.paths import looks_like_path, missing_path
+from midway_hub.hub.errors import NOT_DOWNLOADED, MissingFromRepositoryError, WeightsError
 from midway_hub.hub.repository import Repository, commit_of
-from midway_hub.hub.weight_files import CONFIG, PREPROCESSOR, WEIGHTS, own_cache, read_note, write_note
-from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.hub.sources import missing_path
+from midway_hub.hub.weight_files import CONFIG, INDEX, PREPROCESSOR, WEIGHTS
+from midway_hub.models.encoders.config import FOLDER_OF_TIMMS, FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
-from midway_hub.models.encoders.paths import is_local
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.processing import IMAGENET, Normalisation
 
@@ -41,6 +38,10 @@ ANY_SIZE = "dynamic_img_size"
 NORMS = ("norm", "layernorm", "post_layernorm", "fc_norm")  # what libraries call the norm behind the last block
 NOT_READ = ("pooler.", "embeddings.mask_token")
 """Weights of transformers' models that features do not depend on, and that checkpoints may lack."""
+WEIGHT_FILES = (WEIGHTS, INDEX, "pytorch_model.bin", "pytorch_model.bin.index.json")  # in order of preference
+PROCESSOR_FILES = (PREPROCESSOR, "video_preprocessor_config.json", "processor_config.json")
+SAFETENSORS_OF = {"pytorch_model.bin": WEIGHTS, "open_clip_pytorch_model.bin": "open_clip_model.safetensors"}
+"""The files that timm takes in place of the pickles that its models name."""
 UNTRAINED_STD = 0.02
 VIDEO_GRID = 1024  # patches per side that V-JEPA 2's positions are numbered for; more than any frame has
 
@@ -48,22 +49,12 @@ logger = logging.getLogger("midway_hub")
 
 
 @torch.inference_mode(False)
-def load_external(
-    source: FrozenEncoderConfig | str,
-    *,
-    cache_dir: str | Path | None = None,
-    local_files_only: bool = False,
-    token: str | bool | None = None,
-    force_download: bool = False,
-) -> ExternalEncoder:
+def load_external(source: FrozenEncoderConfig | str, **access: Any) -> ExternalEncoder:
     """Load an encoder in float32, on the CPU.
 
     Args:
         source: Such as `timm:vit_small_patch14_dinov2`, `transformers:facebook/dinov2-small` or `midway:midway_pico`.
-        cache_dir: Where downloads are kept; default: the Hugging Face cache.
-        local_files_only: Never ask the network.
-        token: Access token of the Hub; by default the stored one, which is what timm always takes.
-        force_download: Download its files again even if they are cached, unless offline.
+        **access: `cache_dir`, `local_files_only`, `token` and `force_download`, as for `resolve`.
 
     Raises:
         OSError: Its weights could not be loaded, or their hash differs from that in `source`. A damaged download is
@@ -72,73 +63,23 @@ def load_external(
     """
     config = FrozenEncoderConfig.of(source)
     load = {"timm": _of_timm, "transformers": _of_transformers, "midway": _of_midway}[config.library]
-    token = usable_token(token)
-    repository = _repository(config, cache_dir)
-    alone = local_files_only or (
-        repository is not None and not hub_answers(repository.repo_id, repository.revision, token)
-    )
-    access = {"cache_dir": cache_dir, "token": token, "local_files_only": alone}
-    if repository is not None:
-        repository = replace(repository, local_files_only=alone)
-        access["cache_dir"] = repository.hub_cache
-    if force_download and not alone and config.library == "midway":
-        access["force_download"] = True
-    elif force_download and not alone and repository is not None:
-        repository.discard_cached()
-    if repository is not None:
-        replace(repository, token=token).prefetch(WEIGHTS)
-
-    # Libraries do not compare downloads with their checksums, and fail on damaged ones in many ways, or not at all.
-    try:
-        with cache_alone(alone), torch.device("cpu"):
-            found = load(config, access)
-    finally:
-        if repository is not None:
-            repository.verify_cached()
-    check_same_weights(config, found.config)
+    with torch.device("cpu"), _naming_encoder(config):
+        encoder = load(config, access)
+    check_same_weights(config, encoder.config)
     if not config.trained:
         logger.warning("%s has random weights; use it for testing only", config)
-    elif _is_published(config) and not alone:
-        _tell_licence(found, cache_dir, token)
-    return found
+    return encoder
 
 
-def _repository(config: FrozenEncoderConfig, cache_dir: str | Path | None) -> Repository | None:
-    """Return the Hub repository that another library downloads an encoder from, if it does."""
-    if not _is_published(config):
-        return None
-    repo_id = config.name
-    revision = config.revision
-    if config.library == "timm":
-        source, _, hub_id = config.name.partition(":")
-        if source not in ("hf-hub", "hf_hub"):
-            hub_id = _timm_repository(config.name)
-        repo_id, _, revision = hub_id.partition("@")
-    if not repo_id:
-        return None
-    return Repository(repo_id, revision or None, cache_dir=None if cache_dir is None else Path(cache_dir))
-
-
-def _timm_repository(name: str) -> str:
-    """Return the Hub repository of a model of timm's; empty if it has none, which loading it reports."""
-    with suppress(RuntimeError):  # an unknown tag
-        return getattr(timm.get_pretrained_cfg(name), "hf_hub_id", None) or ""
-    return ""
-
-
-def _tell_licence(encoder: ExternalEncoder, cache_dir: str | Path | None, token: str | bool | None) -> None:
+def _tell_licence(repository: Repository) -> None:
     """Say under which licence an encoder was published, once in every cache."""
-    repo_id = encoder.config.name
-    if encoder.config.library == "timm":
-        repo_id = encoder.module.pretrained_cfg.get("hf_hub_id") or ""  # type: ignore[union-attr, operator]
-    note = own_cache(cache_dir) / "licences" / f"{repo_id.replace('/', '--')}.json"
-    if repo_id.count("/") != 1 or read_note(note):
+    note = own_cache(repository.cache_dir) / "licences" / f"{repository.repo_id.replace('/', '--')}.json"
+    if repository.local_files_only or constants.HF_HUB_OFFLINE or read_note(note):
         return
-    repository = Repository(repo_id, cache_dir=None if cache_dir is None else Path(cache_dir), token=token)
     licence = origin_of_repository(repository).licence
     logger.warning(
         "%s is subject to its publisher's licence: %s (%s/%s)",
-        *(encoder.config, licence or "see its model card", constants.ENDPOINT, repo_id),
+        *(repository.repo_id, licence or "see its model card", constants.ENDPOINT, repository.repo_id),
     )
     write_note(note, {"licence": licence or "unknown"})
 
@@ -152,36 +93,61 @@ def check_timm_name(name: object) -> None:
     raise ValueError(f"timm has no model {name!r}{hint}")
 
 
-def load_timm(name: str, *, pretrained: bool = True, cache_dir: str | Path | None = None) -> nn.Module:
+def load_timm(name: str, *, pretrained: bool = True, **access: Any) -> nn.Module:
     """Make a model of timm's, such as `vit_small_patch14_dinov2`, for frames of any size where its kind can do that.
 
     Raises:
         ValueError: timm has no such model, or no weights of it.
         OSError: They cannot be fetched.
     """
-
-    def created(**options: Any) -> nn.Module:
-        if pretrained and usable_token(None) is False and (repo_id := _timm_repository(name)):
-            # timm takes no token, and fails if the stored one cannot be read.
-            file = Repository(repo_id, cache_dir=None if cache_dir is None else Path(cache_dir)).fetch(WEIGHTS)
-            options["pretrained_cfg_overlay"] = {"file": str(file), "custom_load": False}
-        with downloads(f"timm:{name}"):
-            return timm.create_model(name, pretrained=pretrained, num_classes=0, cache_dir=cache_dir, **options)
-
     try:
+        source, options = _fetch_timm(name, access) if pretrained else (name, {})
+        create = partial(timm.create_model, source, pretrained=pretrained, num_classes=0, **options)
         try:
-            return created(**{ANY_SIZE: True})
+            return create(**{ANY_SIZE: True})
         except TypeError as error:
             if ANY_SIZE not in str(error):
                 raise
-            return created()
+            return create()
     except RuntimeError as error:  # an unknown name, or a model without weights
         raise ValueError(f"timm:{name} cannot be loaded: {error}") from error
 
 
+def _fetch_timm(name: str, access: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Download a model of timm's if it is on the Hub; return the name and keywords with which timm reads its files."""
+    prefix, _, hub_id = name.partition(":")
+    is_repository = prefix in ("hf-hub", "hf_hub")
+    settings = None if hub_id else timm.get_pretrained_cfg(name)
+    hub_id = hub_id if is_repository else getattr(settings, "hf_hub_id", None) or ""
+    if not hub_id:
+        return name, {}
+
+    repo_id, _, revision = hub_id.partition("@")
+    repository = Repository(repo_id, revision or None, **access)
+    if is_repository:
+        repository = repository.pinned_to(repository.fetch(CONFIG))
+    filename = getattr(settings, "hf_hub_filename", None) or "pytorch_model.bin"
+    file = repository.fetch_first([SAFETENSORS_OF.get(filename, filename), filename])
+    _tell_licence(repository)
+    if is_repository:
+        return f"{FOLDER_OF_TIMMS}{file.parent}", {}
+    return name, {"pretrained_cfg_overlay": {"file": str(file), "custom_load": False}}
+
+
+def _fetch_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> Path:
+    """Download a model of transformers' with its preprocessing settings, and return its folder."""
+    repository = Repository(config.name, config.revision, **access)
+    repository = repository.pinned_to(repository.fetch(CONFIG))
+    folder = repository.fetch_first(WEIGHT_FILES).parent
+    # A checkpoint, which pins a hash, has settings of its own. Otherwise it has to be known whether there are any.
+    with suppress(*NOT_DOWNLOADED) if config.sha256 else suppress(MissingFromRepositoryError):
+        repository.fetch_first(PROCESSOR_FILES)
+    _tell_licence(repository)
+    return folder
+
+
 def _of_timm(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> ExternalEncoder:
-    with _plainly(config, access):
-        module: Any = load_timm(config.name, pretrained=config.trained, cache_dir=access["cache_dir"]).float()
+    module: Any = load_timm(config.name, pretrained=config.trained, **access).float()
     size = getattr(getattr(module, "patch_embed", None), "patch_size", None)
     has_patches = isinstance(size, tuple) and len(size) == 2 and size[0] == size[1]
     if not isinstance(getattr(module, "blocks", None), nn.ModuleList | nn.Sequential) or not has_patches:
@@ -204,19 +170,19 @@ def _of_timm(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> External
 def _of_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> ExternalEncoder:
     from transformers import AutoModel
 
-    options = {**access, "revision": config.revision or "main", "trust_remote_code": False}
-    with _plainly(config, access), quiet_loading():
-        if looks_like_path(config.name) and not Path(config.name).exists():
-            raise missing_path(Path(config.name))
+    folder = Path(config.name) if config.is_local else _fetch_transformers(config, access)
+    if not folder.exists():
+        raise missing_path(folder)
+    commit = None if config.is_local else commit_of(folder)
+    with quiet_loading():
         try:
-            with downloads(str(config)):
-                module, loading = AutoModel.from_pretrained(
-                    config.name, dtype=torch.float32, output_loading_info=True, **options
-                )
+            module, loading = AutoModel.from_pretrained(
+                folder, dtype=torch.float32, output_loading_info=True, trust_remote_code=False
+            )
         except ValueError as error:  # a kind that transformers does not know, or one with code of its own
             raise ValueError(f"{config} cannot be loaded: {first_line(error)}") from error
         span = getattr(module.config, "tubelet_size", 1) if module.config.model_type == "vjepa2" else 1
-        numbers = _normalisation(config, options, for_clips=span > 1)
+        numbers = _normalisation(config, folder, for_clips=span > 1)
     missing = [key for key in loading["missing_keys"] if not key.startswith(NOT_READ)]
     if missing:
         raise ValueError(
@@ -238,9 +204,7 @@ def _of_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> 
         blocks,
         _norm_of(module),
         patch_size=size if isinstance(size, int) else size[0],
-        config=replace(
-            config, revision=_commit(config, access["cache_dir"]), image_mean=numbers.mean, image_std=numbers.std
-        ),
+        config=replace(config, revision=commit, image_mean=numbers.mean, image_std=numbers.std),
         span=span,
         **every_size,
     )
@@ -318,33 +282,17 @@ def _norm_of(module: nn.Module) -> nn.Module:
     return next((norm for norm in found if norm is not None and not isinstance(norm, nn.Identity)), nn.Identity())
 
 
-def _normalisation(config: FrozenEncoderConfig, options: Mapping[str, Any], *, for_clips: bool) -> Normalisation:
+def _normalisation(config: FrozenEncoderConfig, folder: Path, *, for_clips: bool) -> Normalisation:
     """Return how the model's processor normalises pixels."""
     from transformers import AutoImageProcessor, AutoVideoProcessor
 
-    kind = AutoVideoProcessor if for_clips else AutoImageProcessor
+    auto_class = AutoVideoProcessor if for_clips else AutoImageProcessor
     try:
-        with downloads(f"the preprocessing of {config}"):
-            said = kind.from_pretrained(config.name, **options).to_dict()
-    except WeightsUnavailableError:
-        raise
+        settings = auto_class.from_pretrained(folder, trust_remote_code=False).to_dict()
     except (OSError, ValueError):
-        # The cache notes a file that a repository lacks. A checkpoint, which pins a hash, has settings of its own.
-        if _is_published(config) and config.sha256 is None:
-            cached = try_to_load_from_cache(config.name, PREPROCESSOR, options["cache_dir"], options["revision"])
-            if cached is None:
-                raise
         logger.warning("%s has no preprocessing settings; using ImageNet mean and standard deviation", config)
         return IMAGENET
-    return Normalisation.of_transformers(said)
-
-
-def _commit(config: FrozenEncoderConfig, cache_dir: str | Path | None) -> str | None:
-    """Return the commit of a Hub repository that an encoder was just loaded from; of a folder, None."""
-    if not _is_published(config):
-        return None
-    file = try_to_load_from_cache(config.name, CONFIG, cache_dir=cache_dir, revision=config.revision)
-    return commit_of(Path(file)) if isinstance(file, str) else config.revision
+    return Normalisation.of_transformers(settings)
 
 
 def _no_tokens(config: FrozenEncoderConfig, kind: str) -> ValueError:
@@ -354,25 +302,14 @@ def _no_tokens(config: FrozenEncoderConfig, kind: str) -> ValueError:
     )
 
 
-def _is_published(config: FrozenEncoderConfig) -> bool:
-    """Whether another library would ask the Hub for its weights; our own loading asks for itself."""
-    return config.library != "midway" and config.trained and not is_local(config)
-
-
 @contextmanager
-def _plainly(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> Iterator[None]:
-    """Turn a library's loading errors into one that names the encoder."""
+def _naming_encoder(config: FrozenEncoderConfig) -> Iterator[None]:
+    """Make the errors of a download or of a library name the encoder."""
     try:
         yield
-    except WeightsUnavailableError:
-        raise
     except (OSError, ImportError) as error:
-        why = first_line(error).rstrip(".")
-        if is_local(config):
-            why += ". If its folder has moved, update encoder.source in the network's config.json"
-        elif access["local_files_only"] and _is_published(config):
-            why = (
-                "it is not in the cache, and the Hub is unreachable or offline mode is on. Load it once with network "
-                "access to download its weights"
-            )
-        raise WeightsError(f"the encoder {config} could not be loaded: {why}.") from error
+        kind = type(error) if isinstance(error, WeightsError) else WeightsError
+        cause = str(error) if isinstance(error, WeightsError) else f"{first_line(error)}."
+        if config.is_local:
+            cause += " If its folder has moved, update encoder.source in the network's config.json."
+        raise kind(f"the encoder {config} could not be loaded: {cause}") from error

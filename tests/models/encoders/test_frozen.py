@@ -3,11 +3,9 @@
 import json
 import re
 import shutil
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from huggingface_hub import errors, get_session
 from safetensors.torch import load_file, save_file
 from transformers import (
     Dinov2Config,
@@ -28,12 +26,12 @@ from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork, open_video, 
 from midway_hub.analysis.pca import cls_attention
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.checkpoints import push_folder
+from midway_hub.checkpoints.cards import write_model_card
 from midway_hub.checkpoints.verify import verify
-from midway_hub.hub.connection import CorruptWeightsError, WeightsError, cache_alone
+from midway_hub.hub.errors import CorruptWeightsError, WeightsError
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import config_for_encoder
 from midway_hub.models.encoders.libraries import load_external
-from midway_hub.models.storage.cards import write_model_card
 from midway_hub.processing import IMAGENET
 
 SIZES = {"hidden_size": 48, "num_hidden_layers": 4, "num_attention_heads": 4, "intermediate_size": 96}
@@ -158,7 +156,7 @@ def test_a_saved_network_names_its_encoder_and_holds_none_of_it(saved, folders):
     keys = load_file(saved / "model.safetensors")
     assert {key.split(".")[0] for key in keys} == {"dynamics"}
     said = json.loads((saved / "config.json").read_text())["encoder"]
-    assert said["source"] == f"transformers:{folders / 'dinov2'}"
+    assert (saved / said["source"].removeprefix("transformers:")).resolve() == (folders / "dinov2").resolve()
     assert len(said["sha256"]) == 64
     card = write_model_card(saved).read_text()
     assert said["sha256"] in card
@@ -174,14 +172,6 @@ def test_card_hides_a_local_folder(saved, folders):
 def test_what_others_could_not_load_is_not_published(saved):
     with pytest.raises(ValueError, match=r"dinov2.*this machine"):
         push_folder(saved, "me/motion")
-
-
-def test_libraries_ask_nobody_where_the_cache_is_all_that_is_wanted(closed):
-    with cache_alone(), ThreadPoolExecutor(1) as pool:
-        with pytest.raises(errors.OfflineModeIsEnabled):
-            get_session().get(closed)
-        with pytest.raises(errors.HTTPError, match="refused"):  # another thread does as it did
-            pool.submit(get_session().get, closed).result()
 
 
 def test_a_loaded_network_does_all_that_others_do(saved, folders):

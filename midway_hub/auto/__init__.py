@@ -1,0 +1,1 @@
+"""Entry points that take the name of any kind of model: transformers' Auto classes, `load_encoder` and `prefetch`."""
