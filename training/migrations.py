@@ -7,16 +7,19 @@ To rename or remove a setting, or to change a default or a bundled recipe, add a
 from __future__ import annotations
 
 import copy
+import hashlib
 import logging
 import re
 from collections import Counter
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import numpy as np
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
+from midway_hub._utils.deletion import delete_files
 from midway_hub._utils.files import flatten, read_json
 from midway_hub._utils.shared_paths import with_relative_paths
 
@@ -328,3 +331,42 @@ def _evaluation_section(folder: Path | None, name: str) -> dict[str, Any]:
         return {}
     section = read_json(file, "remove the folder or choose another one to evaluate again").get(name)
     return section if isinstance(section, dict) else {}
+
+
+# The caches of a run
+
+
+def earlier_footage(
+    videos: Sequence[tuple[str, str]], *, fps: float | None, max_frames: int | None, held_out: float, reader: str
+) -> dict[str, Any]:
+    """Return the `footage.json` of a run that cached features without recording one: equal shares, split by count.
+
+    Unusable videos stay in the list, since the order of training depends on its length.
+    """
+    from midway_hub.media.video import VideoError, open_video
+    from midway_hub.training.data.packs.layout import PackSettings, frames_to_keep
+
+    share = None
+    if max_frames is not None:
+        count = min(len(videos), max(1, max_frames // 32))  # at least 32 frames of each
+        videos = [videos[number * len(videos) // count] for number in range(count)]
+        share = max_frames // count
+
+    footage: dict[str, Any] = {"training": {}, "held_out": {}, "rejected": {}, "earlier_release": True}
+    for name, path in videos:
+        try:
+            with open_video(path, reader=reader) as video:
+                numbers = frames_to_keep(video.timestamps, PackSettings(fps=fps, max_frames=share, run=8)).ravel()
+        except (VideoError, OSError):
+            numbers = np.arange(0)
+        split = round((1 - held_out) * len(numbers))
+        footage["training"][name] = numbers[:split].tolist()
+        if held_out:
+            footage["held_out"][name] = numbers[split:].tolist()
+    return footage
+
+
+def delete_earlier_frames(folder: Path, videos: Iterable[str]) -> None:
+    """Delete the .npy files, named by a hash, in which earlier releases cached the frames of these videos."""
+    hashes = (hashlib.sha256(name.encode(errors="backslashreplace")).hexdigest() for name in videos)
+    delete_files(folder, [folder / f"{digest[:32]}.npy" for digest in hashes])

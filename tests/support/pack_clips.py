@@ -5,7 +5,6 @@ import json
 import os
 import signal
 import subprocess
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -35,18 +34,27 @@ def contents(pack: Path) -> dict[str, str]:
 
 _MARK = "MIDWAY_HUB_PACK_TEST"
 _JOB = """
-import json, os, resource, signal, sys
-from midway_hub.training.data.packs import PackSettings, pack
+import itertools, json, os, resource, signal, sys
+from pathlib import Path
+from midway_hub.training.data.packs import PackSettings, forms, pack
 
 if __name__ == "__main__":
     job = json.loads(sys.argv[1])
 
-    def progress(done):
+    def progress(done, total):
         if job["file_size"]:
             resource.setrlimit(resource.RLIMIT_FSIZE, (job["file_size"], resource.RLIM_INFINITY))
-        if job["kill_after"] and done.frames >= job["kill_after"]:
+        if job["kill_after"] and done and job["settings"]["processes"] > 1:
             os.kill(os.getpid(), signal.SIGKILL)
 
+    def decode(*arguments, decode_all=forms._decode_resized):
+        for frame in decode_all(*arguments):
+            if Path(job["out"], "pack.json").exists() and next(written) == job["kill_after"]:
+                os.kill(os.getpid(), signal.SIGKILL)
+            yield frame
+
+    written = itertools.count(1)
+    forms._decode_resized = decode
     pack(job["videos"], job["out"], PackSettings(**job["settings"]), progress=progress)
 """
 
@@ -54,7 +62,7 @@ if __name__ == "__main__":
 def pack_in_process(
     videos: Path, out: Path, *, kill_after: int = 0, file_size: int = 0, **settings: object
 ) -> subprocess.CompletedProcess:
-    """Pack in another process, which dies after so many frames, or can write no larger files."""
+    """Pack in another process, which dies after so many frames (with workers: a shard), or writes no larger files."""
     job = {"videos": str(videos), "out": str(out), "kill_after": kill_after, "file_size": file_size}
     script = out.parent / "pack_job.py"  # a file, so that its own processes can import it
     script.write_text(_JOB)
@@ -71,8 +79,8 @@ def processes_of(out: Path) -> list[Path]:
     return found
 
 
-def die_at_seven(task: int) -> Iterator[int]:
+def die_at_seven(task: int) -> int:
     """A task for `run_tasks`."""
     if task == 7:
         os.kill(os.getpid(), signal.SIGKILL)
-    yield task
+    return task

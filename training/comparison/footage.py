@@ -6,11 +6,10 @@ from midway_hub._utils.files import read_json
 from midway_hub.training.data.clip import ClipSource
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.sources import build_source
-from midway_hub.training.data.sources.decoded import DecodedVideos
 from midway_hub.training.data.sources.videos import VideoSource
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.record import RunRecord
-from midway_hub.training.runs.cached_videos import DECODED, FOOTAGE, read_footage
+from midway_hub.training.runs.cached_videos import DECODED, FOOTAGE, open_cache, read_footage
 from midway_hub.training.runs.pretraining import HELD_OUT_FRAMES
 from midway_hub.training.runs.run import VIDEO_INDEX
 
@@ -43,10 +42,7 @@ def open_footage(record: RunRecord) -> RunFootage:
     if (run_dir / FOOTAGE).is_file():
         footage = read_footage(run_dir)
         first_held_out = {name: min(frames) for name, frames in footage.held_out.items()}
-        training, held_out = (
-            DecodedVideos(run_dir / DECODED, frames, data.gap, {}, cuts=footage.cuts)
-            for frames in (footage.training, footage.held_out)
-        )
+        training, held_out = open_cache(run_dir / DECODED, footage, data.gap)
         if len(held_out):
             return RunFootage(training, held_out)
     elif (run_dir / HELD_OUT_FRAMES).is_file():

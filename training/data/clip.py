@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -12,6 +12,9 @@ import numpy as np
 from midway_hub.training.data.needs import Frames
 
 TIME_TOLERANCE = 5e-7  # seconds; absorbs the rounding of timestamps, and is far shorter than any frame
+
+DecodedFrame = tuple[int, float, np.ndarray]
+"""The number of a frame in its video, its timestamp in seconds, and its pixels (H, W, 3) uint8 RGB."""
 
 
 @dataclass(frozen=True)
@@ -169,27 +172,55 @@ def no_clip_error(name: str, kept: str, frames: Frames, gap: Gap, times: np.ndar
     return SampleError(name, f"too short for {required}: it has {kept}", always=True)
 
 
-def make_clips(
-    chosen: Iterable[tuple[int, ...]], pictures: Mapping[int, np.ndarray], name: str, numbers: Any, times: Any
-) -> list[Clip]:
-    """Assemble clips from the sampled frames of one video.
+@dataclass(frozen=True)
+class IndexedVideo:
+    """The n frames of a video that clips may be sampled from, wherever they are stored.
 
-    Args:
-        chosen: For each clip, the indices of its frames in `pictures`, `numbers` and `times`.
-        pictures: The sampled frames, (H, W, 3) uint8.
+    Attributes:
         name: Name of the video.
-        numbers: Frame numbers in the original video.
-        times: Timestamps in seconds.
+        numbers: (n,) ascending frame numbers in the original video.
+        seconds: (n,) their timestamps.
+        read: Maps ascending frame numbers to their images, each (H, W, 3) uint8.
+        cuts: The frame numbers that start a shot. No clip spans two shots, so each must be long enough for one.
+        features: Maps frame numbers to their precomputed features by name, if there are any.
+        detail: Follows the number of frames in the message for a video that has no clip.
     """
-    return [
-        Clip(
-            pictures=tuple(pictures[index] for index in indices),
-            name=name,
-            frames=tuple(int(numbers[index]) for index in indices),
-            times=tuple(float(times[index] - times[indices[0]]) for index in indices),
-        )
-        for indices in chosen
-    ]
+
+    name: str
+    numbers: np.ndarray
+    seconds: np.ndarray
+    read: Callable[[np.ndarray], Iterable[np.ndarray]]
+    cuts: Sequence[int] = ()
+    features: Callable[[np.ndarray], Mapping[str, np.ndarray]] | None = None
+    detail: str = ""
+
+    def select(self, rows: slice | np.ndarray) -> IndexedVideo:
+        """Return the video with only some of its frames, given as a slice or a mask (n,)."""
+        return replace(self, numbers=self.numbers[rows], seconds=self.seconds[rows])
+
+    def clips(self, frames: Frames, gap: Gap, count: int, generator: np.random.Generator) -> list[Clip]:
+        """Sample `count` clips, and read each of their frames once.
+
+        Raises:
+            SampleError: No clip fits into the video.
+        """
+        times = self.numbers if gap.unit == "frames" else self.seconds
+        chosen = _choose_in_shots(times, np.searchsorted(self.numbers, self.cuts), frames, gap.range, count, generator)
+        if chosen is None:
+            raise no_clip_error(self.name, f"{len(times)} frames{self.detail}", frames, gap, times)
+
+        all_rows = np.unique(chosen)
+        images = dict(zip(all_rows.tolist(), self.read(self.numbers[all_rows]), strict=True))
+        return [
+            Clip(
+                pictures=tuple(images[row] for row in rows),
+                name=self.name,
+                frames=tuple(self.numbers[rows].tolist()),
+                times=tuple((self.seconds[rows] - self.seconds[rows[0]]).tolist()),
+                features=self.features(self.numbers[rows]) if self.features else {},
+            )
+            for rows in np.array(chosen)
+        ]
 
 
 def choose_frames(
@@ -217,18 +248,18 @@ def choose_frames(
     Returns:
         For each clip, the indices of its frames in `times`; None if no clip fits into the video.
     """
+    if not len(times):
+        return None
     if frames.kind == "pair":
         return choose_pairs(times, gap, count, generator, first=first)
     if frames.kind == "window" and frames.count > 1:
         return _choose_windows(times, frames.count, gap, count, generator)
-    if not len(times):
-        return None
     if frames.kind == "sandwich":
         return [_choose_sandwich(len(times), frames, generator) for _ in range(count)]
     return [(index,) for index in generator.integers(len(times), size=count).tolist()]
 
 
-def choose_in_shots(
+def _choose_in_shots(
     times: np.ndarray,
     cuts: np.ndarray,
     frames: Frames,
@@ -292,9 +323,6 @@ def _choose_windows(
     times: np.ndarray, length: int, gap: tuple[float, float], count: int, generator: np.random.Generator
 ) -> list[tuple[int, ...]] | None:
     """Sample `count` windows of `length` evenly spaced frames; None if none fits."""
-    if not len(times):
-        return None
-
     # A first frame must leave room for the largest stride
     candidates = np.flatnonzero(times + (length - 1) * gap[1] <= times[-1] + TIME_TOLERANCE)
     if not len(candidates):

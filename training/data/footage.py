@@ -1,17 +1,17 @@
 """Choose the frames of a user's videos that a run trains on and holds out, before any of them is encoded."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
 
 from midway_hub.media.video import FrameReader, VideoError, open_video
-from midway_hub.training.data.clip import TIME_TOLERANCE, find_pair_ranges, no_clip_error
+from midway_hub.training.data.clip import TIME_TOLERANCE, DecodedFrame, find_pair_ranges, no_clip_error
 from midway_hub.training.data.contrast import needs_stretch
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.packs.layout import PackSettings, frames_to_keep
 from midway_hub.training.data.settings import GapSettings
-from midway_hub.training.data.shots import Scan
+from midway_hub.training.data.shots import Scan, scan_frames
 
 MIN_FRAMES_PER_VIDEO = 32  # if the limit leaves fewer, some videos are left out instead
 MAX_HELD_OUT_VIDEOS = 32  # that `choose_held_out` opens, unless they are very short
@@ -21,8 +21,8 @@ QUIET_SHARE = 0.5  # if less of a video moves, or of its held-out end, only its 
 SEARCH_FACTOR = 16  # such a video is searched for motion in up to this many times its share of the frames
 STILL = "nothing moves in it"
 
-Scanner = Callable[[str, list[int]], Scan]
-"""Decodes and scans some frames of the video with a given name. It leaves out those that are damaged."""
+Decode = Callable[[str, list[int]], Iterable[DecodedFrame]]
+"""Decodes some frames of the video with a given name. It leaves out those that are damaged."""
 
 
 @dataclass(frozen=True)
@@ -201,14 +201,14 @@ class FootageChooser:
         self._usable = {name: usable[name] for name in names if name in usable}
         self._shares = _share_frames({name: len(each) for name, each in self._usable.items()}, max_frames)
 
-    def choose(self, scanner: Scanner | None = None) -> Footage:
-        """Choose the frames by their times. With a `scanner`, also avoid damage, cuts and long still periods."""
+    def choose(self, decode: Decode | None = None) -> Footage:
+        """Choose the frames by their times. With `decode`, also avoid damage, cuts and long still periods."""
         stretched = [name for name in self._usable if name in self._stretched]
         footage = Footage(training={}, held_out={}, rejected=dict(self._rejected), stretched=stretched)
         for name, candidates in self._usable.items():
             early, late = self._divide(candidates, self._shares[name])
-            if scanner is not None:
-                early, late = self._inspect(name, early, late, scanner, footage)
+            if decode is not None:
+                early, late = self._inspect(name, early, late, decode, footage)
             self._add(name, early, late, footage)
 
         # Of the videos that could not be split, hold out some whole
@@ -242,13 +242,13 @@ class FootageChooser:
         return early.choose(count - len(late), self._frames), late
 
     def _inspect(
-        self, name: str, early: _Candidates, late: _Candidates, scanner: Scanner, footage: Footage
+        self, name: str, early: _Candidates, late: _Candidates, decode: Decode, footage: Footage
     ) -> tuple[_Candidates, _Candidates]:
         """Correct the result of `_divide` by what the frames contain, and note the findings in `footage`."""
         video = self._usable[name]
         share = self._shares[name]
         chosen = np.concatenate([early.numbers, late.numbers])
-        scan = scanner(name, chosen.tolist())
+        scan = self._scan(decode(name, chosen.tolist()))
         if len(scan.numbers) < len(chosen):
             footage.damaged[name] = np.setdiff1d(chosen, scan.numbers).tolist()
 
@@ -264,7 +264,7 @@ class FootageChooser:
         # The others are divided again: a quiet one by its moving moments, which may lie between the chosen frames
         if is_quiet and len(chosen) < len(video):
             searched = np.union1d(chosen, video.choose(SEARCH_FACTOR * share, self._frames).numbers)
-            scan = scanner(name, searched.tolist())
+            scan = self._scan(decode(name, searched.tolist()))
         remaining = video.keep(scan.numbers, scan).usable(self._frames)
         if is_quiet:
             margin = (_count_gaps(self._frames) - 0.5) * video.gap[1]  # so that a clip fits around a short event
@@ -275,6 +275,11 @@ class FootageChooser:
             else:
                 footage.rejected[name] = STILL
         return self._divide(remaining, share, by_count=True) if len(remaining) else (remaining, remaining)
+
+    def _scan(self, frames: Iterable[DecodedFrame]) -> Scan:
+        if self._gap.unit == "frames":
+            frames = ((number, number, pixels) for number, _, pixels in frames)
+        return scan_frames(frames, self._gap.range[1])
 
     def _add(self, name: str, early: _Candidates, late: _Candidates, footage: Footage) -> None:
         """Add the shots of a video to `footage`, or the reason why it has none."""
@@ -347,31 +352,3 @@ def _share_frames(lengths: dict[str, int], total: int | None) -> dict[str, int]:
         shares[name] = min(lengths[name], total // (len(lengths) - len(shares)))
         total -= shares[name]
     return shares
-
-
-def footage_of_earlier_release(
-    videos: Sequence[tuple[str, str]], *, fps: float | None, max_frames: int | None, held_out: float, reader: str
-) -> Footage:
-    """Return the frames that a run which recorded none was started with: equal shares, split by their count.
-
-    Unusable videos stay in the list, since the order of training depends on its length.
-    """
-    share = None
-    if max_frames is not None:
-        count = min(len(videos), max(1, max_frames // MIN_FRAMES_PER_VIDEO))
-        videos = [videos[number * len(videos) // count] for number in range(count)]
-        share = max_frames // count
-
-    footage = Footage(training={}, held_out={}, rejected={})
-    for name, path in videos:
-        try:
-            with open_video(path, reader=reader) as video:
-                settings = PackSettings(fps=fps, max_frames=share, run=MIN_RUN_LENGTH)
-                numbers = frames_to_keep(video.timestamps, settings).ravel().tolist()
-        except (VideoError, OSError):
-            numbers = []
-        split = round((1 - held_out) * len(numbers))
-        footage.training[name] = numbers[:split]
-        if held_out:
-            footage.held_out[name] = numbers[split:]
-    return footage

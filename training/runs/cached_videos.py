@@ -2,45 +2,37 @@
 
 import hashlib
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, fields, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.deletion import delete_files
 from midway_hub._utils.files import read_json, write_json
 from midway_hub._utils.progress import told
+from midway_hub.inference.feature_files import remove_leftovers
 from midway_hub.media.video import VideoError
 from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.training import migrations
 from midway_hub.training.configuration.text import ConfigError
-from midway_hub.training.data import features
-from midway_hub.training.data.clip import ClipSource
+from midway_hub.training.data import features, store
+from midway_hub.training.data.clip import ClipSource, DecodedFrame
 from midway_hub.training.data.flow_provider.providers import FILES, WORLD
 from midway_hub.training.data.footage import (
     MIN_FRAMES_PER_VIDEO,
     STILL,
     Footage,
     FootageChooser,
-    footage_of_earlier_release,
 )
-from midway_hub.training.data.packs.forecast import check_room, free_bytes
+from midway_hub.training.data.needs import PAIR, Frames
+from midway_hub.training.data.packs.forecast import check_room
 from midway_hub.training.data.rejections import TooManyRejectedError, check_rejected, format_rejected
-from midway_hub.training.data.settings import DataSettings
-from midway_hub.training.data.shots import Scan, scan_frames
-from midway_hub.training.data.sources.decoded import (
-    DecodedFrame,
-    DecodedVideos,
-    decode_frames,
-    file_of,
-    has_frames,
-    read_frames,
-    write_frames,
-)
+from midway_hub.training.data.settings import DataSettings, GapSettings
 from midway_hub.training.data.sources.recordings import Recordings
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.data.views import normalise_views
@@ -61,20 +53,8 @@ SCANNED_SIDE = 128  # pixels of the short side at which frames are scanned, if t
 SAMPLED_FRAMES = 64  # that `cache_sample` caches
 FOOTAGE = "footage.json"  # file in the run directory with the chosen frames, and the videos that were skipped
 REMEDY = "start the run again in another directory"
+FRAMES_PER_ITEM = 32  # with `frame_cache`, a longer video is visited that much more often
 BATCH_SIZE = 8  # frames per forward pass of the encoder
-
-
-class CachedVideos(features.FeatureSource):
-    """The training part of a run's cache. It has the videos' fingerprint, since the cache may be deleted."""
-
-    def __init__(self, config: RunConfig, run_dir: Path, fingerprint: Callable[[], dict[str, Any]]) -> None:
-        footage = read_footage(run_dir)
-        super().__init__(run_dir / FEATURES, config.data.gap, subset=footage.training, cuts=footage.cuts)
-        self.left_out = footage.left_out
-        self._fingerprint = fingerprint
-
-    def fingerprint(self) -> dict[str, Any]:
-        return self._fingerprint()
 
 
 def read_footage(run_dir: Path) -> Footage:
@@ -147,7 +127,7 @@ def _write_features(videos: Recordings, footage: Footage, writer: features.Write
     writer = replace(writer, chosen=chosen, opener=partial(videos.open, stretched=footage.stretched))
     total = sum(map(len, chosen.values()))
     advice = "lower feature_cache.max_frames"
-    check_room(folder, total * writer.facts.frame_bytes, free_bytes(folder), features.FeaturesError, advice)
+    check_room(folder, total * writer.facts.frame_bytes, features.FeaturesError, advice)
     with _counting("caching features", total) as count_frames:
         used = [(name, path) for name, path in videos.paths.items() if name in chosen]
         features.write_features(used, folder, writer, progress=count_frames)
@@ -173,23 +153,39 @@ def cache_frames(config: RunConfig, run_dir: Path, pairs: int) -> None:
     is_scanned = read_json(run_dir / FOOTAGE, REMEDY).get("scanned")
 
     folder = run_dir / DECODED
-    missing = {
-        name: numbers for name, numbers in footage.frames.items() if not has_frames(file_of(folder, name), numbers)
-    }
+    remove_leftovers(folder)
+    missing = {name: numbers for name, numbers in footage.frames.items() if not _has_frames(folder, name, numbers)}
     with _counting("decoding the videos", sum(map(len, missing.values()))) as count_frames:
         for name, numbers in missing.items():
             if name not in videos.paths:
                 raise ConfigError(f"the run began with {name}, which {config.data.path} lacks; restore it, or {REMEDY}")
-            file = file_of(folder, name)
-            with videos.open(name, footage.stretched) as video:
-                write_frames(file, decode_frames(video, _counted(numbers, count_frames), config.frame_cache.short_side))
-            if has_frames(file, numbers):
+            counted = _counted(numbers, count_frames)
+            _write_frames(folder, name, videos.decode(name, counted, config.frame_cache.short_side, footage.stretched))
+            if _has_frames(folder, name, numbers):
                 continue
 
-            file.unlink(missing_ok=True)
+            store.delete_shards(folder, [name])
             if is_scanned:
                 raise VideoError(f"{name}: some of its frames can no longer be decoded; restore it, or {REMEDY}")
             logger.warning("skipping %s, which is damaged, as the release that began this run did", name)
+    migrations.delete_earlier_frames(folder, footage.frames)
+
+
+def _write_frames(folder: Path, name: str, frames: Iterable[DecodedFrame]) -> None:
+    rows = (
+        {
+            "frame_indices": np.array([number], np.int64),
+            "timestamps": np.array([seconds], float),
+            "pictures": pixels[None],
+        }
+        for number, seconds, pixels in frames
+    )
+    store.write_shard(folder, store.shard_path(folder, name), rows)
+
+
+def _has_frames(folder: Path, name: str, numbers: Sequence[int]) -> bool:
+    file = store.shard_path(folder, name)
+    return file.is_file() and bool(np.isin(numbers, store.open_stored(name, [file]).numbers).all())
 
 
 def cache_sample(config: RunConfig, method: Method, folder: Path, device: torch.device) -> ClipSource:
@@ -201,27 +197,53 @@ def cache_sample(config: RunConfig, method: Method, folder: Path, device: torch.
     videos = Recordings(config.data)
     footage = _make_chooser(config, videos, max_frames=SAMPLED_FRAMES, held_out=0).choose()
     _check_rejected(config, footage, len(videos.paths))
+    cache = _cache_folder(config, folder)
     if config.frame_cache is None:
-        _write_features(videos, footage, _run_writer(config, method, device), folder)
-        return features.FeatureSource(folder, config.data.gap)
-
-    for name, numbers in footage.training.items():
-        with videos.open(name, footage.stretched) as video:
-            write_frames(file_of(folder, name), decode_frames(video, numbers, config.frame_cache.short_side))
-    return DecodedVideos(folder, footage.training, config.data.gap, {}, config.needs.frames, cuts=footage.cuts)
+        _write_features(videos, footage, _run_writer(config, method, device), cache)
+    else:
+        for name, numbers in footage.training.items():
+            _write_frames(cache, name, videos.decode(name, numbers, config.frame_cache.short_side, footage.stretched))
+    return open_cache(cache, footage, config.data.gap, config.needs.frames)[0]
 
 
-def decoded_sources(
-    config: RunConfig, run_dir: Path, fingerprint: dict[str, Any]
-) -> tuple[DecodedVideos, HeldOutFootage | None]:
-    """Return the training part of a run's cached frames, and the held-out part if there is one."""
+def cached_sources(
+    config: RunConfig, run_dir: Path, fingerprint: Mapping[str, Any]
+) -> tuple[store.StoredVideos, HeldOutFootage | None]:
+    """Return the training part of a run's cache with the videos' `fingerprint`, and the held-out part if it has one."""
     footage = read_footage(run_dir)
-    folder = run_dir / DECODED
-    skipped = [(name, "a frame cannot be decoded") for name in footage.frames if not file_of(folder, name).is_file()]
-    open_part = partial(DecodedVideos, folder, gap=config.data.gap, fingerprint=fingerprint, cuts=footage.cuts)
-    training = open_part(footage.training, frames=config.needs.frames, left_out=footage.left_out + skipped)
-    held_out = open_part(footage.held_out)
-    return training, _held_out(held_out, footage) if len(held_out) else None
+    training, held_out = open_cache(
+        _cache_folder(config, run_dir), footage, config.data.gap, config.needs.frames, fingerprint
+    )
+    skipped = sorted(footage.frames.keys() - training.shards.keys() - held_out.shards.keys())
+    training.left_out = footage.left_out + [(name, "a frame cannot be decoded") for name in skipped]
+
+    ends = len(footage.held_out.keys() & footage.training.keys())
+    return training, HeldOutFootage(held_out, ends=ends, whole=len(footage.held_out) - ends) if len(held_out) else None
+
+
+def open_cache(
+    folder: Path,
+    footage: Footage,
+    gap: GapSettings,
+    frames: Frames = PAIR,
+    fingerprint: Mapping[str, Any] | None = None,
+) -> tuple[store.StoredVideos, store.StoredVideos]:
+    """Return the clips to train on in a run's `FEATURES` or `DECODED` folder, and the held-out pairs."""
+
+    def open_part(subset: Mapping[str, Sequence[int]], frames: Frames) -> store.StoredVideos:
+        if folder.name == FEATURES:
+            items = [name for name in features.read_metadata(folder)[1] if name in subset]
+        else:
+            items = [name for name, numbers in subset.items() for _ in numbers[::FRAMES_PER_ITEM]]
+        return store.StoredVideos(
+            folder, items, gap, fingerprint or {}, frames=frames, subset=subset, cuts=footage.cuts
+        )
+
+    return open_part(footage.training, frames), open_part(footage.held_out, PAIR)
+
+
+def _cache_folder(config: RunConfig, run_dir: Path) -> Path:
+    return run_dir / (FEATURES if config.frame_cache is None else DECODED)
 
 
 def with_flow_cache(config: RunConfig, run_dir: Path | None) -> DataSettings:
@@ -276,8 +298,7 @@ def _record_footage(config: RunConfig, videos: Recordings, run_dir: Path, min_fr
 
     if is_earlier and config.feature_cache is not None and config.data.source == "videos":
         options = config.feature_cache.model_dump()
-        footage = footage_of_earlier_release(list(videos.paths.items()), reader=config.data.reader, **options)
-        write_json(file, {**asdict(footage), "earlier_release": True})
+        write_json(file, migrations.earlier_footage(list(videos.paths.items()), reader=config.data.reader, **options))
         return
     if has_begun and stored:
         return
@@ -324,40 +345,35 @@ def _identify(config: RunConfig, videos: Recordings, plan: Footage) -> dict[str,
 def _scan(config: RunConfig, videos: Recordings, chooser: FootageChooser, plan: Footage, run_dir: Path) -> Footage:
     """Choose the frames by their contents. With `frame_cache`, the planned frames are cached on the way."""
     scanned: set[str] = set()
-    gap = config.data.gap
+    folder = run_dir / DECODED
     short_side = SCANNED_SIDE if config.frame_cache is None else config.frame_cache.short_side
 
-    def decode(name: str, numbers: list[int], progress: Callable[[int], None]) -> Iterator[DecodedFrame]:
-        with videos.open(name, plan.stretched) as video:
-            yield from decode_frames(video, _counted(numbers, progress), short_side)
-
-    def read(name: str, numbers: list[int]) -> Iterator[DecodedFrame]:
-        file = file_of(run_dir / DECODED, name)
+    def decode(name: str, numbers: list[int]) -> Iterator[DecodedFrame]:
         if name in scanned:
             with _counting(f"searching {name} for motion", len(numbers)) as count_searched:
-                yield from decode(name, numbers, count_searched)
-        elif config.frame_cache is None:
-            yield from decode(name, numbers, count_frames)
-        elif has_frames(file, numbers):
-            count_frames(len(numbers))
-            yield from read_frames(file, numbers)
-        else:
-            write_frames(file, decode(name, numbers, count_frames))
-            yield from read_frames(file, numbers)
-        scanned.add(name)
+                yield from videos.decode(name, _counted(numbers, count_searched), short_side, plan.stretched)
+            return
 
-    def scan(name: str, numbers: list[int]) -> Scan:
-        frames = read(name, numbers)
-        if gap.unit == "frames":
-            frames = ((number, number, pixels) for number, _, pixels in frames)
-        return scan_frames(frames, gap.range[1])
+        scanned.add(name)
+        frames = videos.decode(name, _counted(numbers, count_frames), short_side, plan.stretched)
+        if config.frame_cache is None:
+            yield from frames
+            return
+
+        if _has_frames(folder, name, numbers):
+            count_frames(len(numbers))
+        else:
+            _write_frames(folder, name, frames)
+        cached = store.open_stored(name, [store.shard_path(folder, name)])
+        cached = cached.select(np.isin(cached.numbers, numbers))
+        yield from zip(cached.numbers, cached.seconds, cached.read(cached.numbers), strict=True)
 
     with _counting("decoding the videos", sum(map(len, plan.frames.values()))) as count_frames:
-        footage = chooser.choose(scan)
+        footage = chooser.choose(decode)
 
     # Only `frame_cache` refuses footage without any motion
     if config.frame_cache is None and not footage.training and STILL in footage.rejected.values():
-        logger.warning("nothing moves in %s within %s", config.data.path, gap)
+        logger.warning("nothing moves in %s within %s", config.data.path, config.data.gap)
         return plan
     return footage
 
@@ -370,7 +386,7 @@ def _delete_caches(run_dir: Path, videos: Iterable[str], *, has_features: bool) 
         if has_features:
             features.delete_features(run_dir / FEATURES)
         else:
-            delete_files(run_dir / DECODED, (file_of(run_dir / DECODED, name) for name in videos))
+            store.delete_shards(run_dir / DECODED, videos)
     finally:
         lock.release()
 
@@ -430,17 +446,3 @@ def _report(footage: Footage, num_videos: int, section: str) -> None:
     num_used = len(footage.frames)
     if num_used + len(footage.rejected) < num_videos:
         logger.warning("using %d of %d videos; for more, raise %s.max_frames", num_used, num_videos, section)
-
-
-def held_out_features(config: RunConfig, run_dir: Path) -> HeldOutFootage | None:
-    """Return the held-out part of a run's cache; None if there is none."""
-    footage = read_footage(run_dir)
-    if not footage.held_out:
-        return None
-    source = features.FeatureSource(run_dir / FEATURES, config.data.gap, subset=footage.held_out, cuts=footage.cuts)
-    return _held_out(source, footage)
-
-
-def _held_out(source: ClipSource, footage: Footage) -> HeldOutFootage:
-    ends = len(footage.held_out.keys() & footage.training.keys())
-    return HeldOutFootage(source, ends=ends, whole=len(footage.held_out) - ends)

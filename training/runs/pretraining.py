@@ -18,8 +18,8 @@ from midway_hub.training.data.examples import example_batches
 from midway_hub.training.data.footage import choose_held_out
 from midway_hub.training.data.loader import ClipBatches, ReplayedBatches, part_of, replay_seed
 from midway_hub.training.data.settings import DataSettings
+from midway_hub.training.data.shards.source import ShardSource
 from midway_hub.training.data.sources import build_source
-from midway_hub.training.data.sources.continuity import check_continuity
 from midway_hub.training.data.sources.frames import FrameSource
 from midway_hub.training.data.sources.videos import VideoSource, find_videos
 from midway_hub.training.data.views import contact_sheet, draw_views
@@ -35,14 +35,7 @@ from midway_hub.training.methods import Method, make_method
 from midway_hub.training.methods.extra_losses import check_losses
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.page import LEARNING_IMAGES
-from midway_hub.training.runs.cached_videos import (
-    CachedVideos,
-    cache_frames,
-    cache_videos,
-    decoded_sources,
-    held_out_features,
-    with_flow_cache,
-)
+from midway_hub.training.runs.cached_videos import cache_frames, cache_videos, cached_sources, with_flow_cache
 from midway_hub.training.runs.cmp_validation import CmpValidation
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
 from midway_hub.training.runs.run import CLIP_LOADING_KEYS, SHARDS, VIDEO_INDEX, TrainingRun, last_values
@@ -87,7 +80,7 @@ class Pretraining(TrainingRun[RunConfig]):
         fabric = self.fabric
         check_losses(getattr(config.method, "extra_losses", ()))
         labels = _open_labels(config, resumes=self.resumes)  # before the videos are decoded, which takes a while
-        if config.data.source == "frames":
+        if config.data.source in ("frames", "webdataset", "huggingface"):
             self._check_frames()
 
         # A resumed run reads the record of its warm start instead of loading the initial weights again
@@ -130,15 +123,15 @@ class Pretraining(TrainingRun[RunConfig]):
         self.monitor = self._make_monitor(parts)
 
     def _check_frames(self) -> None:
-        """For folders of images without a frame rate: say which is assumed, and refuse photographs as footage."""
+        """For images without a frame rate: say which is assumed, and refuse photographs as footage."""
         config = self.config
         data = config.data
         if data.frame_times is not None or "data.frame_rate" in config.typed_keys:
             return
-        if self.fabric.is_global_zero:
+        if self.fabric.is_global_zero and data.source == "frames":
             _log.info("assuming %g frames per second; set data.frame_rate if that is wrong", data.frame_rate)
-        if not self.resumes and config.needs.frames.count > 1 and data.gap.range[1] > 0:
-            check_continuity(cast(FrameSource, open_source(config)))
+        if not self.resumes and config.needs.frames.count > 1:
+            cast(FrameSource | ShardSource, open_source(config)).check_continuity()
 
     def _make_probes(self, labels: ProbeLabels | None) -> Iterator["ScoreMonitor | SceneProbe"]:
         config = self.config
@@ -422,11 +415,8 @@ def build_parts(
     plan = make_plan(config, items=len(source), world_size=world_size)
     method, begun = make_trainable(config, plan, begun=begun)
     held_out = None
-    if config.feature_cache is not None and directory is not None:
-        source = CachedVideos(config, directory, source.fingerprint)
-        held_out = held_out_features(config, directory)
-    elif config.frame_cache is not None and directory is not None:
-        source, held_out = decoded_sources(config, directory, source.fingerprint())
+    if (config.feature_cache or config.frame_cache) and directory is not None:
+        source, held_out = cached_sources(config, directory, source.fingerprint())
     elif first_held_out:
         source, held_out_videos = cast(VideoSource, source).split(first_held_out)
         whole = list(first_held_out.values()).count(0)

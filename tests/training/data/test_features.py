@@ -14,6 +14,7 @@ from transformers import Dinov2Config, Dinov2Model
 from video_clips import number_of, write_clip
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.files import DamagedFileError
 from midway_hub.cli import app as hub_app
 from midway_hub.training.__main__ import app
 from midway_hub.training.configuration.text import ConfigError
@@ -220,7 +221,7 @@ def test_damaged_shard_is_named(features, tmp_path):
     shutil.copytree(features, folder)
     file = next(folder.rglob("b.mp4*"))
     file.write_bytes(file.read_bytes()[:-100])
-    with pytest.raises(FeaturesError, match=r"b.mp4-00001-of-00001.safetensors.*damaged.*delete.*run"):
+    with pytest.raises(DamagedFileError, match=r"b.mp4-00001-of-00001.safetensors.*damaged.*delete.*run"):
         open_source(config("features", folder))
 
 
@@ -228,7 +229,7 @@ def test_damaged_shard_is_named(features, tmp_path):
 def test_invalid_requests_fail_before_writing(clips, features, tmp_path):
     cache = FeatureCache(config("videos", clips), tmp_path / "f", device="cpu")
     with pytest.raises(FeaturesError, match=r"needs about .* GB, but only"):
-        cache.write(replace(cache.forecast(), free=1000))
+        cache.write(replace(cache.forecast(), bytes=2**70))
     assert not (tmp_path / "f").exists()
     with pytest.raises(FeaturesError, match=r"facts\.dtype was 'float32', now 'float16'"):
         cached(clips, features)

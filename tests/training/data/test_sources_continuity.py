@@ -1,14 +1,16 @@
 """Folders of images as footage."""
 
 import logging
+import shutil
 
 import numpy as np
 import pytest
 from PIL import Image
 
 from midway_hub.media.video.images import FOLDER_FPS
-from midway_hub.training.data.sources.continuity import check_continuity
-from midway_hub.training.recipes.configuration import as_begun
+from midway_hub.training.experimental.guess_what_moves.sampling import Videos
+from midway_hub.training.experimental.guess_what_moves.settings import VideoSettings
+from midway_hub.training.migrations import as_begun
 from midway_hub.training.runs.pretraining import open_source, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
 
@@ -30,6 +32,29 @@ def test_photographs_are_refused(tmp_path, caplog):
     assert "data.frame_rate" in caplog.text
 
 
+def as_shard(folder, images):
+    (folder / "images").mkdir()
+    configure(folder / "images", images)
+    shard = shutil.make_archive(folder / "shard", "tar", folder, "images")
+    overrides = ["data.source=webdataset", f"data.path={shard}", f"data.cache={folder / 'cache'}", "frame_cache=null"]
+    return load_config("nano", [*overrides, "steps=1"])
+
+
+def test_photographs_in_shards_are_refused(tmp_path):
+    with pytest.raises(ValueError, match=r"shard\.tar .*photographs.*images/\d+\.png"):
+        pretrain(as_shard(tmp_path, map(scene, range(12))), tmp_path / "run")
+
+
+def test_pans_in_shards_pass(tmp_path):
+    open_source(as_shard(tmp_path, [np.roll(scene(0), number, axis=1) for number in range(12)])).check_continuity()
+
+
+def test_guess_what_moves_refuses_photographs(tmp_path):
+    configure(tmp_path, map(scene, range(60)))
+    with pytest.raises(ValueError, match=r"photographs.*\.png"):
+        Videos(VideoSettings(source="frames", path=tmp_path)).select(scan=False)
+
+
 @pytest.mark.whole
 def test_frames_with_a_given_rate_are_trusted(tmp_path):
     pretrain(configure(tmp_path, map(scene, range(12)), "data.frame_rate=4", "frame_cache=null"), tmp_path / "run")
@@ -39,10 +64,10 @@ def test_frames_with_a_given_rate_are_trusted(tmp_path):
 @pytest.mark.parametrize("step", [0, 1, 12])
 def test_pans_pass(tmp_path, step):
     frames = [np.roll(scene(0), step * number, axis=1) for number in range(12)]
-    check_continuity(open_source(configure(tmp_path, frames)))
+    open_source(configure(tmp_path, frames)).check_continuity()
 
 
 def test_frame_rate_is_that_of_the_tasks(tmp_path):
     config = configure(tmp_path, [])
     assert config.data.frame_rate == FOLDER_FPS
-    assert as_begun(config, configure(tmp_path, [], "data.frame_rate=30")).data.frame_rate == 30
+    assert as_begun(config, configure(tmp_path, [], "data.frame_rate=30"), config.typed_keys).data.frame_rate == 30

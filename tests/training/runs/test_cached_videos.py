@@ -15,7 +15,6 @@ from midway_hub import MidwayNetwork
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.examples import MovingPairs
-from midway_hub.training.data.features import FeatureSource
 from midway_hub.training.data.rejections import TooManyRejectedError
 from midway_hub.training.engine.run_directory import Lock, RunDirectoryInUseError
 from midway_hub.training.runs.cached_videos import cache_videos, read_footage
@@ -46,10 +45,9 @@ def sampled_frames(source):
 
 
 def test_held_out_frames_are_not_trained_on(tmp_path):
-    config, parts = cached(tmp_path, "feature_cache.held_out=0.25")
+    _, parts = cached(tmp_path, "feature_cache.held_out=0.25")
     assert sampled_frames(parts.batches.source) == set(range(60))
-    held_out = FeatureSource(tmp_path / "features", config.data.gap, subset=read_footage(tmp_path).held_out)
-    assert sampled_frames(held_out) == set(range(60, 80))
+    assert sampled_frames(parts.held_out.source) == set(range(60, 80))
 
 
 def test_max_frames(tmp_path, caplog):

@@ -20,7 +20,7 @@ from midway_hub.training.data.needs import Frames
 from midway_hub.training.data.packs import PackSettings, pack
 from midway_hub.training.data.rejections import TooManyRejectedError
 from midway_hub.training.data.settings import GapSettings
-from midway_hub.training.runs.cached_videos import cache_frames, cache_videos, decoded_sources, read_footage
+from midway_hub.training.runs.cached_videos import cache_frames, cache_videos, cached_sources, read_footage
 from midway_hub.training.runs.chain import initialise
 from midway_hub.training.runs.preparation import examine_run
 from midway_hub.training.runs.pretraining import build_parts, open_source
@@ -86,7 +86,7 @@ def configure(*overrides, recipe="nano"):
 def cached(*overrides, recipe="nano", pairs=1):
     config = configure(*overrides, recipe=recipe)
     cache_frames(config, RUN, pairs)
-    return decoded_sources(config, RUN, {})
+    return cached_sources(config, RUN, {})
 
 
 def sample(source, count=100):
@@ -103,6 +103,14 @@ def test_pairs_stay_within_shots(either_cache):
     clips = sample(training) + sample(held_out.source)
     assert all(clip.frames[0] // 6 == clip.frames[1] // 6 for clip in clips)
     assert len({clip.frames[0] // 6 for clip in clips}) >= 14
+
+
+def test_listed_videos_are_cached_inside_the_run(either_cache):
+    for path in ("a.mp4", "data/b.mp4"):
+        write_video(path, pan(50), fps=5)
+    Path("data/list.txt").write_text("../a.mp4\nb.mp4")
+    assert sample(either_cache("data.path=data/list.txt")[0])
+    assert len(list(RUN.glob("f*s/**/*.safetensors"))) == 2
 
 
 def test_damaged_images_are_skipped(either_cache):
@@ -152,6 +160,15 @@ def test_earlier_run_keeps_its_videos():
     assert len(training) == 1
     assert np.ptp(sample(training)[0].first) > 150  # every reader scales a narrow range
     assert [name for name, _ in training.left_out] == ["b.mp4"]
+
+
+def test_earlier_frame_cache_is_replaced():
+    write_video("data/long.mp4", pan(20), fps=5)
+    (RUN / "frames").mkdir(parents=True)
+    for name in ("766f6bbf38db570a6b610ad29c220778.npy", "mine.npy"):
+        (RUN / "frames" / name).touch()
+    assert sample(cached()[0])
+    assert [file.name for file in RUN.rglob("*.npy")] == ["mine.npy"]
 
 
 @pytest.mark.parametrize("max_frames", [48, 1000])

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from midway_hub.training.data.packs.forecast import Forecast
 from midway_hub.training.data.packs.layout import PackError, PackSettings
-from midway_hub.training.data.packs.packing import PackProgress, PackReport, forecast, pack
+from midway_hub.training.data.packs.packing import PackReport, forecast, pack
 
 if TYPE_CHECKING:
     from midway_hub.training.data.packs.source import PackSource, VerifyReport, verify
@@ -13,7 +13,6 @@ if TYPE_CHECKING:
 __all__ = [
     "Forecast",
     "PackError",
-    "PackProgress",
     "PackReport",
     "PackSettings",
     "PackSource",

@@ -1,11 +1,11 @@
 """Estimate the size of a pack or feature cache and the time to write it, from a few frames of a few videos."""
 
+import math
 import os
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
@@ -15,14 +15,12 @@ import numpy as np
 
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.media.video.container import open_container, pick_stream
-from midway_hub.training.data.packs.forms import WRITERS, decode_resized, key_interval, read_frame
-from midway_hub.training.data.packs.layout import PackError, PackFolder, PackSettings, frames_to_keep, packed_size
+from midway_hub.training.data.packs.forms import read_frame, write_video
+from midway_hub.training.data.packs.layout import PackError, PackSettings, frames_to_keep, packed_size
 
 HEADERS = 200  # maximum number of videos whose headers are read
-_NUM_SAMPLES = 4  # videos of which some frames are packed as a trial
-_NUM_SEGMENTS = 3  # segments packed per sampled video
-_SEGMENT_FRAMES = 15  # minimum frames per segment
-_NUM_READS = 24  # random frame reads that are timed per sampled video
+_NUM_SAMPLES = 8  # excerpts that are packed as a trial, from all over the videos
+_SAMPLE_FRAMES = 15  # per excerpt, at least
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -78,7 +76,8 @@ def forecast_files(files: Sequence[tuple[str, str]], folder: Path, settings: Pac
     # Pack a few frames of a few videos
     headers, reasons = read_headers([path for _, path in files], settings)
     try:
-        samples = _map_readable(_pick_evenly(headers, _NUM_SAMPLES), lambda header: _measure(header, settings), reasons)
+        positions = (np.arange(_NUM_SAMPLES if headers else 0) + 0.5) * len(headers) / _NUM_SAMPLES
+        samples = _map_readable(positions, lambda at: _measure(headers[int(at)], at % 1, settings), reasons)
     except OSError as error:
         temp_dir = tempfile.gettempdir()
         raise PackError(
@@ -119,16 +118,15 @@ def free_bytes(folder: Path) -> int:
     return shutil.disk_usage(next(path for path in [folder, *folder.absolute().parents] if path.exists())).free
 
 
-def check_room(folder: Path, size: int, free: int, error: type[Exception], advice: str) -> None:
+def check_room(folder: Path, size: int, error: type[Exception], advice: str) -> None:
     """Check that the disk has room for a folder. Files that are already in the folder count towards its size.
 
     Args:
         size: Expected final size of the folder in bytes.
-        free: Free disk space in bytes.
         error: The exception type to raise if there is not enough room.
         advice: How to make the output smaller. It ends the message.
     """
-    available = free + sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+    available = free_bytes(folder) + sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
     if size > available:
         raise error(
             f"{folder} needs about {size / 1e9:.3g} GB, but only {available / 1e9:.3g} GB is available; "
@@ -152,7 +150,8 @@ def read_headers(paths: Sequence[str], settings: PackSettings) -> tuple[list[Hea
         The headers of the readable videos, and an error message for each of the others.
     """
     reasons: list[str] = []
-    headers = _map_readable(_pick_evenly(paths, HEADERS), lambda path: _read_header(path, settings), reasons)
+    indices = np.linspace(0, len(paths) - 1, min(HEADERS, len(paths))).round().astype(int)
+    headers = _map_readable(indices, lambda index: _read_header(paths[index], settings), reasons)
     return headers, reasons
 
 
@@ -180,58 +179,41 @@ class _Sample(NamedTuple):
     read_seconds: float  # to read one stored frame
 
 
-def _measure(header: Header, settings: PackSettings) -> _Sample:
-    """Pack a few segments of a video into a temporary folder, and read frames back."""
-    with tempfile.TemporaryDirectory(prefix="midway-hub-") as temporary, ExitStack() as stack:
-        folder = PackFolder(Path(temporary))
-        folder.parts.mkdir()
-
-        # Time opening the video
+def _measure(header: Header, position: float, settings: PackSettings) -> _Sample:
+    """Pack an excerpt at a `position` from 0 to 1 of a video into a temporary file, and read it back."""
+    with tempfile.TemporaryDirectory(prefix="midway-hub-") as temporary:
+        path = Path(temporary, "sample")
         started = time.perf_counter()
-        reader = stack.enter_context(open_video(header.path, reader=settings.reader, num_threads=1))
-        open_seconds = time.perf_counter() - started
+        with open_video(header.path, reader=settings.reader, num_threads=1) as reader:
+            open_seconds = time.perf_counter() - started
 
-        # Time writing
-        write_seconds = 0.0
-        writer = stack.enter_context(closing(WRITERS[settings.form](folder, 0, settings)))
-        writer.begin("sample", packed_size(reader.width, reader.height, settings), 1)
-        for numbers in _pick_segments(frames_to_keep(reader.timestamps, settings).ravel(), key_interval(settings)):
+            # Whole groups of pictures, since key frames are larger
+            numbers = frames_to_keep(reader.timestamps, settings).ravel()
+            length = math.ceil(_SAMPLE_FRAMES / settings.gop) * settings.gop
+            numbers = numbers[int(position * max(0, len(numbers) - length)) :][:length]
+
             reader.get_frames(numbers[:1])  # seek before timing: packing itself reads sequentially
             started = time.perf_counter()
-            for frame in decode_resized(reader, numbers, settings):
-                writer.add(*frame)
-            write_seconds += time.perf_counter() - started
-        started = time.perf_counter()
-        video, rows = writer.end(0)
-        write_seconds += time.perf_counter() - started
-        size = sum(file.bytes for file in writer.finish().values()) + rows.nbytes
+            rows, extradata = write_video(path, "sample", reader, numbers, settings)
+            write_seconds = time.perf_counter() - started
 
-        # Time random reads, after one warm-up read
-        file = stack.enter_context(folder.open(video.file))
-        read_frame(file, video, rows, settings, 0)
-        started = time.perf_counter()
-        for position in np.random.default_rng(0).integers(0, len(rows), _NUM_READS).tolist():
-            read_frame(file, video, rows, settings, position)
+        with path.open("rb") as file:
+            read_frame(file, rows, 0, settings, extradata)  # warm-up
+            started = time.perf_counter()
+            for row in range(len(rows)):
+                read_frame(file, rows, row, settings, extradata)
+            read_seconds = (time.perf_counter() - started) / len(rows)
         return _Sample(
             header=header,
             frames=len(rows),
-            bytes=size,
+            bytes=path.stat().st_size + rows.nbytes,
             open_seconds=open_seconds,
             write_seconds=write_seconds,
-            read_seconds=(time.perf_counter() - started) / _NUM_READS,
+            read_seconds=read_seconds,
         )
 
 
-def _pick_segments(numbers: np.ndarray, interval: int) -> list[np.ndarray]:
-    """Return evenly spaced segments of the frame numbers, each a multiple of the key frame interval long."""
-    length = -(-_SEGMENT_FRAMES // interval) * interval
-    if len(numbers) <= _NUM_SEGMENTS * length:
-        return [numbers]
-    starts = np.linspace(0, len(numbers) - length, _NUM_SEGMENTS).astype(int)
-    return [numbers[start : start + length] for start in starts]
-
-
-def _map_readable(items: Sequence[T], measure: Callable[[T], R], reasons: list[str]) -> list[R]:
+def _map_readable(items: Iterable[T], measure: Callable[[T], R], reasons: list[str]) -> list[R]:
     """Apply `measure` to each item. Unreadable videos are skipped, and their errors appended to `reasons`."""
     results = []
     for item in items:
@@ -240,9 +222,3 @@ def _map_readable(items: Sequence[T], measure: Callable[[T], R], reasons: list[s
         except (VideoError, FileNotFoundError) as error:
             reasons.append(str(error))
     return results
-
-
-def _pick_evenly(items: Sequence[T], count: int) -> list[T]:
-    """Return at most `count` evenly spaced items."""
-    indices = np.linspace(0, len(items) - 1, min(count, len(items))).round().astype(int)
-    return [items[index] for index in indices.tolist()]

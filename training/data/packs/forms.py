@@ -6,25 +6,23 @@ h264   one MP4 per video, with no B-frames and frequent key frames, so that any 
 
 import functools
 import io
-import os
 import tarfile
 import threading
-import warnings
 import zlib
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from fractions import Fraction
 from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
+from PIL import Image
 
 from midway_hub._utils.files import read_at
 from midway_hub.media.video import FrameReader
+from midway_hub.training.data.clip import DecodedFrame
 from midway_hub.training.data.contrast import needs_stretch
 from midway_hub.training.data.packs import layout
 
-_TAR_BLOCK = tarfile.BLOCKSIZE  # bytes
 _TIME_BASE = Fraction(1, 90000)  # seconds per MP4 timestamp unit
 _DECODE_BATCH = 8  # frames decoded at a time
 
@@ -33,187 +31,36 @@ class DamagedFrameError(RuntimeError):
     """The stored bytes of a frame have changed since they were written, or cannot be decoded."""
 
 
-class _Writer:
-    """Base class of the shard writers.
+def write_video(
+    path: Path, name: str, reader: FrameReader, numbers: np.ndarray, settings: layout.PackSettings
+) -> tuple[np.ndarray, str]:
+    """Store some frames of a video: append them to an unfinished tar file, or write an MP4.
 
-    For each video, call `begin`, `add` for every frame, and then `end` or `discard`. Call `finish` after the last
-    video, and `close` in any case.
-    """
-
-    def __init__(self, folder: layout.PackFolder, shard: int, settings: layout.PackSettings) -> None:
-        self._folder = folder
-        self._shard = shard
-        self._settings = settings
-        self._part = folder.parts / f"{shard:05d}.{os.getpid()}"
-
-    def begin(self, name: str, size: tuple[int, int], run: int) -> None:
-        """Start a video.
-
-        Args:
-            size: Width and height of the stored frames.
-            run: Number of frames in each run of consecutive frames; see `frames_to_keep`.
-        """
-        self._name = name
-        self._size = size
-        self._run = run
-
-    def _make_entry(
-        self, file: str, rows: np.ndarray, first_row: int, extradata: str = ""
-    ) -> tuple[layout.PackedVideo, np.ndarray]:
-        width, height = self._size
-        video = layout.PackedVideo(
-            name=self._name,
-            file=file,
-            rows=(first_row, first_row + len(rows)),
-            run=self._run,
-            width=width,
-            height=height,
-            extradata=extradata,
-        )
-        return video, rows
-
-
-class JpegTarWriter(_Writer):
-    """Writes the videos of a shard, one after the other, into one tar file."""
-
-    def __init__(self, folder: layout.PackFolder, shard: int, settings: layout.PackSettings) -> None:
-        super().__init__(folder, shard, settings)
-        self._file = self._part.open("wb")
-        self._video_start = 0  # byte offset at which the current video begins
-
-    def begin(self, name: str, size: tuple[int, int], run: int) -> None:
-        super().begin(name, size, run)
-        self._rows: list[tuple[int, float, int, int, int]] = []
-
-    def add(self, picture: np.ndarray, number: int, seconds: float) -> int:
-        """Append a frame and return its encoded size in bytes.
-
-        Args:
-            picture: (H, W, 3) uint8 RGB.
-            number: Frame number in the original video.
-            seconds: Timestamp in the original video.
-        """
-        data = encode_jpeg(picture, self._settings.jpeg_quality)
-        member = tarfile.TarInfo(member_name(self._name, number))
-        member.size = len(data)
-        self._file.write(member.tobuf(tarfile.PAX_FORMAT))
-        self._rows.append((number, seconds, self._file.tell(), len(data), zlib.crc32(data)))
-        self._file.write(data + bytes(-len(data) % _TAR_BLOCK))
-        return len(data)
-
-    def end(self, first_row: int) -> tuple[layout.PackedVideo, np.ndarray]:
-        """Finish the video, and return its manifest entry and its index rows.
-
-        Args:
-            first_row: Number of rows that earlier videos have in the shard's index.
-        """
-        self._video_start = self._file.tell()
-        name = self._folder.shard_file(self._shard, "tar")
-        return self._make_entry(name, np.array(self._rows, layout.ROW_DTYPE), first_row)
-
-    def discard(self) -> None:
-        """Remove the frames that were added since the last `end`."""
-        self._file.seek(self._video_start)
-        self._file.truncate()
-
-    def finish(self) -> dict[str, layout.StoredFile]:
-        """Move the shard's files into the pack, and return their sizes and hashes by name."""
-        # A tar file ends with two empty blocks and is padded to a whole record
-        self._file.write(bytes(2 * _TAR_BLOCK))
-        self._file.write(bytes(-self._file.tell() % tarfile.RECORDSIZE))
-        self._file.close()
-        name = self._folder.shard_file(self._shard, "tar")
-        return {name: self._folder.publish(self._part, name)}
-
-    def close(self) -> None:
-        with suppress(OSError):  # a full disk would raise a second time here
-            self._file.close()
-
-
-class ShortGopWriter(_Writer):
-    """Writes each video to `videos/NAME.mp4`, keeping its timestamps. The methods are those of `JpegTarWriter`."""
-
-    def __init__(self, folder: layout.PackFolder, shard: int, settings: layout.PackSettings) -> None:
-        super().__init__(folder, shard, settings)
-        self._part.mkdir()
-        self._done: dict[str, Path] = {}  # temporary file of each finished video, by its name in the pack
-        self._container: Any = None
-
-    def begin(self, name: str, size: tuple[int, int], run: int) -> None:
-        import av
-
-        super().begin(name, size, run)
-        self._path = self._part / f"{len(self._done)}.mp4"
-        self._frames: list[tuple[int, float]] = []
-        self._container = av.open(str(self._path), "w")
-        self._stream = _add_stream(self._container, size, self._settings)
-
-    def add(self, picture: np.ndarray, number: int, seconds: float) -> int:
-        import av
-
-        frame = av.VideoFrame.from_ndarray(picture, format="rgb24")
-        frame.pts = round(seconds / _TIME_BASE)
-        frame.time_base = _TIME_BASE
-        self._frames.append((number, seconds))
-        return self._mux(frame)
-
-    def end(self, first_row: int) -> tuple[layout.PackedVideo, np.ndarray]:
-        self._mux(None)
-        self._container.close()
-        self._container = None
-
-        rows, extradata = _index_mp4(self._path, self._frames, self._settings.gop)
-        final_name = f"videos/{self._name}.mp4"
-        self._done[final_name] = self._path
-        return self._make_entry(final_name, rows, first_row, extradata)
-
-    def discard(self) -> None:
-        self.close()
-        (self._part / f"{len(self._done)}.mp4").unlink(missing_ok=True)
-
-    def finish(self) -> dict[str, layout.StoredFile]:
-        return {name: self._folder.publish(part, name) for name, part in self._done.items()}
-
-    def close(self) -> None:
-        if self._container is not None:
-            with suppress(OSError):  # a full disk would raise a second time here
-                self._container.close()
-            self._container = None
-
-    def _mux(self, frame: Any) -> int:
-        """Encode a frame, or flush the encoder if it is None; return the number of bytes written."""
-        packets = self._stream.encode(frame)
-        self._container.mux(packets)
-        return sum(packet.size for packet in packets)
-
-
-def decode_resized(
-    reader: FrameReader, numbers: np.ndarray, settings: layout.PackSettings
-) -> Iterator[tuple[np.ndarray, int, float]]:
-    """Decode frames of an original video in order, and resize them to the packed size.
-
-    A video of more than 8 bits is stretched if it needs that, because a pack stores only 8.
-
-    Yields:
-        The image (H, W, 3) uint8 RGB, its frame number, and its timestamp in seconds.
+    Returns:
+        Their index rows, and the H.264 decoder's configuration as hex, which is empty for JPEG.
 
     Raises:
-        VideoError: A frame cannot be decoded.
+        VideoError: A frame cannot be decoded. The frames before it stay in the file.
     """
-    from PIL import Image
-
-    reader.stretch = reader.stretch or needs_stretch(reader)
     size = layout.packed_size(reader.width, reader.height, settings)
+    frames = _decode_resized(reader, numbers, size)
+    if settings.form == "h264":
+        return _write_h264(path, frames, size, settings)
+    return _append_jpegs(path, name, frames, settings.jpeg_quality), ""
+
+
+def _decode_resized(reader: FrameReader, numbers: np.ndarray, size: tuple[int, int]) -> Iterator[DecodedFrame]:
+    """Decode frames at a width and height. A video of more than 8 bits is stretched if it needs that."""
+    reader.stretch = reader.stretch or needs_stretch(reader)
     for start in range(0, len(numbers), _DECODE_BATCH):
         batch = numbers[start : start + _DECODE_BATCH]
         for number, image in zip(batch.tolist(), reader.get_frames(batch), strict=True):
-            if size != (reader.width, reader.height):
-                image = np.asarray(Image.fromarray(image).resize(size, Image.Resampling.BICUBIC))
-            yield image, number, float(reader.timestamps[number])
+            resized = Image.fromarray(image).resize(size, Image.Resampling.BICUBIC)
+            yield number, float(reader.timestamps[number]), np.asarray(resized)
 
 
 def read_frame(
-    file: IO[bytes], video: layout.PackedVideo, rows: np.ndarray, settings: layout.PackSettings, position: int
+    file: IO[bytes], rows: np.ndarray, position: int, settings: layout.PackSettings, extradata: str
 ) -> np.ndarray:
     """Decode one frame of a packed video, reading only the bytes from the preceding key frame up to it.
 
@@ -221,6 +68,7 @@ def read_frame(
         file: The open file that contains the video.
         rows: The video's rows of the shard index.
         position: Index of the frame in `rows`.
+        extradata: As returned by `write_video`.
 
     Returns:
         (H, W, 3) uint8 RGB.
@@ -228,17 +76,14 @@ def read_frame(
     Raises:
         DamagedFrameError: The data is truncated, fails its checksum, or cannot be decoded.
     """
-    needed_rows = rows[position - position % key_interval(settings) : position + 1]
+    interval = settings.gop if settings.form == "h264" else 1
     try:
-        packets = _read_packets(file, needed_rows)
-        return decode_jpeg(packets[-1]) if settings.form == "jpeg" else _decode_gop(packets, video.extradata)
+        packets = _read_packets(file, rows[position - position % interval : position + 1])
+        if settings.form == "h264":
+            return _decode_gop(packets, extradata)
+        return np.array(Image.open(io.BytesIO(packets[0]), formats=["JPEG"]))
     except (OSError, ValueError, RuntimeError) as error:
-        raise DamagedFrameError(f"frame {rows['number'][position]} of {video.name} {error}") from error
-
-
-def key_interval(settings: layout.PackSettings) -> int:
-    """Return the distance between key frames, in frames. Every JPEG frame is a key frame."""
-    return settings.gop if settings.form == "h264" else 1
+        raise DamagedFrameError(f"frame {rows['number'][position]} {error}") from error
 
 
 def _read_packets(file: IO[bytes], rows: np.ndarray) -> list[bytes]:
@@ -268,62 +113,67 @@ def member_name(video: str, number: int) -> str:
 
 def encode_jpeg(picture: np.ndarray, quality: int) -> bytes:
     """Encode an (H, W, 3) uint8 RGB image with 4:2:0 chroma subsampling, like the source videos."""
-    from PIL import Image
-
     buffer = io.BytesIO()
     Image.fromarray(picture).save(buffer, "JPEG", quality=quality, subsampling="4:2:0")
     return buffer.getvalue()
 
 
-def decode_jpeg(data: bytes) -> np.ndarray:
-    """Decode a JPEG image to (H, W, 3) uint8 RGB."""
-    from PIL import Image
+def _append_jpegs(path: Path, name: str, frames: Iterable[DecodedFrame], quality: int) -> np.ndarray:
+    """Append frames to a tar file, and return their index rows. `tarfile` would search the file for its end."""
+    rows = []
+    with path.open("ab") as file:
+        for number, seconds, image in frames:
+            data = encode_jpeg(image, quality)
+            member = tarfile.TarInfo(member_name(name, number))
+            member.size = len(data)
+            file.write(member.tobuf(tarfile.PAX_FORMAT))
+            rows.append((number, seconds, file.tell(), len(data), zlib.crc32(data)))
+            file.write(data + bytes(-len(data) % tarfile.BLOCKSIZE))
+    return np.array(rows, layout.ROW_DTYPE)
 
-    decode = _torchvision_decoder()
-    if decode is not None:
-        return decode(data)
-    with Image.open(io.BytesIO(data)) as image:
-        return np.asarray(image.convert("RGB"))
 
-
-@functools.cache
-def _torchvision_decoder() -> Callable[[bytes], np.ndarray] | None:
-    """Return torchvision's JPEG decoder, or None. It gives the same pixels as Pillow in two thirds of the time."""
-    try:
-        import torch
-        from torchvision.io import ImageReadMode
-        from torchvision.io import decode_jpeg as decode
-
-        warnings.filterwarnings("ignore", category=DeprecationWarning, module=r"torchvision\.io")
-
-        def decode_with_torchvision(data: bytes) -> np.ndarray:
-            encoded = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-            return decode(encoded, mode=ImageReadMode.RGB).permute(1, 2, 0).numpy()
-
-        decode_with_torchvision(encode_jpeg(np.zeros((8, 8, 3), np.uint8), 90))
-    except (ImportError, RuntimeError):  # built without libjpeg
-        return None
-    return decode_with_torchvision
+def finish_tar(path: Path) -> None:
+    """End a tar file with two empty blocks, and pad it to a whole record."""
+    with path.open("ab") as file:
+        file.write(bytes(2 * tarfile.BLOCKSIZE))
+        file.write(bytes(-file.tell() % tarfile.RECORDSIZE))
 
 
 # H.264
 
 
-def _add_stream(container: Any, size: tuple[int, int], settings: layout.PackSettings) -> Any:
-    """Add an H.264 stream that is cheap to decode from any of its key frames."""
+def _write_h264(
+    path: Path, frames: Iterable[DecodedFrame], size: tuple[int, int], settings: layout.PackSettings
+) -> tuple[np.ndarray, str]:
+    """Write an MP4 that keeps the frames' timestamps, and is cheap to decode from any of its key frames."""
+    import av
+
+    gop = settings.gop
+
+    # Without `cpu-independent`, x264's output varies from run to run on processors with AVX-512
     options = {
         "crf": str(settings.crf),
         "preset": "veryfast",
         "tune": "fastdecode",
-        "x264-params": f"keyint={settings.gop}:min-keyint={settings.gop}:scenecut=0:open-gop=0:bframes=0",
+        "x264-params": f"keyint={gop}:min-keyint={gop}:scenecut=0:open-gop=0:bframes=0:cpu-independent=1",
     }
-    stream = container.add_stream("libx264", rate=30, options=options)
-    context = stream.codec_context
-    context.width, context.height = size
-    context.pix_fmt = "yuv420p"
-    stream.time_base = context.time_base = _TIME_BASE
-    context.thread_count = 1
-    return stream
+    written = []
+    with av.open(str(path), "w", format="mp4") as container:
+        stream = container.add_stream("libx264", rate=30, options=options)
+        context = stream.codec_context
+        context.width, context.height = size
+        context.pix_fmt = "yuv420p"
+        context.thread_count = 1
+        stream.time_base = context.time_base = _TIME_BASE
+
+        for number, seconds, image in frames:
+            frame = av.VideoFrame.from_ndarray(image, format="rgb24")
+            frame.pts = round(seconds / _TIME_BASE)
+            frame.time_base = _TIME_BASE
+            container.mux(stream.encode(frame))
+            written.append((number, seconds))
+        container.mux(stream.encode(None))
+    return _index_mp4(path, written, gop)
 
 
 def _index_mp4(path: Path, frames: list[tuple[int, float]], gop: int) -> tuple[np.ndarray, str]:
@@ -383,7 +233,3 @@ def _get_decoder(extradata: str, thread: int) -> tuple[Any, Callable[[Any], Any]
     # Since PyAV 17, the converter would otherwise wake several threads for each small frame
     single_thread = {"threads": 1} if int(__version__.split(".")[0]) >= 17 else {}
     return context, functools.partial(VideoReformatter().reformat, format="rgb24", **single_thread)
-
-
-ShardWriter = JpegTarWriter | ShortGopWriter
-WRITERS: dict[str, type[ShardWriter]] = {"jpeg": JpegTarWriter, "h264": ShortGopWriter}

@@ -12,14 +12,15 @@ import hashlib
 import io
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import IO, Any, Literal, Self, TypeVar
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from midway_hub._utils.files import publish
+from midway_hub._utils.files import hash_file, publish
 from midway_hub.training.configuration.settings import Settings
 
 INFO_FILE = "pack.json"
@@ -29,6 +30,7 @@ ROW_DTYPE = np.dtype([("number", "<i8"), ("seconds", "<f8"), ("offset", "<i8"), 
 
 _FORM_SETTINGS = {"jpeg": ("jpeg_quality",), "h264": ("crf", "gop")}  # settings that apply to one form only
 _RUNTIME_SETTINGS = ("processes", "max_rejected")  # settings that do not affect the content
+_READ_THREADS = 16
 _REBUILD_ADVICE = "run the pack command again to rebuild this shard"
 
 
@@ -133,6 +135,13 @@ def packed_size(width: int, height: int, settings: PackSettings) -> tuple[int, i
     return max(1, round(width * factor)), max(1, round(height * factor))
 
 
+def contained_name(video: str) -> str:
+    """Return a video's name as a path that stays inside a folder. In a list, names may be absolute or contain `..`."""
+    path = PurePath(video)
+    escaped = {"..": "_parent_", path.anchor: "_root_" + path.drive.strip(":\\")}
+    return "/".join(escaped.get(part, part) for part in path.parts)
+
+
 @dataclass(frozen=True, slots=True)
 class StoredFile:
     """Size and hash of a file as it was written."""
@@ -143,8 +152,7 @@ class StoredFile:
     @classmethod
     def of(cls, path: Path) -> Self:
         """Read a file to compute its size and hash."""
-        with path.open("rb") as file:
-            return cls(path.stat().st_size, hashlib.file_digest(file, "sha256").hexdigest())
+        return cls(path.stat().st_size, hash_file(path))
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +189,11 @@ class Manifest(_Record):
     files: dict[str, StoredFile]
     videos: list[PackedVideo]
     rejected: list[Rejected]
+
+    @property
+    def frames(self) -> int:
+        """The number of stored frames."""
+        return sum(video.rows[1] - video.rows[0] for video in self.videos)
 
 
 class PackInfo(_Record):
@@ -244,9 +257,14 @@ class PackFolder:
             raise PackError(f"{problem}; pack the videos again")
         return info
 
-    def is_finished(self, number: int) -> bool:
-        """Return whether a shard has its manifest, which is written last."""
-        return (self.path / self.shard_file(number, "json")).is_file()
+    def manifests(self) -> list[Manifest]:
+        """Read the manifests of all shards, several at a time, because the pack may be remote.
+
+        Raises:
+            PackError: One is missing or damaged.
+        """
+        with ThreadPoolExecutor(_READ_THREADS) as pool:
+            return list(pool.map(self.manifest, range(self.info().shards)))
 
     def manifest(self, number: int) -> Manifest:
         """Read a shard's manifest.
@@ -258,7 +276,9 @@ class PackFolder:
         try:
             return self._read_record(Manifest, name, _REBUILD_ADVICE)
         except FileNotFoundError:
-            raise PackError(f"shard {number} is incomplete: {self.name}/{name} is missing") from None
+            raise PackError(
+                f"shard {number} is incomplete: {self.name}/{name} is missing; repeat the pack command to resume"
+            ) from None
 
     def rows(self, number: int) -> np.ndarray:
         """Memory-map a shard's index: one `ROW_DTYPE` row per frame.
@@ -287,8 +307,13 @@ class PackFolder:
             elif StoredFile.of(path) != expected:
                 yield f"{name} has changed since it was written (sha256 mismatch)"
 
-    def publish(self, part: Path, name: str) -> StoredFile:
-        """Flush a finished temporary file to disk and rename it to `name`; return its size and hash."""
+    def part(self, name: str) -> Path:
+        """Return the path at which this process writes a file until it is published."""
+        return self.parts / f"{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}.{os.getpid()}"
+
+    def publish(self, name: str) -> StoredFile:
+        """Flush a finished part to disk and give it its name; return its size and hash."""
+        part = self.part(name)
         stored = StoredFile.of(part)
         target = self.path / name
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -297,9 +322,8 @@ class PackFolder:
 
     def write(self, name: str, data: bytes) -> StoredFile:
         """Write a small file atomically; return its size and hash."""
-        part = self.parts / f"{Path(name).name}.{os.getpid()}"
-        part.write_bytes(data)
-        return self.publish(part, name)
+        self.part(name).write_bytes(data)
+        return self.publish(name)
 
     def write_rows(self, number: int, rows: np.ndarray) -> dict[str, StoredFile]:
         """Write a shard's index; return its entry for `Manifest.files`."""

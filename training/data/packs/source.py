@@ -6,7 +6,6 @@ import functools
 import hashlib
 import tarfile
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,20 +14,18 @@ from urllib.parse import urlsplit
 
 import numpy as np
 
-from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
+from midway_hub.training.data.clip import Clip, IndexedVideo, SampleError
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.packs.forms import DamagedFrameError, member_name, read_frame
 from midway_hub.training.data.packs.layout import (
-    INFO_FILE,
     Manifest,
     PackedVideo,
     PackError,
     PackFolder,
     PackSettings,
-    Rejected,
     StoredFile,
 )
-from midway_hub.training.data.packs.packing import run_tasks
+from midway_hub.training.data.packs.workers import run_tasks
 from midway_hub.training.data.sampler import mixed_order
 from midway_hub.training.data.shards.addresses import redacted
 from midway_hub.training.data.shards.remote import Facts, ShardCache, ShardError, cache_key, download, read_small
@@ -36,8 +33,6 @@ from midway_hub.training.data.shards.remote import Facts, ShardCache, ShardError
 if TYPE_CHECKING:
     from midway_hub.training.data.settings import GapSettings
 
-_VERIFIED_FRAMES = 2  # frames per video that `verify` decodes
-_MAX_REQUESTS = 16  # concurrent downloads of manifests
 _REPAIR_ADVICE = "run check-pack to find all damage, and pack again with the same settings to repair it"
 
 
@@ -50,43 +45,30 @@ class PackSource:
     Args:
         gap: Range of the distance between neighbouring frames of a clip.
         frames: How many frames a clip has, and how they are arranged.
-        folder: Reads the pack's files instead of `path`; used for remote packs.
+
+    Attributes:
+        rejected: The videos that packing left out.
 
     Raises:
         PackError: The folder is not a pack, or the pack is incomplete, damaged or empty.
     """
 
-    def __init__(
-        self, path: Path, gap: GapSettings, *, frames: Frames = PAIR, folder: PackFolder | None = None
-    ) -> None:
-        self.path = Path(path)
+    def __init__(self, folder: Path | PackFolder, gap: GapSettings, *, frames: Frames = PAIR) -> None:
         self.gap = gap
         self.frames = frames
-        self._folder = folder or PackFolder(self.path)
-        info = self._folder.info()
-        self.settings = PackSettings(**info.settings)
-        self.rejected: list[Rejected] = []  # videos that packing left out
-        self._items: list[tuple[int, PackedVideo]] = []  # shard number and manifest entry of each video
+        self._folder = folder if isinstance(folder, PackFolder) else PackFolder(folder)
+        self.settings = PackSettings(**self._folder.info().settings)
 
-        if missing := [number for number in range(info.shards) if not self._folder.is_finished(number)]:
-            raise PackError(
-                f"pack {self._folder.name} is incomplete: {len(missing)} of {info.shards} shards are missing (the "
-                f"first is {missing[0]}); run the same pack command again to resume"
-            )
-
-        # Collect the videos, and hash the checksums of all files for the fingerprint
-        digest = hashlib.sha256()
-        for number in range(info.shards):
-            manifest = self._folder.manifest(number)
-            self.rejected += manifest.rejected
-            self._items += [(number, video) for video in manifest.videos]
-            digest.update("".join(file.sha256 for file in manifest.files.values()).encode())
+        manifests = self._folder.manifests()
+        checksums = "".join(file.sha256 for manifest in manifests for file in manifest.files.values())
+        self._hash = hashlib.sha256(checksums.encode()).hexdigest()
+        self._items = [(shard, video) for shard, manifest in enumerate(manifests) for video in manifest.videos]
+        self.rejected = [video for manifest in manifests for video in manifest.rejected]
         if not self._items:
             raise PackError(
                 f"pack {self._folder.name} contains no videos: all {len(self.rejected)} were rejected; check the "
                 "source videos and pack again"
             )
-        self._hash = digest.hexdigest()
 
     def __len__(self) -> int:
         return len(self._items)
@@ -95,38 +77,32 @@ class PackSource:
         """Draw `count` clips from one video; see `ClipSource`."""
         shard, video = self._items[index]
         try:
-            rows = np.array(self._folder.rows(shard)[slice(*video.rows)])
-            chosen = self._draw_positions(video, rows, count, generator)
-            with self._folder.open(video.file) as file:
-                positions = sorted({position for clip in chosen for position in clip})
-                images = {position: read_frame(file, video, rows, self.settings, position) for position in positions}
+            indexed = _index_video(self._folder, video, self._folder.rows(shard), self.settings)
+            return indexed.clips(self.frames, self.gap, count, generator)
         except (DamagedFrameError, PackError, OSError, ValueError) as error:
-            raise SampleError(f"{self._folder.name}/{video.file}", f"{error}; {_REPAIR_ADVICE}") from error
-        return make_clips(chosen, images, video.name, rows["number"], rows["seconds"])
+            raise SampleError(
+                f"{self._folder.name}/{video.file}", f"{video.name}: {error}; {_REPAIR_ADVICE}"
+            ) from error
 
     def fingerprint(self) -> dict[str, Any]:
         """Return what identifies the data: the form, the number of videos and a hash of all checksums."""
         return {"kind": "pack", "form": self.settings.form, "items": len(self), "hash": self._hash}
 
-    def _draw_positions(
-        self, video: PackedVideo, rows: np.ndarray, count: int, generator: np.random.Generator
-    ) -> list[tuple[int, ...]]:
-        """Draw the frames of `count` clips, as indices into `rows`."""
-        times = rows["number" if self.gap.unit == "frames" else "seconds"]
-        runs = len(rows) // video.run
-        if runs == 1:
-            chosen = choose_frames(times, self.frames, self.gap.range, count, generator) or []
-        else:
-            # A clip must not cross runs, so draw a run for each clip first
-            chosen = []
-            for start in (video.run * generator.integers(runs, size=count)).tolist():
-                clips = choose_frames(times[start : start + video.run], self.frames, self.gap.range, 1, generator)
-                chosen += [tuple(start + position for position in clip) for clip in clips or []]
 
-        if len(chosen) < count:
-            kept = f"{len(rows)} frames in the pack, in runs of {video.run} (set by every, fps, max_frames and run)"
-            raise no_clip_error(f"{self._folder.name}/{video.file}", kept, self.frames, self.gap, times[: video.run])
-        return chosen
+def _index_video(
+    folder: PackFolder, video: PackedVideo, shard_rows: np.ndarray, settings: PackSettings
+) -> IndexedVideo:
+    """Return a packed video, whose runs of consecutive frames are its shots."""
+    rows = np.array(shard_rows[slice(*video.rows)])
+
+    def read(numbers: np.ndarray) -> list[np.ndarray]:
+        positions = np.searchsorted(rows["number"], numbers).tolist()
+        with folder.open(video.file) as file:
+            return [read_frame(file, rows, position, settings, video.extradata) for position in positions]
+
+    detail = f" in the pack, in runs of {video.run} (set by every, fps, max_frames and run)"
+    cuts = rows["number"][:: video.run].tolist()
+    return IndexedVideo(video.name, rows["number"], rows["seconds"], read, cuts=cuts, detail=detail)
 
 
 # Remote packs
@@ -145,9 +121,7 @@ class RemotePackSource(PackSource):
     def __init__(
         self, address: str, cache: ShardCache, gap: GapSettings, *, mixed: int, retries: int, frames: Frames = PAIR
     ) -> None:
-        folder = _RemoteFolder(address, cache, retries)
-        super().__init__(Path(), gap, frames=frames, folder=folder)
-        folder.records.clear()  # the manifests are parsed by now
+        super().__init__(_RemoteFolder(address, cache, retries), gap, frames=frames)
         self._mixed = mixed
         self._shards = [shard for shard, _ in self._items]
 
@@ -177,22 +151,16 @@ class _RemoteFolder(PackFolder):
         self._cache = cache
         self._retries = retries
         self._stored: dict[str, StoredFile] = {}
-        self.records: dict[str, bytes | None] = {}  # contents of the JSON files by name; None if missing
-        self._download_records([INFO_FILE])
-        self._download_records([self.shard_file(number, "json") for number in range(self.info().shards)])
 
     def read(self, name: str) -> bytes:
-        data = self.records.get(name)
+        data = read_small(self._url(name), self._retries)
         if data is None:
             raise FileNotFoundError(name)
         return data
 
-    def is_finished(self, number: int) -> bool:
-        return self.records.get(self.shard_file(number, "json")) is not None
-
     def manifest(self, number: int) -> Manifest:
         manifest = super().manifest(number)
-        self._stored |= manifest.files
+        self._stored.update(manifest.files)
         return manifest
 
     def open(self, name: str) -> IO[bytes]:
@@ -217,11 +185,6 @@ class _RemoteFolder(PackFolder):
     def _url(self, name: str) -> str:
         parts = urlsplit(self._address)
         return parts._replace(path=f"{parts.path.rstrip('/')}/{name}").geturl()
-
-    def _download_records(self, names: list[str]) -> None:
-        with ThreadPoolExecutor(_MAX_REQUESTS) as pool:
-            contents = pool.map(lambda name: read_small(self._url(name), self._retries), names)
-            self.records.update(zip(names, contents, strict=True))
 
 
 @functools.lru_cache(maxsize=32)
@@ -258,7 +221,9 @@ class VerifyReport:
         )
 
 
-def verify(path: Path, *, processes: int = 1, progress: Callable[[int, int], None] | None = None) -> VerifyReport:
+def verify(
+    path: Path, *, processes: int = 1, progress: Callable[[int, int], None] = lambda done, total: None
+) -> VerifyReport:
     """Verify a pack: check every file's sha256, compare the index with the files, and decode a few frames per video.
 
     Args:
@@ -279,18 +244,16 @@ def verify(path: Path, *, processes: int = 1, progress: Callable[[int, int], Non
             problems[number] = shard_problems
         else:
             frames += shard_frames
-        if progress:
-            progress(done, info.shards)
+        progress(done, info.shards)
     return VerifyReport(folder=folder.path, shards=info.shards, frames=frames, problems=dict(sorted(problems.items())))
 
 
-def _check_shard(folder: PackFolder, settings: PackSettings, number: int) -> Iterator[tuple[int, int, list[str]]]:
-    """Yield one result for `run_tasks`: the shard's number, its frame count, and its problems."""
+def _check_shard(folder: PackFolder, settings: PackSettings, number: int) -> tuple[int, int, list[str]]:
+    """Return a shard's number, its frame count, and its problems."""
     try:
         manifest = folder.manifest(number)
     except PackError as error:
-        yield number, 0, [str(error)]
-        return
+        return number, 0, [str(error)]
 
     # Stop at the first check that fails, because the later ones would report the same damage
     problems = list(folder.check_files(manifest))
@@ -298,7 +261,7 @@ def _check_shard(folder: PackFolder, settings: PackSettings, number: int) -> Ite
         rows = folder.rows(number)
         problems = list(_index_problems(folder, manifest, rows, settings))
         problems = problems or list(_decode_problems(folder, manifest, rows, settings))
-    yield number, sum(video.rows[1] - video.rows[0] for video in manifest.videos), problems
+    return number, manifest.frames, problems
 
 
 def _index_problems(folder: PackFolder, manifest: Manifest, rows: np.ndarray, settings: PackSettings) -> Iterator[str]:
@@ -319,14 +282,13 @@ def _index_problems(folder: PackFolder, manifest: Manifest, rows: np.ndarray, se
 
 
 def _decode_problems(folder: PackFolder, manifest: Manifest, rows: np.ndarray, settings: PackSettings) -> Iterator[str]:
-    """Decode a few frames of each video, and check their size."""
+    """Decode the first and the last frame of each video, and check their size."""
     for video in manifest.videos:
-        video_rows = rows[slice(*video.rows)]
+        indexed = _index_video(folder, video, rows, settings)
         try:
-            with folder.open(video.file) as file:
-                for position in np.linspace(0, len(video_rows) - 1, _VERIFIED_FRAMES).astype(int).tolist():
-                    shape = read_frame(file, video, video_rows, settings, position).shape
-                    if shape != (video.height, video.width, 3):
-                        yield f"{video.name} has frames of {shape[1]}x{shape[0]}, not {video.width}x{video.height}"
+            images = indexed.read(indexed.numbers[[0, -1]])
         except DamagedFrameError as error:
-            yield str(error)
+            yield f"{video.name}: {error}"
+            continue
+        for height, width in {image.shape[:2] for image in images} - {(video.height, video.width)}:
+            yield f"{video.name} has frames of {width}x{height}, not {video.width}x{video.height}"

@@ -56,6 +56,9 @@ class Member(NamedTuple):
     offset: int
     size: int
 
+    def __str__(self) -> str:
+        return self.name
+
 
 class Sample(NamedTuple):
     """A video in a shard: either one video file, or one image file per frame in order."""

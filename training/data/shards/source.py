@@ -42,6 +42,7 @@ from midway_hub.training.data.shards.addresses import (
 )
 from midway_hub.training.data.shards.reader import Listing, Sample, Shard, ShardReader, member_as_file, read_member
 from midway_hub.training.data.shards.remote import Facts, ShardCache, ShardError, list_folder
+from midway_hub.training.data.sources.continuity import FRAME_RATE_ADVICE, check_continuity
 from midway_hub.training.data.sources.frames import Clock, clips_of_frames, places_of, read_frame
 from midway_hub.training.data.sources.videos import clips_of_video
 
@@ -133,6 +134,15 @@ class ShardSource:
             sample = _cached_listing(self.reader, shard).samples[index_in_shard]
             read_clips = self._clips_from_frames if sample.is_frames else self._clips_from_video
             return read_clips(file, sample, f"{short_name(shard.address)}/{sample.name}", count, generator)
+
+    def check_continuity(self) -> None:
+        """Raise a ValueError if the image sequences of the first shard are unrelated photographs."""
+        shard = self.shards[0]
+        with suppress(ShardError), self.reader.open(shard) as file:  # training reports a shard that it cannot read
+            videos = [sample.members for sample in self.reader.listing(shard).samples if sample.is_frames]
+            check_continuity(
+                videos, lambda member, name: read_frame(read_member(file, member), name), shard.name, FRAME_RATE_ADVICE
+            )
 
     def fingerprint(self) -> dict[str, Any]:
         """Return what identifies the data, including a hash of each shard's name, size and number of videos."""

@@ -59,9 +59,9 @@ def build_source(
         return PackSource(path, gap, frames=frames)
 
     if settings.source == "features":
-        from midway_hub.training.data.features import FeatureSource
+        from midway_hub.training.data.features import open_features
 
-        return FeatureSource(path, gap, frames=frames)
+        return open_features(path, gap, frames)
 
     if settings.source == "videos":
         from midway_hub.training.data.sources.videos import VideoSource

@@ -1,10 +1,12 @@
 """Telling the frames of videos from folders of unrelated photographs."""
 
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
 import numpy as np
 from PIL import Image
 
 from midway_hub.training.data.clip import SampleError
-from midway_hub.training.data.sources.frames import FrameSource, read_frame
 
 CHECKED_PAIRS = 24
 MIN_PAIRS = 8  # fewer say too little
@@ -12,38 +14,47 @@ MIN_RELATED = 0.25  # fraction of the pairs
 SIZE = (64, 48)  # width and height at which images are compared
 MIN_CORRELATION = 0.7  # of the colours of two images of one scene, if the camera moves little
 MIN_PEAK = 0.13  # of their phase correlation, if it pans; that of unrelated images is about 0.07
+FRAME_RATE_ADVICE = ". If these are frames that lie far apart, set data.frame_rate"
+
+File = TypeVar("File")
 
 
-def check_continuity(source: FrameSource) -> None:
-    """Refuse folders in which consecutive images rarely show the same scene.
+def check_continuity(
+    videos: Sequence[Sequence[File]], read: Callable[[File, str], np.ndarray], location: object, advice: str = ""
+) -> None:
+    """Refuse image sequences in which consecutive images rarely show the same scene.
+
+    Args:
+        videos: The image files of each, in order.
+        read: Decodes a file, given also its name. It may raise a `SampleError`.
+        location: Where they are, for the message.
+        advice: Ends the message.
 
     Raises:
         ValueError: It names two such images.
     """
-    ends = np.cumsum([len(video.names) - 1 for video in source.folders])
+    ends = np.cumsum([0, *(len(files) - 1 for files in videos)])
     positions = np.random.default_rng(0).choice(ends[-1], min(CHECKED_PAIRS, ends[-1]), replace=False)
 
     checked = 0
     unrelated = []
     for position in positions.tolist():
-        index = int(np.searchsorted(ends, position, side="right"))
-        video = source.folders[index]
-        first = position - ends[index] + len(video.names) - 1
-        paths = [source.path / video.folder / name for name in video.names[first : first + 2]]
+        index = int(np.searchsorted(ends, position, side="right")) - 1
+        first = position - ends[index]
+        files = videos[index][first : first + 2]
         try:
-            images = [read_frame(path, str(path)) for path in paths]
+            images = [read(file, str(file)) for file in files]
         except SampleError:  # training reports it
             continue
         checked += 1
         if not are_related(*images):
-            unrelated.append(paths)
+            unrelated.append(files)
 
     if checked >= MIN_PAIRS and checked - len(unrelated) < MIN_RELATED * checked:
         raise ValueError(
-            f"{source.path} seems to contain unrelated photographs: {len(unrelated)} of {checked} consecutive images "
-            f"checked show different scenes, such as {unrelated[0][0]} and {unrelated[0][1].name}. This method learns "
-            "from motion, so it needs videos, or folders of their frames. If these are frames that lie far apart, set "
-            "data.frame_rate"
+            f"{location} seems to contain unrelated photographs: {len(unrelated)} of {checked} consecutive images "
+            f"checked show different scenes, such as {unrelated[0][0]} and {unrelated[0][1]}. This method learns "
+            f"from motion, so it needs videos or their frames{advice}"
         )
 
 

@@ -24,6 +24,7 @@ from midway_hub.training.data.clip import (
 )
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings, TimeUnit
+from midway_hub.training.data.sources.continuity import FRAME_RATE_ADVICE, check_continuity
 from midway_hub.training.data.sources.label_maps import is_named_as_labels, looks_like_labels
 from midway_hub.training.data.sources.videos import find_files, hash_files
 
@@ -376,6 +377,15 @@ class FrameSource:
 
         timeline = self._timelines[video_index]
         return clips_of_frames(name, files, timeline, self._clock, self.frames, count, generator, read, first=first)
+
+    def check_continuity(self) -> None:
+        """Raise a ValueError if the images are unrelated photographs."""
+
+        def read(file: str, name: str) -> np.ndarray:
+            return read_frame(self.path / file, name)
+
+        videos = [[f"{video.folder}/{name}" for name in video.names] for video in self.folders]
+        check_continuity(videos, read, self.path, FRAME_RATE_ADVICE)
 
     def fingerprint(self) -> dict[str, Any]:
         """Return the numbers of items and files, a hash of the files' names and sizes, and any numbering problems."""

@@ -1,16 +1,19 @@
 """Video files and folders of frames behind one reader, for the caches of a run."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
+from PIL import Image
 
 from midway_hub.media.picture_files import opened_picture
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.media.video.images import ImageFilesReader, index_images
+from midway_hub.training.data.clip import DecodedFrame
 from midway_hub.training.data.settings import DataSettings
-from midway_hub.training.data.sources.frames import FrameFolder, find_frame_folders, places_of
+from midway_hub.training.data.sources.continuity import check_continuity
+from midway_hub.training.data.sources.frames import FrameFolder, find_frame_folders, places_of, read_frame
 from midway_hub.training.data.sources.videos import find_videos
 
 
@@ -43,6 +46,10 @@ class Recordings:
             return {}
         return {name: np.flatnonzero(np.diff(timeline.frames) > 1) + 1 for name, timeline in self._timelines.items()}
 
+    def check_continuity(self) -> None:
+        """Raise a ValueError if the videos are folders of unrelated photographs."""
+        check_continuity(list(self._images.values()), read_frame, self._data.path)
+
     def open(self, name: str, stretched: Collection[str] = ()) -> FrameReader:
         """Open a video, and stretch its contrast if it is one of `stretched`.
 
@@ -52,6 +59,20 @@ class Recordings:
         video = self._open_images(name) if self._images else open_video(self.paths[name], reader=self._data.reader)
         video.stretch = name in stretched
         return video
+
+    def decode(
+        self, name: str, numbers: Iterable[int], short_side: int, stretched: Collection[str] = ()
+    ) -> Iterator[DecodedFrame]:
+        """Yield the frames with these ascending numbers, reduced to `short_side` pixels. Damaged ones are left out."""
+        with self.open(name, stretched) as video:
+            scale = min(1, short_side / min(video.width, video.height))
+            size = (round(video.width * scale), round(video.height * scale))
+            for number in numbers:
+                try:
+                    (frame,) = video.get_frames([number])
+                except (VideoError, OSError):
+                    continue
+                yield number, video.timestamps[number], np.asarray(Image.fromarray(frame).resize(size, reducing_gap=2))
 
     def _open_images(self, name: str) -> FrameReader:
         files = self._images[name]

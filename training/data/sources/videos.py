@@ -13,7 +13,7 @@ import numpy as np
 from midway_hub.media.finding import count_endings
 from midway_hub.media.sources import Source, find_sources
 from midway_hub.media.video import VideoError, available_readers, open_video
-from midway_hub.training.data.clip import Clip, SampleError, choose_frames, make_clips, no_clip_error
+from midway_hub.training.data.clip import Clip, IndexedVideo, SampleError
 from midway_hub.training.data.contrast import STRETCH_ADVICE
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.settings import GapSettings
@@ -177,24 +177,14 @@ def clips_of_video(
     except (VideoError, OSError) as error:
         raise SampleError(name, _message_without_path(error, path), always=isinstance(error, VideoError)) from error
 
+    detail = f" ({video.duration:.2f} s, {video.fps:.3g} fps)"
+    indexed = IndexedVideo(name, np.arange(len(video)), video.timestamps, video.get_frames, detail=detail)
     with video:
-        # Sample the frames of all clips
-        frame_numbers = np.arange(len(video))
-        times = (frame_numbers if gap.unit == "frames" else video.timestamps)[span]
-        chosen = choose_frames(times, frames, gap.range, count, generator)
-        if chosen is None:
-            length = f"{len(video)} frames ({video.duration:.2f} s, {video.fps:.3g} fps)"
-            raise no_clip_error(name, length, frames, gap, times)
-        clip_indices = [tuple(numbers) for numbers in frame_numbers[span][np.array(chosen)].tolist()]
-
-        # Decode each of them once, in order
-        indices = np.unique(np.ravel(clip_indices))
         try:
-            images = dict(zip(indices.tolist(), video.get_frames(indices), strict=True))
+            return indexed.select(span).clips(frames, gap, count, generator)
         except (VideoError, OSError) as error:
             reason, task_option, _ = _message_without_path(error, path).partition("use --stretch")
             raise SampleError(name, reason + STRETCH_ADVICE if task_option else reason) from error
-        return make_clips(clip_indices, images, name, frame_numbers, video.timestamps)
 
 
 def _message_without_path(error: Exception, path: str) -> str:

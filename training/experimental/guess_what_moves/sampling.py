@@ -1,7 +1,7 @@
 """Choose single frames of a user's videos, each with the neighbours that its flow leads to."""
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -10,12 +10,12 @@ import numpy as np
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.media.video import FrameReader
 from midway_hub.training.configuration.text import ConfigError
+from midway_hub.training.data.clip import DecodedFrame
 from midway_hub.training.data.footage import MIN_RUN_LENGTH, STILL, Footage, FootageChooser
 from midway_hub.training.data.needs import Frames
 from midway_hub.training.data.rejections import format_rejected
 from midway_hub.training.data.settings import DataSettings, GapSettings
-from midway_hub.training.data.shots import MOTION_SIZE, Scan, scan_frames
-from midway_hub.training.data.sources.decoded import DecodedFrame, decode_frames
+from midway_hub.training.data.shots import MOTION_SIZE
 from midway_hub.training.data.sources.recordings import Recordings
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.experimental.guess_what_moves.settings import VideoSettings
@@ -97,8 +97,10 @@ class Videos:
 
         Raises:
             ConfigError: Nothing moves, no video can be used, or there is too little to hold out frames.
+            ValueError: The frames are unrelated photographs.
         """
         data = self._data
+        self._recordings.check_continuity()
         run_length = max(MIN_RUN_LENGTH, len(OFFSETS) * data.gap + 1)  # of consecutive frames; one run per sample
         chooser = FootageChooser(
             self._recordings.paths,
@@ -115,7 +117,7 @@ class Videos:
 
         footage = planned
         if scan:
-            footage = chooser.choose(lambda name, numbers: self._scan(name, numbers, planned, progress))
+            footage = chooser.choose(lambda name, numbers: self._decode(name, numbers, planned, progress))
             self._check(footage)
             self._report(footage)
 
@@ -124,14 +126,10 @@ class Videos:
         training = evenly_spaced(_samples(footage.training, footage.cuts, data.gap), data.max_frames - len(held_out))
         return Selection(training=training, held_out=held_out, footage=footage)
 
-    def _scan(self, name: str, numbers: list[int], planned: Footage, progress: Progress) -> Scan:
-        def by_number(frames: Iterable[DecodedFrame]) -> Iterator[DecodedFrame]:
-            for done, (number, _, pixels) in enumerate(frames, start=1):
-                progress(f"searching {name} for motion", done, len(numbers))
-                yield number, number, pixels
-
-        with self.open(name, planned) as video:
-            return scan_frames(by_number(decode_frames(video, numbers, max(MOTION_SIZE))), self._data.gap)
+    def _decode(self, name: str, numbers: list[int], planned: Footage, progress: Progress) -> Iterator[DecodedFrame]:
+        for done, frame in enumerate(self._recordings.decode(name, numbers, max(MOTION_SIZE), planned.stretched), 1):
+            progress(f"searching {name} for motion", done, len(numbers))
+            yield frame
 
     def _check(self, footage: Footage) -> None:
         data = self._data

@@ -161,15 +161,6 @@ def test_impossible_gap_error_names_settings(clips, tmp_path):
     assert caught.value.always
 
 
-def test_pillow_fallback_matches_torchvision(packs, monkeypatch):
-    from midway_hub.training.data.packs import forms
-
-    fast = draw(PackSource(packs["jpeg"], GAP), 1)
-    monkeypatch.setattr(forms, "_torchvision_decoder", lambda: None)
-    for ours, theirs in zip(fast, draw(PackSource(packs["jpeg"], GAP), 1), strict=True):
-        assert np.array_equal(ours.first, theirs.first)
-
-
 def test_pack_source_is_picklable(packs):
     source = PackSource(packs["jpeg"], GAP)
     assert isinstance(source, ClipSource)
