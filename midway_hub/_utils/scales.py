@@ -1,6 +1,7 @@
 """The `scale` of a segmentation head. It needs no torch, so that exported files can use it too."""
 
 
-def short_side_at(scale: tuple[int, int], frame: tuple[int, int]) -> int:
-    """Return the short side of the largest frame of this shape whose long and short side fit those of `scale`."""
-    return max(1, round(min(min(scale), max(scale) * min(frame) / max(frame))))
+def rescaled_size(height: int, width: int, scale: tuple[int, int]) -> tuple[int, int]:
+    """Return the height and width of an image resized to the maximum long and short side in `scale`, as in mmcv."""
+    factor = min(max(scale) / max(height, width), min(scale) / min(height, width))
+    return max(1, int(height * factor + 0.5)), max(1, int(width * factor + 0.5))

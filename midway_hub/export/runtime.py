@@ -12,7 +12,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from midway_hub._utils.scales import short_side_at
+from midway_hub._utils.scales import rescaled_size
 from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub.export.resizing import Size, resize, resize_labels
 
@@ -159,7 +159,7 @@ class ExportedPart:
 
     def _resized(self, frame: Size, side: int | None) -> Size:
         if side is None and self.about.scale is not None:
-            side = short_side_at(self.about.scale, frame)
+            side = min(rescaled_size(*frame, self.about.scale))
         return _with_short_side(frame, side)
 
     def _patch_grid(self, size: Size) -> Size:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from midway_hub._utils.batching import check_batch, download
 from midway_hub._utils.parallel import interruptible
-from midway_hub._utils.scales import short_side_at
+from midway_hub._utils.scales import rescaled_size
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import size_of
 from midway_hub.models.heads.class_sets import (
@@ -71,7 +71,7 @@ def _input_side(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> int |
     """Return the short side in pixels that a frame is resized to; None if it keeps its size."""
     scale = net.segmentation_head.config.scale
     if size is None and scale is not None:
-        return short_side_at(scale, frame)
+        return min(rescaled_size(*frame, scale))
     if size is None and caps_size(net) and min(frame) > MAX_DEFAULT_SIDE:
         return MAX_DEFAULT_SIDE
     return short_side(size, default=None)

@@ -6,6 +6,7 @@ import numpy as np
 import torch
 from pydantic import Field, model_validator
 
+from midway_hub._utils.scales import rescaled_size
 from midway_hub.models.heads import IGNORE
 from midway_hub.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import Settings
@@ -108,12 +109,6 @@ def resize_for_test(image: np.ndarray, settings: SegmentationPipeline) -> np.nda
 
 
 # Resizing
-
-
-def rescaled_size(height: int, width: int, scale: tuple[int, int]) -> tuple[int, int]:
-    """Return the height and width of an image resized to the maximum long and short side in `scale`, as in mmcv."""
-    factor = min(max(scale) / max(height, width), min(scale) / min(height, width))
-    return max(1, int(height * factor + 0.5)), max(1, int(width * factor + 0.5))
 
 
 def resize_bilinear(

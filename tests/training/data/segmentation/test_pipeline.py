@@ -7,6 +7,7 @@ import pytest
 import torch
 from pydantic import ValidationError
 
+from midway_hub._utils.scales import rescaled_size
 from midway_hub.processing import Normalisation
 from midway_hub.training.data.segmentation import (
     LabelledImage,
@@ -20,7 +21,6 @@ from midway_hub.training.data.segmentation.pipeline import (
     choose_crop,
     distort,
     padding_for,
-    rescaled_size,
     resize_bilinear,
     resize_nearest,
 )
