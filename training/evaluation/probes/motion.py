@@ -95,10 +95,9 @@ class MotionProbe:
         count = len(self.pairs.train)
         held_out = torch.arange(count) < round(VALIDATION_SHARE * count)
         penalties = [penalty / count for penalty in PENALTIES]
-        linear = fit_linear(
-            LeastSquares(), inputs[:count], self._flow[:count], penalties, held_out=held_out, shared_std=True
-        )
-        return r_squared(linear(inputs[count:]) - linear.bias, self._flow[count:])  # the mean flow earns nothing
+        loss = LeastSquares(has_bias=False)  # the mean flow earns nothing
+        linear = fit_linear(loss, inputs[:count], self._flow[:count], penalties, held_out=held_out, shared_std=True)
+        return r_squared(linear(inputs[count:]), self._flow[count:])
 
 
 @torch.no_grad()

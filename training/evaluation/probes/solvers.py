@@ -26,21 +26,21 @@ class LinearMap:
         return (features.to(self.weight.dtype) - self.mean) / self.std @ self.weight + self.bias
 
 
+@dataclass(frozen=True)
 class LeastSquares:
-    """Ridge regression. It needs float64, which MPS lacks."""
+    """Ridge regression on centred inputs. It needs float64, which MPS lacks."""
+
+    has_bias: bool = True
 
     def solve(self, inputs: Tensor, targets: Tensor, penalty: float) -> tuple[Tensor, Tensor]:
         """Return the weight (D, K) and the bias (K,) that minimise the mean squared error + penalty·‖weight‖²."""
-        centred = inputs - inputs.mean(0)
-        residuals = targets - targets.mean(0)
+        bias = targets.mean(0) * self.has_bias
         diagonal = penalty * len(inputs) * torch.eye(min(inputs.shape), dtype=inputs.dtype)
 
         # The normal equations, over the rows if there are fewer of them than features
         if len(inputs) < inputs.shape[1]:
-            weight = centred.T @ torch.linalg.solve(centred @ centred.T + diagonal, residuals)
-        else:
-            weight = torch.linalg.solve(centred.T @ centred + diagonal, centred.T @ residuals)
-        return weight, targets.mean(0) - inputs.mean(0) @ weight
+            return inputs.T @ torch.linalg.solve(inputs @ inputs.T + diagonal, targets - bias), bias
+        return torch.linalg.solve(inputs.T @ inputs + diagonal, inputs.T @ (targets - bias)), bias
 
     def error(self, outputs: Tensor, targets: Tensor) -> float:
         """Return the sum of the squared errors."""
