@@ -113,7 +113,12 @@ def load_model(
         device = device or mapped_device
         source = f"{name_or_path}@{revision}" if revision else str(name_or_path)
         model, files = _load_encoder_alone(model_class, source, weight_dtype, access, kwargs)
-        info = {"missing_keys": set(), "unexpected_keys": set(), "mismatched_keys": set(), "error_msgs": []}
+        info: dict[str, Any] = {
+            "missing_keys": set(),
+            "unexpected_keys": set(),
+            "mismatched_keys": set(),
+            "error_msgs": [],
+        }
     else:
         selection = {name: kwargs.pop(name, None) for name in ("subfolder", "variant")}
         files = resolve(name_or_path, revision=revision, **selection, **access)

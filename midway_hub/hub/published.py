@@ -33,7 +33,7 @@ def open_published(entry: RegistryEntry, convert: Convert, **access: Any) -> Res
     sources = [entry]
     if (mirror := mirror_of(entry)) and not _is_converted(entry, repository_of(entry, **access)):
         sources.insert(0, mirror)
-    failures = []
+    failures: list[OSError] = []
     for source in sources:
         try:
             return _open(source, convert, access)

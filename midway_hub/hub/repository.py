@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -153,17 +154,18 @@ class Repository:
         huggingface_hub would retry for half a minute without a connection, and wait as long as a busy Hub asks it to.
         """
         url = hf_hub_url(self.repo_id, filename, revision=self.revision)
+        request = partial(get_hf_file_metadata, url, token=self._token, timeout=constants.HF_HUB_ETAG_TIMEOUT)
         waited = 0.0
         for backoff in waits:
             try:
-                return get_hf_file_metadata(url, token=self._token)
+                return request()
             except errors.HfHubHTTPError as error:
                 wait = asked_to_wait(error.response.status_code, error.response.headers) or backoff
                 waited += wait
                 if error.response.status_code not in PASSING or waited > LONGEST_WAIT:
                     raise
                 time.sleep(wait)
-        return get_hf_file_metadata(url, token=self._token)
+        return request()
 
     def _verify(self, path: Path, filename: str) -> None:
         """Compare a file with the checksum that the Hub gave at its download, and remove it if it is damaged."""
@@ -285,7 +287,7 @@ def _explained_errors(repository: Repository, filename: str) -> Iterator[None]:
     except errors.HFValidationError as error:
         raise ValueError(f"{repo_id!r} is not a valid Hub repository id; expected 'owner/name': {error}") from error
     except (OSError, errors.HTTPError) as error:
-        cause = f"{type(error).__name__}: {str(error).partition(chr(10))[0]}"
+        cause = f"{type(error).__name__}: {error}".splitlines()[0]
         if "Consistency check failed" in cause:
             raise CorruptWeightsError(f"The download of {what} is incomplete ({cause}); try again.") from error
         if isinstance(error, OSError) and error.errno is not None:

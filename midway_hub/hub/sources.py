@@ -83,7 +83,7 @@ class Resolved:
         """Return a copy that also records a head: the files that it is read from, and its overridden settings."""
         checksums = [checksum for name, checksum in sorted(part.sha256.items()) if name.endswith(".safetensors")]
         checksum = checksums[0] if len(checksums) == 1 else _json_digest(checksums)
-        own = {"source": part.source, "commit": part.commit, "sha256": checksum, "settings": {}}
+        own: dict[str, Any] = {"source": part.source, "commit": part.commit, "sha256": checksum, "settings": {}}
         head = dict(part.heads.get(task, own))  # the source may be a composition itself
         head["settings"] = {**head["settings"], **settings}
 

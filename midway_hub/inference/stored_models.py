@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from midway_hub._utils.files import load_json, read_json
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub._utils.shared_paths import located
+from midway_hub.migrations.records import upgrade_model_path
 from midway_hub.models.auxiliary import release_of_config
 from midway_hub.models.load_report import split_source
 from midway_hub.registry import RELEASES, TOY_MODEL
@@ -51,9 +52,7 @@ def name_to_store(net: Any) -> str | None:
 
 def located_model(name: str, folder: Path) -> str:
     """Return what to load for a model's name or path, as a file in a folder has stored it."""
-    path = located(name, folder)
-    is_as_typed = not Path(path).exists() and Path(name).exists()  # relative to the working directory
-    return name if is_as_typed else path
+    return upgrade_model_path(name, located(name, folder))
 
 
 def model_of_record(file: Path, *, has_other_head: bool = False) -> StoredModel | None:

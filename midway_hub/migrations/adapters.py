@@ -8,8 +8,6 @@ from typing import Any
 
 from torch import nn
 
-from midway_hub.models.encoders.vit import MidwayEncoder
-
 OLD_PREFIX = "student.external.module."
 
 
@@ -29,7 +27,7 @@ def migrate_adapter_config(adapter: str | os.PathLike[str], net: nn.Module) -> A
     from peft import PeftConfig
 
     config = PeftConfig.from_pretrained(os.fspath(adapter))
-    prefix = "student." if isinstance(net.student, MidwayEncoder) else "student.module."
+    prefix = _present_prefix(net)
     old_names = {name: re.sub(f"^{re.escape(prefix)}", OLD_PREFIX, name) for name, _ in net.named_modules()}
 
     def matching(pattern: str) -> list[str]:
@@ -45,3 +43,13 @@ def migrate_adapter_config(adapter: str | os.PathLike[str], net: nn.Module) -> A
             renamed = {name: values[key] for key in reversed(values) for name in matching(rf"(.*\.)?({key})")}
             setattr(config, field, renamed or values)
     return config
+
+
+def adapter_key_mapping(net: nn.Module) -> dict[str, str]:
+    """Return the patterns and replacements by which PEFT renames the keys of such an adapter."""
+    return {f"^{re.escape(OLD_PREFIX)}": _present_prefix(net)}
+
+
+def _present_prefix(net: nn.Module) -> str:
+    """Return the path of the encoder's layers. Only another library's model is wrapped, as `module`."""
+    return "student.module." if hasattr(getattr(net, "student", None), "module") else "student."

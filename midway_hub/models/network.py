@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.config import MidwayConfig, PairDecoderConfig, normalise_layers
+from midway_hub.migrations.adapters import adapter_key_mapping
 from midway_hub.models import trainable
 from midway_hub.models.compilation import compile_blocks
 from midway_hub.models.default_heads import attach_default_head, with_default_head
@@ -651,9 +652,8 @@ class MidwayNetwork(MidwayPreTrainedModel):
 
     @property
     def _checkpoint_conversion_mapping(self) -> dict[str, str]:
-        """How PEFT renames the keys of adapters that an earlier release saved."""
-        is_builtin = isinstance(getattr(self, "student", None), MidwayEncoder)
-        return {r"^student\.external\.module\.": "student." if is_builtin else "student.module."}
+        """What PEFT renames in an adapter that it loads."""
+        return adapter_key_mapping(self)
 
     @classmethod
     def _of_encoder(cls, source: str, keywords: Mapping[str, Any], access: Mapping[str, Any]) -> Self:

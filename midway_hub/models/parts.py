@@ -38,6 +38,7 @@ from midway_hub.hub.weight_files import (
     stored_type,
     weight_files,
 )
+from midway_hub.migrations.records import RESIZING, upgrade_reads
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.encoders.importing import includes_encoder
 from midway_hub.models.heads.base import Head, build_head, head_config
@@ -53,7 +54,6 @@ HASHED_IN = (torch.float16, torch.bfloat16)
 
 # The configuration that decides what a module computes, beside its weights.
 _ENCODER_SETTINGS = ("num_heads", "positions")
-RESIZING = "position_resizing"
 _DYNAMICS_SETTINGS = ("levels", "predictor", "refinement", "midway_heads", "backward_heads", "predictor_heads")
 
 
@@ -100,7 +100,7 @@ class Trunk:
 
         Returns:
             For each module, one sha256 per precision of `HASHED_IN`; empty for a pixel-only head. A built-in encoder
-            also has its setting `position_resizing`, which is compared only if a head has recorded it.
+            also has its setting `position_resizing`.
         """
         requires = set(requires)
         if not requires:
@@ -281,8 +281,8 @@ def _record_normalisation(config: MidwayConfig, stored: StoredHead, trunk: Trunk
 
 def mismatches(hashes: Mapping[str, list[str]], recorded: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
     """Return the entries of `Trunk.hashes` that differ from those that a head or a classifier has recorded."""
-    compared = (name for name in hashes if name != RESIZING or name in recorded)
-    return {name: hashes[name] for name in compared if set(hashes[name]).isdisjoint(recorded.get(name, ()))}
+    recorded = upgrade_reads(recorded, hashes)
+    return {name: hashes[name] for name in hashes if set(hashes[name]).isdisjoint(recorded.get(name, ()))}
 
 
 def _check_features(stored: StoredHead, trunk: Trunk) -> None:

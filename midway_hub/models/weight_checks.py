@@ -31,8 +31,7 @@ class WeightsMismatchError(ValueError):
 
 @dataclass(frozen=True)
 class StoredWeights:
-    """What the files hold that a network is about to be loaded from: shapes by names, and for errors where they came
-    from.
+    """The shapes of the tensors that a network is about to be loaded from, and their `source` for error messages.
 
     Unless `strict`, missing and unexpected keys are fine; shapes have to agree unless `any_shapes`.
     """
@@ -50,9 +49,9 @@ class StoredWeights:
         Another number of blocks is refused at once: making a thousand takes seconds.
         """
         for name, prefix in BLOCKS.items() if self.strict else ():
-            held, said = count_blocks(self.shapes, prefix), getattr(config, name)
-            if held not in (0, said):
-                raise _mismatch(self.source, [f"  {name} is {said}, but the file has {held} blocks"])
+            stored = count_blocks(self.shapes, prefix)
+            if stored not in (0, getattr(config, name)):
+                raise _mismatch(self.source, [f"  {name} is {getattr(config, name)}, but the file has {stored} blocks"])
         before = _loading.set(replace(self, has_external_encoder=config.encoder is not None))
         try:
             yield
@@ -74,8 +73,8 @@ class StoredWeights:
         shared = self.shapes.keys() & wanted.keys()
         compared = () if self.any_shapes else shared
         other = [(key, self.shapes[key], wanted[key]) for key in compared if self.shapes[key] != wanted[key]]
-        found = {"missing_keys": wanted.keys() - shared, "unexpected_keys": extra, "mismatched_keys": other}
-        check_keys(found, source=self.source, strict=self.strict)
+        info = {"missing_keys": wanted.keys() - shared, "unexpected_keys": extra, "mismatched_keys": other}
+        check_keys(info, source=self.source, strict=self.strict)
 
 
 _loading: ContextVar[StoredWeights | None] = ContextVar("weights that are being loaded", default=None)

@@ -42,7 +42,6 @@ from midway_hub.registry.names import (
     IMAGENET_STD,
     MOTION_MODEL,
     MOTION_SEGMENTER,
-    PAPER,
     PREDECESSORS,
     RECOMMENDED,
     RELEASES,

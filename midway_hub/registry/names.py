@@ -86,8 +86,6 @@ COMPLETED = {
 
 COMPLETE_COMMAND = "midway-hub train complete"
 
-PAPER = "Hoang & Ren, arXiv 2510.05558"
-
 ENCODERS = {
     "dinov2_small": "transformers:facebook/dinov2-small",
     "dinov2_base": "transformers:facebook/dinov2-base",

@@ -43,7 +43,6 @@ class SegmenterMasks:
             IDENTITY: {"network": network_identity(net)},
             "short_side": short_side,
             "merge": merge,
-            "adaptation": None,  # stored evaluations have this key
         }
 
     def __call__(self, video: MovingVideo, flow: FlowBetween) -> Iterator[tuple[int, np.ndarray]]:

@@ -21,34 +21,22 @@ ERROR_SCALE = 2.0  # pixels; the loss grows only logarithmically with larger err
 
 @dataclass(frozen=True)
 class FitSettings:
-    """Hyperparameters of a fit.
-
-    `reach`, `within`, `alike`, `couplings`, `canonical` and `samples` describe the canonical volume of earlier
-    releases. They are accepted, and have no effect on a new fit.
-    """
+    """Hyperparameters of a fit."""
 
     steps: int = 150  # steps of Adam
     pairs: int = 8  # source frames per step; each is paired with all other frames
     points: int = 32  # points per source frame
-    reach: int | None = None
-    within: float = 1.0
-    alike: float | None = None
-    couplings: int = 4
     hidden: int = 64  # width of the attention's network
-    canonical: int = 64
-    samples: int = 8
     lr: float = 1e-2  # learning rate; it falls linearly to 0
     seed: int = 0
 
     def __post_init__(self) -> None:
-        for name in ("steps", "pairs", "points", "couplings", "hidden", "canonical", "samples"):
+        for name in ("steps", "pairs", "points", "hidden"):
             value = getattr(self, name)
             if type(value) is not int or value < 1:
                 raise ValueError(f"{name} must be an integer of at least 1, got {value!r}")
-        if self.reach is not None and (type(self.reach) is not int or self.reach < 1):
-            raise ValueError(f"reach must be at least 1 frame, got {self.reach!r}")
-        if not (self.lr > 0 and self.within > 0):
-            raise ValueError(f"lr and within must be positive, got {self.lr!r} and {self.within!r}")
+        if not self.lr > 0:
+            raise ValueError(f"lr must be positive, got {self.lr!r}")
 
 
 DEFAULT_SETTINGS = FitSettings()

@@ -131,7 +131,8 @@ def _fetch_timm(name: str, access: Mapping[str, Any]) -> tuple[str, dict[str, An
     _tell_licence(repository)
     if is_repository:
         return f"{FOLDER_OF_TIMMS}{file.parent}", {}
-    return name, {"pretrained_cfg_overlay": {"file": str(file), "custom_load": False}}
+    is_custom = getattr(settings, "custom_load", False) == "hf"  # True applies only to the file at its URL
+    return name, {"pretrained_cfg_overlay": {"file": str(file), "custom_load": is_custom}}
 
 
 def _fetch_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> Path:

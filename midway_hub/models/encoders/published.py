@@ -16,7 +16,7 @@ from midway_hub._utils.warnings import warn_user
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 
 PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # rounding weights to one of these does not change them
-WRAPPED = "external."  # prefix of the keys of earlier releases, whose encoder was inside a wrapper
+WRAPPED = "external."  # prefix of the keys under which files store the weights of another library's model
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ class PublishedMixin(nn.Module):
         return super().load_state_dict(state_dict, strict, assign)
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *args: Any, **kwargs: Any) -> None:
-        """Also accept the keys of earlier releases, and a state that leaves out an encoder which is unchanged."""
+        """Also accept `WRAPPED` keys, and a state that leaves out an encoder which is unchanged."""
         keys = [key for key in state_dict if key.startswith(prefix)]
         state = {key.removeprefix(prefix): state_dict.pop(key) for key in keys}
         if not state and self.has_published_weights():

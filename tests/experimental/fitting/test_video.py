@@ -23,7 +23,7 @@ from midway_hub.tracking.tracks import Tracks
 from midway_hub.training.evaluation.tapvid import Queries
 from midway_hub.training.experimental.fitted_tracks import FitTracker
 
-SMALL = FitSettings(steps=6, pairs=2, points=8, couplings=3, hidden=8, canonical=8, samples=4)
+SMALL = FitSettings(steps=6, pairs=2, points=8, hidden=8)
 TINY_CLIP = moving(3, (16, 24))
 
 
