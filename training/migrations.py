@@ -51,7 +51,11 @@ RENAMED_IN_DINO = {
 }
 """The same for the methods `dino` and `midway`. In these sections, a plugin's keys are its own."""
 
-REMOVED: dict[str, Any] = {}
+REMOVED: dict[str, Any] = {
+    "engine.collapse_patience_steps": ...,
+    "engine.heartbeat_seconds": ...,
+    "engine.saved_incidents": ...,
+}
 """Settings that became constants, with their value; `...` if no value changes what a run learns."""
 
 REVISED = {

@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 from midway_hub.training.data.loader import start_worker
+from midway_hub.training.engine import run_log
 from midway_hub.training.engine.loop import Outcome, train
 from midway_hub.training.engine.processes import make_fabric
 from midway_hub.training.engine.protocol import Run, RunLength, StepOutput, Trainable
@@ -245,6 +246,7 @@ def child(job: Job, environment: dict[str, str], errors: str) -> None:
     os.environ.update(environment)
     os.dup2(os.open(errors, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), 2)
     torch.set_num_threads(1)
+    run_log.HEARTBEAT_SECONDS = 0.0  # for `wait_for_step`
     # By the method inherited from the fork server, loader workers would each import torch again.
     multiprocessing.set_start_method(job.worker_method, force=True)
     outcome, _ = run(job)

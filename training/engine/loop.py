@@ -26,6 +26,8 @@ _log = logging.getLogger("midway_hub")
 
 T = TypeVar("T")
 
+SAVED_INCIDENTS = 3  # non-finite steps whose batch and random state are saved
+
 
 @dataclass(frozen=True)
 class Outcome:
@@ -330,7 +332,7 @@ class _Loop:
         folder = self.directory.incidents / f"step_{step}"
         other_incidents = [path for path in self.directory.incidents.glob("step_*") if path != folder]
         saved_to = None
-        if len(other_incidents) < run.engine.saved_incidents and ("loss" in non_finite or result.loss_finite):
+        if len(other_incidents) < SAVED_INCIDENTS and ("loss" in non_finite or result.loss_finite):
             inputs = [run.batches.finish(batch, run.fabric.device) for batch in result.micro_batches]
             saved_to = _save_incident(folder, collectives.rank, inputs, result.random_state)
 

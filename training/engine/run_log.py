@@ -22,6 +22,8 @@ from midway_hub.training.engine.run_directory import RunDirectory
 from midway_hub.training.engine.settings import EngineSettings
 
 _log = logging.getLogger("midway_hub")
+HEARTBEAT_SECONDS = 30.0  # between updates of the step in `run.json`
+COLLAPSE_PATIENCE_STEPS = 2000  # for which a loss stays at its collapse value before a warning
 _COLLAPSE_TOLERANCE = 0.01  # relative to the loss value at collapse
 
 
@@ -35,8 +37,7 @@ class RunLog:
         settings = run.engine
         self._record = directory.record
         self._run_length = run.run_length
-        self._heartbeat_seconds = settings.heartbeat_seconds
-        self._collapse = CollapseMonitor(run.trainable.collapse_values(), patience=settings.collapse_patience_steps)
+        self._collapse = CollapseMonitor(run.trainable.collapse_values(), patience=COLLAPSE_PATIENCE_STEPS)
         self._failures: dict[str, set[str]] = {}  # the kinds of warnings in the last review of each monitor
 
         self._metrics_file = JsonLines(directory.metrics)
@@ -56,7 +57,7 @@ class RunLog:
         self._interval_steps += 1
         self._progress.step(done)
         with contextlib.suppress(OSError):  # a full disk is reported by the next log line or checkpoint
-            self._record.heartbeat(done, every=self._heartbeat_seconds)
+            self._record.heartbeat(done, every=HEARTBEAT_SECONDS)
 
     def means(self, done: int, means: Mapping[str, float], rates: Mapping[str, float], waited: float) -> None:
         """Log the metrics and throughput of the interval since the previous call, and check for a collapse.

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from pydantic import NonNegativeInt, PositiveFloat, PositiveInt, model_validator
+from pydantic import PositiveFloat, PositiveInt, model_validator
 
 from midway_hub._utils.files import differences
 from midway_hub.training.configuration.settings import Settings
@@ -68,9 +68,6 @@ class EngineSettings(Settings):
     log_every: PositiveInt = 50
     """Write a line to `metrics.jsonl` every this many steps, averaged over those steps."""
 
-    heartbeat_seconds: PositiveFloat = 30.0
-    """How often `run.json` is updated with the run's status and step."""
-
     process_timeout_minutes: PositiveFloat = 30.0
     """Timeout of collective operations between processes."""
 
@@ -79,12 +76,6 @@ class EngineSettings(Settings):
 
     max_bad_total: PositiveInt = 1000
     """Stop after this many non-finite steps in total."""
-
-    saved_incidents: NonNegativeInt = 3
-    """Number of non-finite steps whose batch and random state are saved under `incidents/`."""
-
-    collapse_patience_steps: PositiveInt = 2000
-    """Warn when a loss has stayed at its collapse value for this many steps."""
 
     progress: bool = True
     """Show a progress bar on a terminal, and log lines otherwise."""

@@ -7,10 +7,10 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import torch
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, model_validator
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
 
@@ -53,6 +53,21 @@ def warmup_cosine(
         peak_step = warmup if reached is None else reached
         return peak * step / peak_step if step else 0.0  # `peak_step` can be 0
     return cosine(step - warmup, start=peak, end=end, steps=steps - warmup)
+
+
+# Optimizers
+
+OptimizerName = Literal["adamw", "muon"]
+Beta = Annotated[float, Field(ge=0, lt=1)]
+
+
+def adaptive_optimizer(
+    name: OptimizerName, groups: list[dict[str, Any]], *, lr: float, betas: tuple[float, float], eps: float = 1e-8
+) -> Optimizer:
+    """Build AdamW or Muon over parameter groups, which set their own weight decay."""
+    if name == "muon":  # without `foreach`, a CPU loops over the many small vectors in Python
+        return Muon(groups, lr=lr, betas=betas, eps=eps, foreach=True)
+    return AdamW(groups, lr=lr, betas=betas, eps=eps)
 
 
 # Settings of pretraining; a method's settings inherit from one or more of these classes
@@ -125,26 +140,17 @@ class MethodSettings(Settings):
 class AdamWSettings(MethodSettings):
     """Hyperparameters of AdamW, with linear warm-up and cosine decay of the learning rate."""
 
-    optimizer: Literal["adamw", "muon"] = "adamw"
+    optimizer: OptimizerName = "adamw"
     """`muon` orthogonalises the updates of weight matrices, with which a small network learns faster."""
 
-    betas: tuple[float, float] = (0.9, 0.999)
+    betas: tuple[Beta, Beta] = (0.9, 0.999)
     """AdamW's betas."""
 
     eps: float = Field(1e-8, gt=0)
     """AdamW's epsilon."""
 
-    @field_validator("betas")
-    @classmethod
-    def _check_betas(cls, betas: tuple[float, float]) -> tuple[float, float]:
-        if not all(0 <= beta < 1 for beta in betas):
-            raise ValueError(f"betas must be at least 0 and below 1, got {betas}")
-        return betas
-
     def make_optimizer(self, groups: list[dict[str, Any]], lr: float) -> Optimizer:
-        if self.optimizer == "muon":  # without `foreach`, a CPU loops over the many small vectors in Python
-            return Muon(groups, lr=lr, betas=self.betas, eps=self.eps, foreach=True)
-        return AdamW(groups, lr=lr, betas=self.betas, eps=self.eps)
+        return adaptive_optimizer(self.optimizer, groups, lr=lr, betas=self.betas, eps=self.eps)
 
 
 class DecaySchedule(AdamWSettings):
@@ -190,8 +196,7 @@ class SgdSettings(MethodSettings):
     def make_optimizer(self, groups: list[dict[str, Any]], lr: float) -> Optimizer:
         if self.optimizer == "sgd":
             return SGD(groups, lr=lr, momentum=self.momentum)
-        adaptive = AdamWSettings(name=self.name, optimizer=self.optimizer, betas=(self.momentum, 0.95))
-        return adaptive.make_optimizer(groups, lr)
+        return adaptive_optimizer(self.optimizer, groups, lr=lr, betas=(self.momentum, 0.95))
 
 
 class TeacherSettings(MethodSettings):
@@ -221,7 +226,7 @@ class ConstantTeacherSettings(MethodSettings):
 class OptimizationSettings(Settings):
     """Optimization hyperparameters of finetuning. The defaults are those of CroCo v2's flow finetuning."""
 
-    optimizer: Literal["adamw", "muon"] = "adamw"
+    optimizer: OptimizerName = "adamw"
     """`muon` orthogonalises the updates of matrices; for heads that are trained from random weights."""
 
     lr: float = Field(2e-5, gt=0)
@@ -248,7 +253,7 @@ class OptimizationSettings(Settings):
     weight_decay: float = Field(0.05, ge=0)
     """Weight decay, applied to parameters with two or more dimensions."""
 
-    betas: tuple[float, float] = (0.9, 0.95)
+    betas: tuple[Beta, Beta] = (0.9, 0.95)
     """AdamW's betas."""
 
     layer_decay: float = Field(1.0, gt=0, le=1)
@@ -268,6 +273,10 @@ class OptimizationSettings(Settings):
                 f"{self.warmup_steps}; set the other to null"
             )
         return self
+
+    def make_optimizer(self, groups: list[dict[str, Any]]) -> Optimizer:
+        """Build the optimizer over parameter groups, which set their own weight decay."""
+        return adaptive_optimizer(self.optimizer, groups, lr=self.lr, betas=self.betas)
 
     def rising_steps(self, run_length: RunLength) -> int:
         """Return the length of the warm-up in optimizer steps, capped at the run length."""

@@ -22,7 +22,7 @@ from midway_hub.training.data.supervised import LoadingSettings, SupervisedBatch
 from midway_hub.training.engine.loop import Outcome, train
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
 from midway_hub.training.engine.settings import EngineSettings
-from midway_hub.training.methods.optimization import Muon, OptimizationSettings, parameter_groups
+from midway_hub.training.methods.optimization import OptimizationSettings, parameter_groups
 from midway_hub.training.refiner.examples import RefinerExamples, overlap
 from midway_hub.training.refiner.windows import Things, make_window
 from midway_hub.training.tasks.small_networks import WEIGHTS, SmallRun, SmallTask, claim_folder
@@ -32,7 +32,9 @@ RECORD = "refiner.json"
 WINDOWS = "windows"
 
 HELD_OUT_INTERVAL = 20  # every so many images are held out
-OPTIMIZATION = OptimizationSettings(lr=6e-3, schedule="poly", warmup_epochs=None, warmup_steps=50, weight_decay=0.1)
+OPTIMIZATION = OptimizationSettings(
+    optimizer="muon", lr=6e-3, schedule="poly", warmup_epochs=None, warmup_steps=50, weight_decay=0.1
+)
 
 
 @dataclass(frozen=True)
@@ -148,7 +150,7 @@ def _make_run(out: Path, settings: RefinerSettings, examples: RefinerExamples, h
         group | {"weight_decay": OPTIMIZATION.weight_decay if group["params"][0].ndim > 1 else 0.0}
         for group in parameter_groups(network)
     ]
-    optimizer = Muon(groups, lr=OPTIMIZATION.lr, betas=OPTIMIZATION.betas, foreach=True)
+    optimizer = OPTIMIZATION.make_optimizer(groups)
 
     return SmallRun(
         directory=out,

@@ -36,7 +36,7 @@ from midway_hub.training.report.export import checkpoint_steps, export_run, set_
 from midway_hub.training.report.record import ORIGIN, read_run
 from midway_hub.training.runs.initial_weights import check_initial_weights, record_initial_weights
 from midway_hub.training.runs.scores import ScoreMonitor
-from midway_hub.training.runs.verdict import WARMUP_MULTIPLE, Finding, judge
+from midway_hub.training.runs.verdict import Finding, judge
 from midway_hub.training.tasks.base import WeightsSettings
 
 _log = logging.getLogger("midway_hub")
@@ -181,14 +181,10 @@ class TrainingRun(Run, Generic[C]):
         return judge(
             self.findings(),
             steps=self.run_length.steps,
-            settled_step=WARMUP_MULTIPLE * self.warmup_steps(),
+            warmup_steps=self.warmup_steps(),
             peak_lr=self._planned("peak learning rate"),
             advice=self.how_to_measure,
         )
-
-    def has_learned(self) -> bool:
-        """Return whether the verdict on a finished run is `learned`."""
-        return self.judge().outcome == "learned"
 
     def _planned(self, name: str) -> Any:
         return next((number.value for number in self.plan.derived if number.name == name), 0)

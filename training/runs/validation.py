@@ -44,8 +44,8 @@ from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, WholeFrameViews
 from midway_hub.training.report.learning import draw_learning
 from midway_hub.training.runs.pretraining_config import RunConfig
-from midway_hub.training.runs.run import WARMUP_MULTIPLE
 from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score
+from midway_hub.training.runs.verdict import WARMUP_MULTIPLE
 
 _log = logging.getLogger("midway_hub")
 

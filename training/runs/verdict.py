@@ -33,13 +33,13 @@ class Finding:
         return self.summary + "".join(f"; FAILED ({failure})" for failure in self.failures)
 
 
-def judge(findings: Sequence[Finding], *, steps: int, settled_step: int, peak_lr: float, advice: str) -> Verdict:
+def judge(findings: Sequence[Finding], *, steps: int, warmup_steps: int, peak_lr: float, advice: str) -> Verdict:
     """Decide whether a finished run has learned.
 
     Args:
         findings: What it has measured.
         steps: Its length.
-        settled_step: The step by which it should show a gain, well after its warm-up.
+        warmup_steps: The length of its warm-up.
         peak_lr: Its peak learning rate.
         advice: How to measure it, if it has no comparable score.
     """
@@ -48,7 +48,7 @@ def judge(findings: Sequence[Finding], *, steps: int, settled_step: int, peak_lr
         return Verdict("FAILED", f"it ended with a warning of {' and '.join(failures)}", lines)
 
     gains = [finding.is_gain for finding in findings if finding.is_gain is not None]
-    is_short = steps < max(settled_step, MIN_JUDGED_STEPS)
+    is_short = steps < max(WARMUP_MULTIPLE * warmup_steps, MIN_JUDGED_STEPS)
     if any(gains) and peak_lr * steps >= MIN_TOTAL_LEARNING_RATE:
         caveat = ", although the run is too short to judge it fully" if is_short else ""
         return Verdict("learned", f"a score is clearly better than before training{caveat}", lines)

@@ -15,7 +15,7 @@ import torch
 from pydantic import Field, GetCoreSchemaHandler, PositiveInt, StrictBool, field_validator, model_validator
 from pydantic_core import core_schema
 from torch import Tensor, nn
-from torch.optim import AdamW, Optimizer
+from torch.optim import Optimizer
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub._utils.files import some_of
@@ -28,7 +28,7 @@ from midway_hub.training.configuration.settings import KeywordsOf, Settings, fro
 from midway_hub.training.engine.protocol import RunLength, StepOutput, Trainable
 from midway_hub.training.methods.base import copy_for_export
 from midway_hub.training.methods.initial import InitialSettings, initialise_dynamics, initialise_encoder
-from midway_hub.training.methods.optimization import Muon, OptimizationSettings, layer_groups
+from midway_hub.training.methods.optimization import OptimizationSettings, layer_groups
 from midway_hub.training.migrations import regroup_state
 
 _log = logging.getLogger("midway_hub")
@@ -535,8 +535,7 @@ class Task(Trainable):
 
     def make_optimizer(self) -> Optimizer:
         groups = layer_groups(self.network.model, self.auxiliary_module(), self.optimization)
-        optimizer_class = Muon if self.optimization.optimizer == "muon" else AdamW
-        optimizer = optimizer_class(groups, lr=self.optimization.lr, betas=self.optimization.betas)
+        optimizer = self.optimization.make_optimizer(groups)
         optimizer.register_load_state_dict_pre_hook(partial(regroup_state, self.network))
         return optimizer
 

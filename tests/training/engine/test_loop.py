@@ -18,7 +18,7 @@ from engine_job import Job, Started, command, no_process_stays, run, wait_for_st
 from locations import MODULES
 from processes import Python, torchrun_environments
 
-ENGINE = {"checkpoint_every_steps": 4, "log_every": 3, "heartbeat_seconds": 1e-6}
+ENGINE = {"checkpoint_every_steps": 4, "log_every": 3}
 
 ENVIRONMENT = os.environ | {"PYTHONPATH": MODULES}
 

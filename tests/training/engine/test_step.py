@@ -192,8 +192,9 @@ def test_skipped_steps_are_not_averaged(job):
         assert line[name] == pytest.approx(sum(each[name] for each in good) / 4, rel=1e-5)
 
 
-def test_consecutive_bad_steps_stop_the_run(job):
-    job = replace(job, nan_steps=(1, 2, 3), engine={"max_bad_steps": 3, "saved_incidents": 2})
+def test_consecutive_bad_steps_stop_the_run(job, monkeypatch):
+    monkeypatch.setattr("midway_hub.training.engine.loop.SAVED_INCIDENTS", 2)
+    job = replace(job, nan_steps=(1, 2, 3), engine={"max_bad_steps": 3})
     with pytest.raises(RuntimeError, match=r"3 consecutive steps and 3 in total.*process 0: fit, grad_norm, loss"):
         run(job)
     assert job.record()["state"] == "failed"
@@ -406,7 +407,8 @@ def test_collapse_is_recorded_as_incident(job, monkeypatch):
     )
     monkeypatch.setattr(TinyTask, "after_update", lambda self, step: None)
     monkeypatch.setattr(TinyTask, "collapse_values", lambda self: {"dino": (5.0, "Warm up.")})
-    run(replace(job, engine={"log_every": 1, "collapse_patience_steps": 3}))
+    monkeypatch.setattr("midway_hub.training.engine.run_log.COLLAPSE_PATIENCE_STEPS", 3)
+    run(replace(job, engine={"log_every": 1}))
     (incident,) = job.record()["incidents"]
     assert (incident["kind"], incident["loss"], incident["step"]) == ("collapse", "dino", 4)
 

@@ -462,7 +462,7 @@ def test_architecture_accepts_config_object():
         ({"model": {"target_network": "shared"}}, "method midway needs target_network 'ema', got 'shared'"),
         ({"model": {"dynamics": False}}, "method midway trains dynamics, but model.dynamics is false"),
         ({"model": {"drop_path_rate": 0.1}}, "use method.drop_path instead"),
-        ({"settings": {"betas": (0.9, 1.0)}}, "betas must be at least 0 and below 1, got (0.9, 1.0)"),
+        ({"settings": {"betas": (0.9, 1.0)}}, "betas.1"),
     ],
 )
 def test_invalid_method_arguments_raise(arguments, message):

@@ -49,7 +49,7 @@ def train(folder, *overrides):
 @pytest.mark.whole
 def test_resumes_exactly_without_its_cache(monkeypatch):
     run = train("whole", *QUICK)
-    assert not run.has_learned()
+    assert run.judge().outcome != "learned"
     assert read_run("whole").series[f"held_out/{TRANSFER}"][-1] == pytest.approx(1, abs=0.05)
     assert "after training" in Path("whole/report.html").read_text(encoding="utf-8")
 

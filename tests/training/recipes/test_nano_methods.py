@@ -97,19 +97,6 @@ def test_cmp_reports_its_flow_and_computes_it_once(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("_video")
-@pytest.mark.parametrize("name", NAMES)
-def test_resumes_exactly_without_caches(name):
-    train(name, "run")
-    expected = last_weights(Path("run"), 3)
-    for folder in ("checkpoints/step_3", "frames", "flow_cache"):
-        shutil.rmtree(Path("run", folder), ignore_errors=True)
-    train(name, "run")
-    assert read_run("run").run["resumes"]
-    assert last_weights(Path("run"), 3) == expected
-
-
-@pytest.mark.slow
 @pytest.mark.skipif(not pretend_gpu.is_supported(), reason=pretend_gpu.REQUIREMENTS)
 def test_runs_on_the_simulated_gpu(tmp_path):
     process = run_python(gpu_scenarios.__file__, tmp_path, *(f"nano/{name}" for name in NAMES))

@@ -92,7 +92,8 @@ def test_probes_are_shown_and_change_no_weight(caplog):
 def test_gain_without_learning_rate_is_not_learning(monkeypatch, rate, expected):
     scores = iter([20, 30])
     monkeypatch.setattr(LabelProbe, "__call__", lambda *_: {"miou": next(scores)})
-    assert finished("validation.labels=scenes", f"method.base_lr={rate}").has_learned() == expected
+    verdict = finished("validation.labels=scenes", f"method.base_lr={rate}").judge()
+    assert (verdict.outcome == "learned") == expected
 
 
 @pytest.mark.whole
