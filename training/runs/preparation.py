@@ -1,31 +1,24 @@
-"""Tools to use before pretraining: trace one step, estimate a run's cost, and cache a frozen encoder's features."""
+"""Tools to use before pretraining: trace one step, and cache a frozen encoder's features."""
 
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
-from dataclasses import astuple, dataclass
+from dataclasses import astuple
 from functools import reduce
 from operator import add
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import get_args
 
 import torch
 
 from midway_hub.inference.jobs.runner import this_process
 from midway_hub.inference.jobs.sharing import may_be_alone, ranks_to_do
-from midway_hub.media.video import available_readers
-from midway_hub.models.devices import checked_device, choose_device
+from midway_hub.models.devices import choose_device
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features
-from midway_hub.training.data.clip import ClipSource
-from midway_hub.training.data.flow_provider import FlowAsked
 from midway_hub.training.data.loader import ReplaySettings
 from midway_hub.training.data.sources.videos import find_videos
-from midway_hub.training.engine.processes import choose_accelerator, choose_precision, processes_wanted
-from midway_hub.training.report.doctor import Diagnosis, Examination, RunPlan, diagnose, examine, summarise
 from midway_hub.training.report.trace import trace_step
-from midway_hub.training.runs.cached_videos import cache_sample, feature_writer, with_flow_cache
-from midway_hub.training.runs.pretraining import build_parts, make_trainable, open_source
+from midway_hub.training.runs.cached_videos import feature_writer
+from midway_hub.training.runs.pretraining import build_parts, make_trainable
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
 
 
@@ -35,73 +28,6 @@ def trace_run(config: RunConfig) -> str:
     parts = build_parts(config.model_copy(update={"data": small_data, "replay": ReplaySettings()}))
     batch = next(iter(parts.batches.iterate(0, 1)))
     return trace_step(parts.method, parts.batches.finish(batch, torch.device("cpu")))
-
-
-@dataclass(frozen=True)
-class RunExamination:
-    """The result of the `doctor` command: the planned run, the measurements, and the conclusions from them."""
-
-    plan: RunPlan
-    examination: Examination
-    diagnosis: Diagnosis
-
-    def text(self) -> str:
-        return summarise(self.diagnosis, self.examination.measured, self.plan, readers=self.examination.readers)
-
-
-def examine_run(config: RunConfig, *, run_dir: Path, seconds: float, progress: Callable[[str], None]) -> RunExamination:
-    """Time a run's data loading and training step on this machine, for about `seconds` each; see `examine`."""
-    data = config.data
-    engine = config.engine
-    needs = config.needs
-
-    # Plan the run
-    processes = processes_wanted(engine)
-    source = open_source(config)
-    plan = make_plan(config, items=len(source), world_size=processes)
-    device = checked_device(choose_accelerator(engine))
-    run_plan = RunPlan(
-        steps=plan.run_length.steps,
-        pairs=plan.run_length.batch_size,
-        processes=processes,
-        accumulate=engine.accumulate,
-        workers=data.workers,
-        augment=data.augment,
-        packed=data.source == "pack",
-        precision=choose_precision(engine, device.type),
-        checkpoints=engine.keep_last + 1,
-        shares_cores=device.type == "cpu",
-        cached=config.frame_cache is not None or config.feature_cache is not None,
-    )
-
-    def open_with_reader(reader: str) -> ClipSource:
-        return open_source(config.model_copy(update={"data": data.model_copy(update={"reader": reader})}))
-
-    # Measure; comparing readers and packing apply only to a run that reads video files at every step
-    reads_videos = data.source == "videos" and not run_plan.cached
-    flow = data.flow
-    with ExitStack() as stack:
-        if run_plan.cached:
-            progress("caching a sample of the videos")
-            folder = Path(stack.enter_context(TemporaryDirectory(ignore_cleanup_errors=True)))
-            source = cache_sample(config, make_trainable(config, plan)[0], folder, device)
-            flow = with_flow_cache(config, folder).flow
-        examination = examine(
-            source,
-            lambda: make_trainable(config, plan)[0],
-            run_plan,
-            needs=needs,
-            flow=FlowAsked.by(needs, flow),
-            pairs_per_visit=data.pairs_per_visit,
-            device=device,
-            run_dir=run_dir,
-            source_with_reader=open_with_reader if reads_videos else None,
-            readers=available_readers() if reads_videos else (),
-            can_pack=reads_videos,
-            seconds=seconds,
-            progress=progress,
-        )
-    return RunExamination(plan=run_plan, examination=examination, diagnosis=diagnose(examination.measured, run_plan))
 
 
 class FeatureCache:
