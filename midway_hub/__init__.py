@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from midway_hub.inference.motion_files import load_motion
     from midway_hub.inference.patch_results import CorrespondenceResult, FeatureResult
     from midway_hub.inference.results import ArrayResult, FlowResult, SegmentationResult, TrackResult
+    from midway_hub.inference.saved_results import load_result
     from midway_hub.inference.streaming import MotionStream
     from midway_hub.inference.trackers import ObjectTracker, PointTracker
     from midway_hub.media.clip import FrameOrigin
@@ -59,6 +60,7 @@ _NAMES = {
     "inference.motion_files": "load_motion",
     "inference.patch_results": "CorrespondenceResult FeatureResult",
     "inference.results": "ArrayResult FlowResult SegmentationResult TrackResult",
+    "inference.saved_results": "load_result",
     "inference.streaming": "MotionStream",
     "inference.trackers": "ObjectTracker PointTracker",
     "media.clip": "FrameOrigin",
@@ -106,6 +108,7 @@ __all__ = [
     "load_encoder",
     "load_features",
     "load_motion",
+    "load_result",
     "migrate_adapter_config",
     "migrate_optimizer_state",
     "motion",

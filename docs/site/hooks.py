@@ -47,7 +47,12 @@ REFERENCE = {
         *("midway_hub.checkpoints.resolve", "midway_hub.checkpoints.push_folder"),
     ),
     "Files": (
-        *("midway_hub.load_features", "midway_hub.load_motion", "midway_hub.inference.read_metadata"),
+        *(
+            "midway_hub.load_features",
+            "midway_hub.load_motion",
+            "midway_hub.load_result",
+            "midway_hub.inference.read_metadata",
+        ),
         *(f"midway_hub.media.flow.{name}" for name in ("read_flow", "write_flow", "flow_picture")),
     ),
     "Analysis": (

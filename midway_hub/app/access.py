@@ -9,7 +9,7 @@ from starlette.datastructures import MutableHeaders
 from starlette.middleware import Middleware
 from starlette.middleware.trustedhost import TrustedHostMiddleware
 from starlette.requests import HTTPConnection
-from starlette.responses import PlainTextResponse
+from starlette.responses import JSONResponse, PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 LOCAL_HOSTS = ("localhost", "127.0.0.1", "[::1]")
@@ -73,5 +73,7 @@ class _TokenMiddleware:
             await self._app(scope, receive, send_with_cookie)
         elif self._access.accepts(request.cookies.get(cookie, "")):
             await self._app(scope, receive, send)
+        elif scope.get("method") == "POST":  # of a page from before a restart, whose script shows the error
+            await JSONResponse({"error": REFUSAL}, status_code=401)(scope, receive, send)
         else:
             await PlainTextResponse(REFUSAL, status_code=401)(scope, receive, send)

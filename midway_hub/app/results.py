@@ -1,6 +1,6 @@
 """The results that the web app's tabs show: each is HTML with its model, its files and its command."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,9 +15,11 @@ from midway_hub.app.commands import classes_text, clicks_text, points_text
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session
 from midway_hub.inference.object_files import ObjectFile
+from midway_hub.inference.soft_masks import cut_out
 from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
+from midway_hub.media.video.writer import video_writer
 from midway_hub.registry import recommended_for
 from midway_hub.visualization.names import drawable_names
 
@@ -138,23 +140,35 @@ def objects(session: Session, progress: Progress, length: float) -> str:
         files = {title: folder / name for title, name in OBJECT_FILES.items()}
         writers = [*map(ObjectFile, files.values())]
 
-        def images() -> Iterator[np.ndarray]:
+        def images(add_cutout: Callable[[np.ndarray], None]) -> Iterator[np.ndarray]:
             for done, (number, frame) in enumerate(zip(numbers, clip.frames(numbers), strict=True)):
                 progress("objects", done, len(numbers))
                 result = tracker.step(frame)
-                labels = Image.fromarray(np.asarray(result.labels)).resize(clip.own_size, Image.Resampling.NEAREST)
+                add_cutout(cut_out(result.frame, np.not_equal(result.labels, 0), result._frame_uncertainty))
+                labels, uncertainty = (
+                    np.asarray(Image.fromarray(np.asarray(each)).resize(clip.own_size, Image.Resampling.NEAREST))
+                    for each in (result.labels, result._uncertainty)
+                )
                 original = Frame(FrameOrigin(None, number, round(clip.times[number], 6)), result.frame)
                 for writer in writers:
-                    writer.add(original, np.asarray(labels), result.ids, result.names)
+                    writer.add(original, labels, result.ids, result.names, uncertainty)
                 yield np.asarray(figures.reduced(result.plot()))
 
         video = folder / "objects.mp4"
-        figures.write_film(video, images(), clip, numbers)
+        cutout = folder / "cutout.webm"
+        times = [clip.times[min(number, len(clip))] for number in (*numbers, numbers[-1] + numbers.step)]
+        fps = len(numbers) / (times[-1] - times[0])
+        with video_writer(cutout, fps=fps, shown_at=times, pixel_aspect=clip.pixel_aspect, transparent=True) as add:
+            figures.write_film(video, images(add), clip, numbers)
         for writer in writers:
             writer.write()
     words = f"Objects followed over {len(numbers)} frames: {len(masks)}. {figures.synthetic_note(model.name)}"
-    lines = settings.command("propagate", points=[clicks_text(clip, prompt) for prompt in prompts])
-    return _result(model.name, words, html.video(video, words, plays=True), {"Video": video, **files}, lines)
+    lines = settings.command(
+        "propagate", points=[clicks_text(clip, prompt) for prompt in prompts], cutout="cutout.webm"
+    )
+    return _result(
+        model.name, words, html.video(video, words, plays=True), {"Video": video, "Cut-out": cutout, **files}, lines
+    )
 
 
 def motion(session: Session, progress: Progress, length: float) -> str:
@@ -250,6 +264,8 @@ def segmentation(
             "Label map": _save(label_map(labels, result.palette), folder / "labels.png"),
             "Labels and class names": result.save(folder / "labels.npz"),
         }
+        if names:
+            files["Cut-out"] = result.save(folder / "cutout.png", cutout=True)
     colours = {f"{result.names[label]} {_percent((labels == label).mean())}": result.palette[label] for label in shown}
     panels = [("Input", frame), ("Segmentation", overlay)]
     lines = settings.command("segment", classes=classes_text(classes), opacity=opacity, size=size)

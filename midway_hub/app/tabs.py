@@ -90,7 +90,10 @@ class Context:
                 cancel = gr.Button("Cancel", size="sm", elem_id=f"mw-{kind}-cancel", elem_classes="mw-cancel")
 
         def answer(values: dict[Any, Any], request: gr.Request, progress: gr.Progress, force: bool) -> Any:
-            session, chosen = self.session(request), [values[option] for option in options]
+            session = self.sessions.find(str(request.session_hash))
+            if session is None:
+                return html.note(EXPIRED, "wrong")
+            chosen = [values[option] for option in options]
             key = (*session.key, *(tuple(value) if isinstance(value, list) else value for value in chosen))
             if not force and (values[self.opened] != kind or session.shown.get(kind) == key):
                 return gr.skip()

@@ -1,9 +1,9 @@
 """The `segment`, `propagate` and `segment-motion` commands."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from typer import Option
 
@@ -17,9 +17,33 @@ from midway_hub.registry import (
     RegisteredName,
 )
 
+if TYPE_CHECKING:
+    from midway_hub.inference.mask_outputs import MaskOutputs
+
 CLASSES_PANEL = "Your own classes"
 
 Opacity = Annotated[float, Option(help="Opacity of the overlay, from 0 to 1.", rich_help_panel=opt.OUTPUT_PANEL)]
+
+
+@dataclass(frozen=True)
+class MaskOptions:
+    """The files of masks for other tools."""
+
+    panel: ClassVar[str] = opt.OUTPUT_PANEL
+    cutout: Annotated[
+        Path | None,
+        Option(help="Also write the objects on a transparent background: .webm, .mov, .png or a folder of PNGs."),
+    ] = None
+    tracks: Annotated[
+        list[Path] | None,
+        Option(help="Also write boxes as .csv or .txt (MOT), or masks as .json (COCO). Can be repeated."),
+    ] = None
+    images: Annotated[Path | None, Option(help="Write the frames that COCO's JSON names.", metavar="FOLDER")] = None
+
+    def outputs(self) -> "MaskOutputs":
+        from midway_hub.inference.mask_outputs import MaskOutputs
+
+        return MaskOutputs(self.cutout, self.tracks or (), self.images)
 
 
 def segment(
@@ -85,6 +109,7 @@ def segment(
     shard: opt.Shard = None,
     classes: opt.ClassNames = None,
     *,
+    masks: MaskOptions,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
@@ -99,6 +124,7 @@ def segment(
       midway-hub segment street.jpg
       midway-hub segment street.jpg --classes all
       midway-hub segment clip.mp4 --classes road,car,animal
+      midway-hub segment street.jpg --classes person --cutout person.png
       midway-hub segment clip.mp4 -o overlay.mp4 --labels labels/
       midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
       midway-hub segment other.mp4 --head my_head
@@ -117,6 +143,7 @@ def segment(
     options = SegmentOptions(
         opt.size_value(size), opt.slide_of(slide), keyframes, batch=batch, classes=opt.classes_of(classes)
     )
+    outputs = masks.outputs()
     reading = frames.reading()
     look = LabelStyle(opacity=opacity, legend=legend, beside=side_by_side)
 
@@ -132,6 +159,11 @@ def segment(
     frame_folder = len(inputs) == 1 and Path(inputs[0]).is_dir() and all(source.kind == "image" for source in sources)
     if frame_folder and not to_folder and out.suffix.lower() in VIDEO_ENDINGS:
         sources = (Source((Path(inputs[0]),), inputs[0], "video"),)
+    if outputs and to_folder:
+        raise ValueError(
+            f"--cutout and --tracks take one image or video, but the output is the folder {out}; for a folder of "
+            "frames, use -o overlay.mp4"
+        )
     if shard and not to_folder:
         raise ValueError(f"-o {out} is one file, but --shard {shard} needs a folder: -o {out.stem}")
     if len(sources) != 1 and not to_folder:
@@ -163,7 +195,7 @@ def segment(
             folder = run_segmentation_job(net, sources, out, options, reading, overwrite=overwrite, **output)
             facts = folder.facts()
         else:
-            facts = write_segmentation(net, sources[0], out, options, reading, **output)
+            facts = write_segmentation(net, sources[0], out, options, reading, outputs=outputs, **output)
     show({**used, **facts}, as_json=as_json, shares=folder.shares if to_folder else None)
 
 
@@ -188,13 +220,6 @@ def propagate(
         int | None, Option(min=0, help="The frame of the prompts without @FRAME.", show_default="--start")
     ] = None,
     backward: Annotated[bool, Option("--backward", help="Also follow objects back from their first prompts.")] = False,
-    tracks: Annotated[
-        list[Path] | None,
-        Option(
-            help="Also write boxes as .csv or .txt (MOT), or masks as .json (COCO). Can be repeated.",
-            rich_help_panel=opt.OUTPUT_PANEL,
-        ),
-    ] = None,
     out: Annotated[Path, opt.out_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")] = Path(
         "propagation.mp4"
     ),
@@ -247,6 +272,7 @@ def propagate(
     size: Annotated[str | None, opt.size_option("about 290; 480 for dino, 480×880 for cropmae")] = None,
     batch: opt.Batch = None,
     *,
+    masks: MaskOptions,
     frames: opt.FrameRange,
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
@@ -258,7 +284,7 @@ def propagate(
 
     Examples:
       midway-hub propagate clip.mp4 --box 40,30,180,160 --tracks boxes.csv
-      midway-hub propagate clip.mp4 --points 120,80@30 --backward
+      midway-hub propagate clip.mp4 --points 120,80@30 --backward --cutout dog.webm
       midway-hub propagate clip.mp4 --mask first.png --box 1=60,30,200,160@90
     """
     from midway_hub.inference.masks import PropagateOptions, predict_propagated
@@ -284,7 +310,9 @@ def propagate(
         offline=runtime.offline,
         batch=batch,
     )
-    check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *filter(Path.exists, tracks or ())])
+    outputs = masks.outputs()
+    existing = [path for path in (outputs.cutout, *outputs.tracks) if path and path.exists()]
+    check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *existing])
     descriptions = [prompt.mask.description for prompt in options.all_prompts if prompt.mask is not None]
     look = LabelStyle(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
@@ -292,7 +320,7 @@ def propagate(
         name, net = runtime.model_for(model)
         with console.download_lines(), console.step_bars() as bars:
             results = predict_propagated(net, clip, options, bars)
-            facts = write_objects(results, clip, out, look, tracks_out=tracks or (), fps=fps, progress=bars)
+            facts = write_objects(results, clip, out, look, outputs=outputs, fps=fps, progress=bars)
         if descriptions:
             facts["mask"] = "; ".join(descriptions)
         facts["protocol"] = "object tracker" if is_tracked else options.resolve_protocol(net, clip).name
@@ -327,6 +355,7 @@ def segment_motion(
     ] = None,
     batch: opt.Batch = None,
     *,
+    masks: MaskOptions,
     frames: opt.FrameRange,
     runtime: opt.PrecisionRuntime,
     as_json: opt.Json = False,
@@ -346,6 +375,7 @@ def segment_motion(
     from midway_hub.models.default_heads import name_with_default_heads
 
     options = MovingOptions(opt.size_value(size), keyframes, method, batch=batch)
+    outputs = masks.outputs()
     with VideoClip.open(opt.fetched([video])[0], frames.reading()) as clip:
         with console.download_lines():
             net, name = get_motion_model(model, options, **vars(runtime), warn=console.warning)
@@ -353,5 +383,5 @@ def segment_motion(
             flow = auxiliary_of(net).flow_model
         estimator = opt.with_flow_head(opt.load_estimator(flow, device=runtime.device, offline=runtime.offline))
         with console.step_bars() as bars:
-            facts = write_moving_objects(net, estimator, clip, out, options, bars)
+            facts = write_moving_objects(net, estimator, clip, out, options, bars, outputs)
     show({"model": name, "flow_model": name_with_default_heads(estimator, flow), **facts}, as_json=as_json)

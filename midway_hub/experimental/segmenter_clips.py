@@ -41,9 +41,9 @@ class SegmenterClip(MotionSegmentation):
             progress("masks", len(self._masks), len(clip.numbers))
         self._moving = motion_masks.moving_sides(self._masks, motion_masks.sides_of(self._net, self._moves))
 
-    def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
+    def probabilities(self) -> Iterator[tuple[Frame, np.ndarray]]:
         for frame, masks, moving in zip(self._clip, self._masks, self._moving, strict=True):
-            yield frame, masks.moving(moving, size_of(frame.pixels))
+            yield frame, masks.moving(moving, size_of(frame.pixels)).astype(np.float32)
 
     def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
         numbers = [self._clip.numbers[position] for position in motion_masks.chosen_frames(len(self._masks))]

@@ -223,7 +223,8 @@ def segment(
         keyframes: Run the encoder on every N-th frame and at cuts, and carry its scores to the other frames by optical
             flow; 1 runs it on every frame. Default: automatic for a video, and 1 for separate images.
         slide: Side and stride of a sliding window in pixels, as for `MidwayNetwork.segment`.
-        confidence: Also return the probability of each pixel's class.
+        confidence: Also return the probability of each pixel's class. With it, or with a list of `classes`, the edges
+            of cut-outs and COCO's scores follow the probabilities.
 
     Returns:
         A result whose `labels` are (H, W) for an image and (T, H, W) for a clip, with `names` by class number.
@@ -263,7 +264,13 @@ def segment(
     )
     net, name = prepared_for("segmentation", net, name, offline=offline if offline or is_ours else None)
 
-    results = _named(_reported(segmentation.predict(net, clip, options), clip, "segment", progress), name)
+    # Listed classes can be cut out, which takes their probabilities.
+    labelled = segmentation.predict(
+        net, clip, replace(options, confidence=confidence or isinstance(options.classes, tuple))
+    )
+    if not confidence:
+        labelled = (replace(result, confidence=None) for result in labelled)
+    results = _named(_reported(labelled, clip, "segment", progress), name)
     return results if stream else _collected(results, clip, single=isinstance(clip, SingleImage))
 
 

@@ -199,10 +199,12 @@ def _picture(clip: Clip, prompts: Sequence[Prompt]) -> Clip:
 def _results(
     labelled: Iterable[tuple[Frame, np.ndarray]], objects: Objects, model: str
 ) -> Iterator[SegmentationResult]:
-    for picture, labels in labelled:
+    """Yield the results of label maps (H, W), or of their stacks (2, H, W) with their uncertainty."""
+    for picture, maps in labelled:
         frame, bars = uncropped(picture)
+        labels, uncertainty = (bars.pad(each).copy() for each in maps) if maps.ndim == 3 else (bars.pad(maps), None)
         yield SegmentationResult(
-            labels=bars.pad(labels), model=model, _head=objects, _source=frame, _has_time_axis=False
+            labels=labels, _uncertainty=uncertainty, model=model, _head=objects, _source=frame, _has_time_axis=False
         )
 
 
@@ -215,13 +217,13 @@ def _track_objects(
     batcher: Batcher,
     frames: Iterator[Frame],
 ) -> Iterator[tuple[Frame, np.ndarray]]:
-    """Track backward if requested, then forward, and merge the label maps of both passes."""
+    """Track backward if requested, then forward, and merge the maps of both passes."""
     new_tracker = partial(_ClipTracker, net, size=options.size, offline=options.offline)
     starts = {object_id: number for number in sorted(schedule, reverse=True) for object_id in schedule[number]}
     last_start = clip.numbers.index(max(starts.values()))
     frames = of_one_clip(frames)
 
-    # Going backward, an object starts at its first prompt. Label maps compress to a few kB.
+    # Going backward, an object starts at its first prompt. The maps compress to some kB.
     backward_maps: list[bytes] = []
     if options.backward and last_start:
         if clip.count is None:
@@ -235,19 +237,19 @@ def _track_objects(
             number: {key: prompt for key, prompt in prompts.items() if starts[key] == number > clip.numbers[0]}
             for number, prompts in schedule.items()
         }
-        for _, labels in new_tracker().track(earlier, firsts, batcher):
-            backward_maps.append(zlib.compress(labels.tobytes()))
+        for _, maps in new_tracker().track(earlier, firsts, batcher):
+            backward_maps.append(zlib.compress(maps.tobytes()))
             progress("backward", len(backward_maps), last_start + 1)
 
     last_number = -1
-    for frame, labels in new_tracker().track(frames, schedule, batcher):
+    for frame, maps in new_tracker().track(frames, schedule, batcher):
         if backward_maps:
-            before = np.frombuffer(zlib.decompress(backward_maps.pop()), np.uint8).reshape(labels.shape)
-            np.copyto(labels, before, where=labels == 0)
+            before = np.frombuffer(zlib.decompress(backward_maps.pop()), np.uint8).reshape(maps.shape)
+            np.maximum(maps, before, out=maps, where=maps[0] == 0)
         last_number = frame.origin.frame
         if last_number in schedule:
             warn_if_blank(frame)
-        yield frame, labels
+        yield frame, maps
     if max(schedule) > last_number:  # the length of an iterator is known only now
         raise ValueError(f"query frame {max(schedule)} is past the end: the clip ends with frame {last_number}")
 
@@ -261,11 +263,12 @@ class _ClipTracker(ObjectTracker):
     def track(
         self, frames: Iterable[Frame], schedule: Schedule, batcher: Batcher
     ) -> Iterator[tuple[Frame, np.ndarray]]:
-        """Yield the label map of every frame."""
+        """Yield the label map of every frame, stacked with its uncertainty: (2, H, W) uint8."""
         for frame in self._flow.read_ahead(frames, batcher):
             for object_id, prompt in schedule.get(frame.origin.frame, {}).items():
                 self.add(box=prompt.box, points=prompt.points, exclude=prompt.exclude, mask=prompt.mask, id=object_id)
-            yield frame, np.asarray(self.step(frame.pixels).labels)
+            result = self.step(frame.pixels)
+            yield frame, np.array([result.labels, result._uncertainty])
 
 
 def propagate_mask(

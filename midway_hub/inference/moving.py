@@ -30,20 +30,21 @@ from midway_hub.inference.flow import FlowOptions, predict_pairs
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import carry_between, keyframe_interval, smooth_along_flow
 from midway_hub.inference.loading import Device, Dtype, Estimator, Model, is_network, model_for
+from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, check_size, short_side
+from midway_hub.inference.soft_masks import object_uncertainty
 from midway_hub.inference.writers import (
     OVERLAY,
     Facts,
     joined_notes,
-    numbered_files,
     replacing_previews,
     write_label_video,
 )
 from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.edits import first_full_frame
-from midway_hub.media.outputs import check_places, save_picture
+from midway_hub.media.outputs import check_places, numbered_files, save_picture
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.cache import warn_caller
 from midway_hub.models.devices import choose_device
@@ -58,7 +59,7 @@ from midway_hub.tracking.moving_section import (
     check_length,
     patch_aligned_size,
 )
-from midway_hub.tracking.regions import as_image
+from midway_hub.tracking.regions import as_image, quantised
 from midway_hub.visualization.explained_flow import plot_explained
 from midway_hub.visualization.labels import MOVING, LabelStyle
 
@@ -123,8 +124,12 @@ class MotionSegmentation(ABC):
     """A model of what moves in one clip."""
 
     @abstractmethod
+    def probabilities(self) -> Iterator[tuple[Frame, np.ndarray]]:
+        """Yield every frame with the probability (H, W) float32 that its pixels move; call it once."""
+
     def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
-        """Yield every frame with its moving pixels (H, W) bool; call it once."""
+        """Do as `probabilities`, with the moving pixels (H, W) bool."""
+        return ((frame, probability > 0.5) for frame, probability in self.probabilities())
 
     @abstractmethod
     def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
@@ -132,9 +137,16 @@ class MotionSegmentation(ABC):
 
     def predict(self, model: str = "") -> Iterator[SegmentationResult]:
         """Yield the moving pixels of every frame; `model` is the name that the results get."""
-        for frame, mask in self.masks():
-            labels = mask.astype(np.uint8)
-            yield SegmentationResult(labels=labels, model=model, _head=MOVING, _source=frame, _has_time_axis=False)
+        for frame, probability in self.probabilities():
+            labels = (probability > 0.5).astype(np.uint8)
+            yield SegmentationResult(
+                labels=labels,
+                model=model,
+                _head=MOVING,
+                _uncertainty=object_uncertainty(quantised(probability)),
+                _source=frame,
+                _has_time_axis=False,
+            )
 
 
 def fit_segmentation(
@@ -219,7 +231,7 @@ class SectionSegmentation(MotionSegmentation):
         self._sections = self._stream_sections() if clip.count is None else self._clip_sections(clip.count)
         self._current = next(self._sections, None)  # now, so that a clip without motion is refused at once
 
-    def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
+    def probabilities(self) -> Iterator[tuple[Frame, np.ndarray]]:
         if not is_network(self._estimator):  # a baseline may not be safe to call from several threads
             return self._masks()
         return with_workers(self._masks(), self._clip, self._net.device, [self._net, self._estimator])
@@ -235,7 +247,7 @@ class SectionSegmentation(MotionSegmentation):
                     sides = torch.cat([moving, ~moving]).float()
                     self._explained[frame.origin.frame] = shares_explained_by([(flows, sides)])
                 whole, bars = uncropped(frame)
-                yield whole, bars.pad((F.interpolate(soft, self._size, mode="bilinear")[0, 0] > 0.5).numpy())
+                yield whole, bars.pad(F.interpolate(soft, self._size, mode="bilinear")[0, 0].detach().float().numpy())
             if section.is_doubtful and not has_warned:
                 has_warned = True
                 warn_user(
@@ -296,6 +308,7 @@ def write_moving_objects(
     out: str | Path,
     options: MovingOptions,
     progress: Progress = no_progress,
+    outputs: MaskOutputs = NO_OUTPUTS,
 ) -> Facts:
     """Segment the moving objects of a clip, and write overlay.mp4, masks/ and explained.png to a folder."""
     folder = Path(out)
@@ -312,8 +325,9 @@ def write_moving_objects(
     with no_empty_folder(folder / MOVING_MASKS), replacing_previews(previews, folder / MOVING_MASKS):
         folder.mkdir(exist_ok=True)
         numbered_files(folder / MOVING_MASKS, names, ".png", clip.files)
+        outputs.check(clip.files, [*previews, folder / MOVING_MASKS])
         segmentation = fit_segmentation(net, estimator, clip, options, progress)
-        results = map(measure, segmentation.predict())
+        results = outputs.writing(map(measure, segmentation.predict()), clip)
         write_label_video(
             results,
             clip,
@@ -330,6 +344,7 @@ def write_moving_objects(
         "overlay": str(folder / OVERLAY),
         "masks": str(folder / MOVING_MASKS),
         "plot": str(folder / EXPLAINED_PLOT),
+        **outputs.facts(),
         "frames": len(shares),
         "moving_percent": round(100 * float(np.mean(shares)), 1),
         "flow_explained_percent": round(100 * float(np.mean(explained["masks"])), 1),

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.files import need_folder, write_text
+from midway_hub.inference.soft_masks import mask_score
 from midway_hub.media.clip import Frame
 from midway_hub.media.tables import write_csv
 from midway_hub.tracking.regions import box_extent, box_of
@@ -20,24 +21,35 @@ CSV_COLUMNS = ("frame", "seconds", "id", "name", "visible", "x0", "y0", "x1", "y
 class ObjectFile:
     """Gathers objects frame by frame, and writes them in the format that the extension selects.
 
+    Args:
+        has_images: The frames are saved as JPEG files in one folder, so COCO's JSON names those.
+
     Raises:
         FileNotFoundError: The file's folder does not exist.
         ValueError: The extension is unsupported.
     """
 
-    def __init__(self, path: str | Path) -> None:
-        self._path = Path(path)
-        self._suffix = self._path.suffix.lower()
+    def __init__(self, path: str | Path, *, has_images: bool = False) -> None:
+        self._has_images = has_images
+        self.path = Path(path)
+        self._suffix = self.path.suffix.lower()
         if self._suffix not in OBJECT_SUFFIXES:
             raise ValueError(f"unsupported extension of {path}; use .csv, .txt (MOT) or .json (COCO)")
-        need_folder(self._path)
+        need_folder(self.path)
         self._records: list[Any] = []
         self._images: list[dict[str, Any]] = []
         self._names: dict[int, str] = {}
         self._root: str | None = None
 
-    def add(self, frame: Frame, labels: np.ndarray, ids: Sequence[int], names: Mapping[int, str]) -> None:
-        """Add the objects of a label map (H, W)."""
+    def add(
+        self,
+        frame: Frame,
+        labels: np.ndarray,
+        ids: Sequence[int],
+        names: Mapping[int, str],
+        uncertainty: np.ndarray | None = None,
+    ) -> None:
+        """Add the objects of a label map (H, W); their scores come from its uncertainty."""
         origin = frame.origin
         name = self._file_name(frame)
         height, width = labels.shape
@@ -67,13 +79,14 @@ class ObjectFile:
                     "bbox": [int(value) for value in (*box[:2], *box_extent(box))],
                     "area": area,
                     "iscrowd": 0,
+                    "score": mask_score(mask, uncertainty),
                 }
                 self._records.append(annotation)
 
     def _file_name(self, frame: Frame) -> str:
         """Return an image's path from the folder that contains all images; for a video's frame, its number."""
         file = frame.origin.file
-        if file is None or not (frame.stem or len(frame.files) > 1):
+        if self._has_images or file is None or not (frame.stem or len(frame.files) > 1):
             return f"{frame.name()}.jpg"
         if self._root is None:
             try:
@@ -85,9 +98,9 @@ class ObjectFile:
     def write(self) -> None:
         """Write the file atomically."""
         if self._suffix == ".csv":
-            write_csv(self._path, CSV_COLUMNS, self._records)
+            write_csv(self.path, CSV_COLUMNS, self._records)
         elif self._suffix == ".txt":
-            write_text(self._path, "".join(self._records))
+            write_text(self.path, "".join(self._records))
         else:
             document = {
                 "info": {"description": "Model-labelled by midway_hub"},
@@ -95,4 +108,4 @@ class ObjectFile:
                 "categories": [{"id": key, "name": name} for key, name in self._names.items()],
                 "annotations": self._records,
             }
-            write_text(self._path, json.dumps(document))
+            write_text(self.path, json.dumps(document))

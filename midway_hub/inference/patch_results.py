@@ -98,6 +98,10 @@ class FeatureResult(Result):
     def _stacked(self) -> dict[str, np.ndarray]:
         return super()._stacked() | ({} if self.latents is None else {"latents": np.asarray(self.latents)})
 
+    def _header(self) -> dict[str, Any]:
+        has_latents = None if self._has_latents is None else self._has_latents.tolist()
+        return {"patch_size": self._patch_size, "fit": self._fit, "has_latents": has_latents}
+
     @staticmethod
     def _look(*, side_by_side: bool = False) -> bool:
         return side_by_side

@@ -3,6 +3,7 @@
 import copyreg
 import inspect
 import io
+import json
 import operator
 import os
 import pkgutil
@@ -21,8 +22,8 @@ from PIL import Image
 
 from midway_hub._utils.array_files import save_npy, save_npz
 from midway_hub._utils.files import need_folder
-from midway_hub._utils.warnings import warn_user
-from midway_hub.inference import writers
+from midway_hub._utils.shared_paths import without_folders
+from midway_hub.inference import mask_outputs, writers
 from midway_hub.inference.feature_files import TABLES, FeatureTable
 from midway_hub.inference.inputs import SingleImage, open_clip
 from midway_hub.inference.object_files import OBJECT_SUFFIXES, ObjectFile
@@ -37,6 +38,7 @@ from midway_hub.visualization.flow import FlowStyle, common_scale
 from midway_hub.visualization.labels import Classes, LabelPainter, LabelStyle, Objects
 from midway_hub.visualization.tracks import TrackStyle
 
+HEADER = "result"  # the array of an .npz with what `load_result` needs besides the arrays, as JSON
 NOTEBOOK_SIDE = 1280  # pixels that the image in a notebook is reduced to
 
 
@@ -149,7 +151,7 @@ class Result(ABC):
         return out
 
     def __repr__(self) -> str:
-        arrays = ", ".join(f"{name}={_describe(array)}" for name, array in self._arrays().items())
+        arrays = ", ".join(f"{name}={_describe(array)}" for name, array in self._arrays().items() if name[0] != "_")
         return f"{type(self).__name__}({arrays}, model={self.model!r})"
 
     def _repr_png_(self) -> bytes:
@@ -162,10 +164,11 @@ class Result(ABC):
 
     def _checked_look(self, style: Mapping[str, Any]) -> Any:
         """Do as `_look`; a TypeError for an unknown option lists the known ones."""
-        options = inspect.signature(self._look).parameters
+        options = [*inspect.signature(self._look).parameters]
         if unknown := [name for name in style if name not in options]:
+            options += [name for name in inspect.signature(self.save).parameters if name not in ("path", "style")]
             raise TypeError(
-                f"a {type(self).__name__} has no option {unknown[0]!r}; its options are: {', '.join(options) or 'none'}"
+                f"a {type(self).__name__} has no option {unknown[0]!r}; its options are: {', '.join(options)}"
             )
         return self._look(**style)
 
@@ -184,7 +187,24 @@ class Result(ABC):
 
     def _save_arrays(self, out: Path, suffix: str, look: Any) -> None:
         """Write the arrays in one of `_formats`."""
-        save_npz(out, **self._stacked())
+        self._save_npz(out)
+
+    def _save_npz(self, out: Path, **further: np.ndarray) -> None:
+        frames = [*map(self._frame, range(len(self)))]
+        header = {
+            "format": 1,
+            "model": without_folders(self.model),
+            "frames": [int(frame.origin.frame) for frame in frames],
+            "times": [frame.origin.time for frame in frames],
+            "stems": [frame.stem for frame in frames],
+            **self._header(),
+        }
+        arrays = {name.lstrip("_"): array for name, array in self._stacked().items()}
+        save_npz(out, **arrays, **further, **{HEADER: np.array(json.dumps(header))})
+
+    def _header(self) -> dict[str, Any]:
+        """Return what an .npz records of this kind of result, as JSON values."""
+        return {}
 
     def _formats(self) -> Sequence[str]:
         return self._FORMATS
@@ -276,13 +296,16 @@ class FlowResult(Result):
     def _write_video(self, rows: Iterable[Self], clip: Clip, out: Path, look: FlowStyle) -> None:
         writers.write_flow_video(rows, clip, out, look)
 
+    def _header(self) -> dict[str, Any]:
+        return {"max_displacement": None if self.max_displacement is None else float(self.max_displacement)}
+
     def _formats(self) -> Sequence[str]:
         return self._FORMATS if self._has_time_axis else (*FLOW_SUFFIXES, *PICTURE_SUFFIXES, "")
 
     def _save_arrays(self, out: Path, suffix: str, look: FlowStyle) -> None:
         bidirectional = self.backward is not None
         if suffix == ".npz":
-            save_npz(out, **self._stacked())
+            self._save_npz(out)
         elif suffix:
             writers.write_flow_pair([self], self._source.files, out, look, bidirectional=bidirectional)
         else:
@@ -296,7 +319,7 @@ class SegmentationResult(Result):
     """The classes or objects in an image, in several images or in a video.
 
     `save` writes the labels as .npy, with the names as .npz, or to a folder as one PNG per frame. It writes boxes
-    as .csv or in the MOT format as .txt, and masks in COCO's format as .json.
+    as .csv or in the MOT format as .txt, masks in COCO's format as .json, and cut-outs.
     The drawing options are `opacity` (0 to 1), `legend`, and `side_by_side` (show the plain frame too).
 
     Attributes:
@@ -308,8 +331,9 @@ class SegmentationResult(Result):
     labels: np.ndarray | list[np.ndarray]
     confidence: np.ndarray | list[np.ndarray] | None = None
     _head: Classes
+    _uncertainty: np.ndarray | list[np.ndarray] | None = None  # shaped like `labels`; see `soft_masks`
 
-    _ARRAYS = ("labels", "confidence")
+    _ARRAYS = ("labels", "confidence", "_uncertainty")
     _FORMATS = (".npz", *OBJECT_SUFFIXES, "")
 
     @property
@@ -359,13 +383,61 @@ class SegmentationResult(Result):
         Raises:
             ValueError: There is no such class.
         """
-        numbers = [number for number, each in enumerate(self._head.classes) if name in (each, number)]
-        if not numbers:
-            advice = f". To segment a class by itself, pass classes=[{name!r}]" if self._head.is_semantic else ""
-            raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self.names.values())}{advice}")
+        numbers = self._head.labels_of(name)
         if isinstance(self.labels, list):
             return [np.isin(labels, numbers) for labels in self.labels]
         return np.isin(self.labels, numbers)
+
+    def save(
+        self,
+        path: str | os.PathLike[str],
+        *,
+        cutout: mask_outputs.Chosen = False,
+        images: str | os.PathLike[str] | None = None,
+        **style: Any,
+    ) -> Path:
+        """Write the result; the extension selects the format, as for all results.
+
+        Args:
+            path: The file, or a folder: a path that has no extension or ends with a slash.
+            cutout: Write the objects on a transparent background: as .webm, as .mov (ProRes 4444), the first frame as
+                .png, or every frame to a folder. True is all but the background; or give names or numbers.
+            images: For COCO's .json, a folder for the frames that it names.
+            **style: The drawing options.
+
+        Returns:
+            The path.
+
+        Raises:
+            FileNotFoundError: Its folder does not exist.
+            ValueError: The extension is unsupported, the path is that of an input, or there is no such class.
+        """
+        out = Path(path).expanduser()
+        if cutout is False and images is None:
+            return super().save(path, **style)
+        self._checked_look(style)
+        check_places(self._source.files, [out])
+        clip = self._source if isinstance(self._source, Clip) else None
+        rows = [self] if clip is None else map(self._row, range(len(self)), clip)
+
+        if images is not None:
+            if out.suffix.lower() != ".json" or cutout is not False or isinstance(images, bool):
+                raise ValueError(f"images= names a folder for the frames of COCO's .json; got {images!r} for {out}")
+            files = self._files(Path(images).expanduser(), ".jpg", mask_outputs.DIGITS)
+            self._save_objects(mask_outputs.with_images(rows, files), ObjectFile(out, has_images=True))
+            return out
+
+        mask_outputs.chosen_labels(self._head, cutout)
+        suffix = mask_outputs.cutout_suffix(os.fspath(path))
+        files = [out] if suffix else self._files(out, ".png", mask_outputs.DIGITS)
+        rows = [self[0]] if suffix == ".png" else rows
+        deque(mask_outputs.with_cutouts(rows, clip, files, None if suffix else out, cutout), maxlen=0)
+        return out
+
+    @property
+    def _frame_uncertainty(self) -> np.ndarray | None:
+        """The uncertainty of the result of one frame, if its method has probabilities."""
+        return None if self._uncertainty is None else np.asarray(self._uncertainty)
 
     @staticmethod
     def _look(*, opacity: float = LabelStyle.opacity, legend: bool = True, side_by_side: bool = False) -> LabelStyle:
@@ -381,16 +453,22 @@ class SegmentationResult(Result):
 
     def _save_arrays(self, out: Path, suffix: str, look: LabelStyle) -> None:
         if suffix in OBJECT_SUFFIXES:
-            if self._head.is_semantic:
-                warn_user(
-                    f"{out} has one region for all objects of a class, since segmentation finds no instances. To "
-                    "follow single objects, use propagate."
-                )
-            deque(writers.with_object_files(self, [ObjectFile(out)]), maxlen=0)
+            self._save_objects(self, ObjectFile(out))
         elif suffix:
-            save_npz(out, **self._stacked(), names=np.array(self._head.classes))
+            self._save_npz(out, names=np.array(self._head.classes))
         else:
             deque(writers.with_label_maps(self, self._files(out, ".png", self._head.digits)), maxlen=0)
+
+    def _save_objects(self, rows: Iterable["SegmentationResult"], file: ObjectFile) -> None:
+        deque(mask_outputs.with_object_files(rows, [file]), maxlen=0)
+
+    def _header(self) -> dict[str, Any]:
+        head = self._head
+        return {
+            "palette": np.asarray(head.palette).tolist(),
+            "ids": [*map(int, head.ids)] if isinstance(head, Objects) else None,
+            "other": head.other,
+        }
 
 
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)

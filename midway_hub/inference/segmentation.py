@@ -14,7 +14,9 @@ from midway_hub.inference.inputs import open_source
 from midway_hub.inference.keyframes import Segmenter, clip_keyframes
 from midway_hub.inference.labels import Labelling, SegmentOptions
 from midway_hub.inference.loading import model_name
+from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.inference.results import SegmentationResult
+from midway_hub.inference.soft_masks import uncertainty_of
 from midway_hub.inference.writers import Facts, write_label_image, write_label_video
 from midway_hub.media.bars import CroppedImages, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
@@ -65,6 +67,7 @@ def _results(
         yield SegmentationResult(
             labels=bars.pad(labels, padding),  # nothing moves on a bar, and no class stands for one
             confidence=None if confidence is None else bars.pad(confidence),
+            _uncertainty=None if confidence is None else bars.pad(uncertainty_of(confidence)),
             model=name,
             _head=classes,
             _source=frame,
@@ -82,13 +85,15 @@ def write_segmentation(
     labels_out: str | Path | None,
     look: LabelStyle,
     progress: Progress,
+    outputs: MaskOutputs = NO_OUTPUTS,
 ) -> Facts:
     """Segment an image or a video, and write it as `write_label_image` or `write_label_video` does."""
+    options = replace(options, confidence=bool(outputs))
     with open_source(source, reading) as clip:
+        outputs.check(clip.files, [out, labels_out])
         if source.kind == "image":
-            results = predict(net, clip, replace(options, keyframes=1))
-            return write_label_image(results, clip.files, out, look, labels_out=labels_out)
-        facts = write_label_video(
-            predict(net, clip, options), clip, out, look, labels_out=labels_out, progress=progress
-        )
-        return {**facts, "keyframes": clip_keyframes(net, clip, options.keyframes)}
+            results = outputs.writing(predict(net, clip, replace(options, keyframes=1)), clip)
+            return {**write_label_image(results, clip.files, out, look, labels_out=labels_out), **outputs.facts()}
+        results = outputs.writing(predict(net, clip, options), clip)
+        facts = write_label_video(results, clip, out, look, labels_out=labels_out, progress=progress)
+        return {**facts, **outputs.facts(), "keyframes": clip_keyframes(net, clip, options.keyframes)}

@@ -12,6 +12,7 @@ from midway_hub.inference.inputs import read_frame
 from midway_hub.inference.loading import Device, Dtype, Model, get_model, model_for, prepared_for
 from midway_hub.inference.results import SegmentationResult, TrackResult
 from midway_hub.inference.sizes import Size, check_size, short_side
+from midway_hub.inference.soft_masks import object_uncertainty
 from midway_hub.media.bars import NO_BARS, Bars, first_bars
 from midway_hub.media.clip import Pixels, size_of
 from midway_hub.media.transitions import TransitionFinder, TransitionWarning
@@ -226,11 +227,18 @@ class ObjectTracker:
         picture = as_image(self._bars.crop(loaded.pixels))
         side = None if self._size is None else short_side(self._size) or min(size_of(picture))
         with torch.autocast(self._net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
-            labels = self._bars.pad(self._label(Scene(picture, self._net, self._flow, side)))
+            labels, uncertainty = map(self._bars.pad, self._label(Scene(picture, self._net, self._flow, side)))
         self._frame_size = size
         self._number += 1
         objects = Objects.of(self.ids)
-        return SegmentationResult(labels=labels, model=self._model, _head=objects, _source=loaded, _has_time_axis=False)
+        return SegmentationResult(
+            labels=labels,
+            model=self._model,
+            _head=objects,
+            _uncertainty=uncertainty,
+            _source=loaded,
+            _has_time_axis=False,
+        )
 
     def _choose_bars(self, pixels: Pixels) -> Bars:
         """Return the bars of the frame in which the first objects start, unless one of them is on a bar."""
@@ -249,8 +257,8 @@ class ObjectTracker:
             )
 
     @torch.inference_mode()
-    def _label(self, scene: Scene) -> np.ndarray:
-        """Return the label map of a frame, and learn from it."""
+    def _label(self, scene: Scene) -> tuple[np.ndarray, np.ndarray]:
+        """Return the label map of a frame and its uncertainty, and learn from it."""
         segment = PromptSegmenter(scene.frame, self._net.device, offline=self._offline)
         prompts = {object_id: in_picture(prompt, self._bars) for object_id, prompt in self._pending.items()}
         prompted = {object_id: segment(prompt) for object_id, prompt in prompts.items()}
@@ -268,11 +276,13 @@ class ObjectTracker:
                 claims[key] = None
 
         # A pixel belongs to one object. Prompts come first, and small ones before those that may contain them.
-        labels = resolve_overlaps({key: each for key, each in claims.items() if each is not None}, scene.size)
+        visible = {key: each for key, each in claims.items() if each is not None}
+        labels, foreground = resolve_overlaps(visible, scene.size)
         areas = {key: np.count_nonzero(labels == key) for key in claims if prompted}
         areas |= {key: np.count_nonzero(mask) for key, mask in prompted.items()}
         for object_id in sorted(prompted, key=lambda key: -prompted[key].sum()):
             labels[prompted[object_id]] = object_id
+            foreground[prompted[object_id]] = 255
         for object_id, area in areas.items():
             if np.count_nonzero(labels == object_id) < area / 2:
                 logger.warning(
@@ -290,7 +300,7 @@ class ObjectTracker:
             if self._can_refine:
                 track.try_refiner(scene, others=(labels != 0) & ~mask)
         self._pending.clear()
-        return labels
+        return labels, object_uncertainty(foreground)
 
     def _next_id(self) -> int:
         """Return a free id. That of a removed object is reused as late as possible."""

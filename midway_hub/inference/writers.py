@@ -18,7 +18,7 @@ from PIL import Image
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.inference.object_files import ObjectFile
+from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.media.checksums import can_replace_label_map, save_label_map
 from midway_hub.media.clip import Clip
 from midway_hub.media.finding import files_in
@@ -29,7 +29,7 @@ from midway_hub.media.outputs import (
     PICTURE_SUFFIXES,
     check_places,
     checked_picture,
-    folder_of_one_run,
+    numbered_files,
     output_suffix,
     save_picture,
 )
@@ -352,41 +352,17 @@ def replacing_previews(previews: Sequence[Path], maps: Path) -> Iterator[None]:
         yield
 
 
-def with_object_files(
-    results: Iterable[SegmentationResult], files: Sequence[ObjectFile]
-) -> Iterator[SegmentationResult]:
-    """Pass results on, and write their objects to some files after the last."""
-    for result in results:
-        ids = [number for number in result.ids if number != result._head.other]
-        for file in files:
-            file.add(result._frame(0), np.asarray(result.labels), ids, result.names)
-        yield result
-    for file in files:
-        file.write()
-
-
-def numbered_files(folder: Path, names: Sequence[str], suffix: str, inputs: Sequence[Path]) -> list[Path]:
-    """Create the folder for one file per frame, and return their paths; the errors are those of `folder_of_one_run`."""
-    files = [folder / f"{name}{suffix}" for name in names]
-    folder_of_one_run(folder, (file.name for file in files))
-    check_places(inputs, files)
-    return files
-
-
 def write_objects(
     results: Iterable[SegmentationResult],
     clip: Clip,
     out: StrPath,
     look: LabelStyle,
     *,
-    tracks_out: Sequence[StrPath] = (),
+    outputs: MaskOutputs = NO_OUTPUTS,
     fps: float | None = None,
     progress: Progress = no_progress,
 ) -> Facts:
-    """Write propagated objects as an .mp4, or to a folder as overlay.mp4 and labels/; see `write_label_video`.
-
-    Each of `tracks_out` is an `ObjectFile`.
-    """
+    """Write propagated objects as an .mp4, or to a folder as overlay.mp4 and labels/; see `write_label_video`."""
     video = Path(out)
     maps = None
     if video.suffix.lower() != ".mp4":
@@ -405,8 +381,8 @@ def write_objects(
     with no_empty_folder(maps or video.parent), replacing_previews([video], maps) if maps else nullcontext():
         video.parent.mkdir(exist_ok=True)
         names = clip.names(Objects.digits)
-        check_places(clip.files, tracks_out)
-        results = with_object_files(results, [*map(ObjectFile, tracks_out)])
+        outputs.check(clip.files, [video, maps])
+        results = outputs.writing(results, clip)
         facts = write_label_video(
             map(remember, results),
             clip,
@@ -420,7 +396,7 @@ def write_objects(
         )
     (last,) = latest
     shares = {f"object {label}": _share(np.asarray(last.labels), label) for label in cast(Objects, last._head).ids}
-    return {**facts, **({"tracks": [*map(str, tracks_out)]} if tracks_out else {}), "share_of_last_frame": shares}
+    return {**facts, **outputs.facts(), "share_of_last_frame": shares}
 
 
 def _share(labels: np.ndarray, label: int) -> float:

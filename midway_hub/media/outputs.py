@@ -2,8 +2,9 @@
 
 import io
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import Any
 
 from PIL import Image
 
@@ -86,6 +87,14 @@ def folder_of_one_run(folder: Path, names: Iterable[str], endings: Iterable[str]
     return folder
 
 
+def numbered_files(folder: Path, names: Sequence[str], suffix: str, inputs: Sequence[Path]) -> list[Path]:
+    """Create the folder for one file per frame, and return their paths; the errors are those of `folder_of_one_run`."""
+    files = [folder / f"{name}{suffix}" for name in names]
+    folder_of_one_run(folder, (file.name for file in files))
+    check_places(inputs, files)
+    return files
+
+
 def checked_picture(path: str | Path) -> Path:
     """Return the path of an output image; an unsupported extension is a ValueError."""
     if Path(path).suffix.lower() not in PICTURE_SUFFIXES:
@@ -93,9 +102,9 @@ def checked_picture(path: str | Path) -> Path:
     return Path(path)
 
 
-def save_picture(picture: Image.Image, path: Path) -> None:
-    """Write an image atomically."""
+def save_picture(picture: Image.Image, path: Path, **options: Any) -> None:
+    """Write an image atomically; `options` are Pillow's for its format."""
     buffer = io.BytesIO()  # Pillow does not notice a full disk in the last block of a JPEG file
-    picture.save(buffer, Image.registered_extensions()[path.suffix.lower()])
+    picture.save(buffer, Image.registered_extensions()[path.suffix.lower()], **options)
     with whole_file(path) as partial:
         partial.write_bytes(buffer.getbuffer())

@@ -20,7 +20,7 @@ from midway_hub.tracking.mask_refiner import is_whole, refine_tracked
 from midway_hub.tracking.object_appearance import CELLS, AppearanceModel, Sample, Template, View
 from midway_hub.tracking.object_detection import Detection, Shape, is_scattered
 from midway_hub.tracking.object_scene import LARGE_WINDOW, WHOLE_FRAME, Scene
-from midway_hub.tracking.regions import Region, Window, box_centre, box_extent, box_of
+from midway_hub.tracking.regions import Region, Window, box_centre, box_extent, box_of, quantised
 
 # Windows
 MARGIN = 0.25  # around an object, relative to its scale
@@ -389,8 +389,13 @@ def _claim(window: Window, mask: Tensor, strength: Tensor, own: Tensor, carried:
     return Region(window, torch.cat([mask, strength, own], 1))
 
 
-def resolve_overlaps(claims: dict[int, Region], size: tuple[int, int]) -> np.ndarray:
-    """Return the label map (H, W) uint8 in which every pixel goes to the object whose claim is strongest."""
+def resolve_overlaps(claims: dict[int, Region], size: tuple[int, int]) -> tuple[np.ndarray, np.ndarray]:
+    """Give every pixel to the object whose claim is strongest.
+
+    Returns:
+        The label map (H, W) uint8, and the `quantised` probability (H, W) of any object.
+    """
+    foreground = np.zeros(size, np.uint8)
     labels = np.zeros(size, np.uint8)
     strongest = np.full(size, -np.inf, np.float32)
     for object_id, claim in claims.items():
@@ -399,7 +404,8 @@ def resolve_overlaps(claims: dict[int, Region], size: tuple[int, int]) -> np.nda
         wins = (mask > 0.5) & (mask + strength > strongest[window.slices])
         labels[window.slices][wins] = object_id
         strongest[window.slices][wins] = (mask + strength)[wins]
-    return labels
+        foreground[window.slices] = np.maximum(foreground[window.slices], quantised(mask.clip(0, 1)))
+    return labels, foreground
 
 
 def without_others(claim: Region, labels: np.ndarray, object_id: int) -> tuple[Region, Region]:

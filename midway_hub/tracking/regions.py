@@ -128,3 +128,8 @@ class Region:
         grid = torch.stack(torch.meshgrid(x, y, indexing="xy"), -1)[None]
         is_inside = (y.abs() <= 1)[:, None] & (x.abs() <= 1)
         return F.grid_sample(self.maps, grid, padding_mode="border", align_corners=False) * is_inside
+
+
+def quantised(probability: np.ndarray) -> np.ndarray:
+    """Turn probabilities into uint8 from 0 to 255."""
+    return (255 * probability + 0.5).astype(np.uint8)

@@ -46,6 +46,20 @@ class Classes:
         """The name of every label that can occur."""
         return dict(enumerate(self.classes))
 
+    @property
+    def background(self) -> int | None:
+        """The label of everything else, if there is one."""
+        named = (label for label, name in enumerate(self.classes) if name.strip("_").lower() == "background")
+        return next(named, None) if self.other is None else self.other
+
+    def labels_of(self, name: str | int) -> list[int]:
+        """Return the labels of a class, given by name or number; a ValueError if there is none."""
+        labels = [label for label, each in enumerate(self.classes) if name in (each, label)]
+        if not labels:
+            advice = f". To segment a class by itself, pass classes=[{name!r}]" if self.is_semantic else ""
+            raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self.names.values())}{advice}")
+        return labels
+
     def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
         """Draw labels (H, W) over a frame (H, W, 3) uint8."""
         return overlay_labels(Image.fromarray(frame), labels, self.palette, opacity=opacity)

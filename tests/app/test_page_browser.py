@@ -359,11 +359,11 @@ def test_failed_download_and_restart_are_told(browser, tmp_path):
 
     with serving(tmp_path, port=urlsplit(address).port) as (address, _):
         open_tab(page, "Flow")
-        page.wait_for_timeout(3000)
+        page.get_by_text("Open the full address").first.wait_for()
         page.screenshot(path=tmp_path / "stale.png")
         context.new_page().goto(address)  # which gives the first page a valid cookie too
         open_tab(page, "Features")
-        page.get_by_text("Reload the page").first.wait_for()
+        says(page, "#mw-features", "Reload the page")
         assert not page.locator("#mw-features img").count()
         page.screenshot(path=tmp_path / "restart.png")
     context.close()

@@ -285,5 +285,6 @@ def test_objects_follow_the_clicks_of_the_start_frame(with_heads, monkeypatch):
     rows = downloads(results.objects(session, no_progress, 2))["boxes.csv"].read_text(encoding="utf-8").splitlines()
     assert [row.split(",")[-1] for row in rows[:3]] == ["area", "128", "64"]
     assert films(session) == {"objects.mp4": 2}
+    assert len(VideoClip(*session.uploads.folder.rglob("cutout.webm"), "cut-out")) == 2
     session.choose_frames(session.source + 1, 1)
     assert session.selection is None

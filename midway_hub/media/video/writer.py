@@ -1,9 +1,11 @@
-"""Writing a video: H.264 in an .mp4 that plays everywhere, VP9 in a .webm, or a .gif."""
+"""Writing a video: H.264 in an .mp4, VP9 in a .webm, or a .gif; with transparency, VP9 or ProRes in a .mov."""
 
 import logging
 import math
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -21,12 +23,16 @@ logger = logging.getLogger("midway_hub")
 CODEC = "libx264"
 CODECS = {".mp4": CODEC, ".webm": "libvpx-vp9", ".gif": "gif"}
 VIDEO_ENDINGS = tuple(CODECS)
+TRANSPARENT_FORMATS = {".webm": "yuva420p", ".mov": "yuva444p10le"}  # of their pixels
+TRANSPARENT_ENDINGS = tuple(TRANSPARENT_FORMATS)
+PRORES = "prores_ks"
 X264_OPTIONS = {
     "preset": "veryfast",  # at its default speed, x264 takes about as long over a frame as its flow does
     # Its AVX-512 macroblock tree reads uninitialised memory, so the same frames would give different files.
     "x264-params": "cpu-independent=1",
 }
 VP9_OPTIONS = {"b": "0", "cpu-used": "4", "row-mt": "1"}
+PRORES_OPTIONS = {"profile": "4444"}
 GIF_CLOCK, GIF_FPS = 100, 50  # a .gif counts hundredths of a second, and players slow down what is faster than two
 UNEVEN_CLOCK = 1000  # ticks per second, at least, for unevenly spaced frames
 TICKS_PER_FRAME = 10  # and at least that many per average frame
@@ -72,11 +78,34 @@ def write_video(
             range.
         VideoError: This PyAV cannot write such files.
     """
-    path = Path(path)
-    check_video_ending(path)
+    done = 0
+    with video_writer(Path(path), fps=fps, crf=crf, shown_at=shown_at, pixel_aspect=pixel_aspect) as add:
+        for done, frame in enumerate(frames, start=1):
+            add(frame)
+            progress(done)
+    return done
+
+
+@contextmanager
+def video_writer(
+    path: Path,
+    *,
+    fps: float,
+    crf: int = 18,
+    shown_at: ShownAt | None = None,
+    pixel_aspect: Fraction = SQUARE,
+    transparent: bool = False,
+) -> Iterator[Callable[[np.ndarray], None]]:
+    """Do as `write_video`, but yield a function that takes one frame at a time.
+
+    `transparent` frames are (H, W, 4), with straight alpha. They are written to one of `TRANSPARENT_ENDINGS`.
+    """
+    suffix = path.suffix.lower()
+    if not transparent:
+        check_video_ending(path)
     if not 0 < fps <= MAX_FPS:
         raise ValueError(f"fps must be above 0 and at most {MAX_FPS:,}, got {fps}")
-    if path.suffix.lower() == ".gif" and fps > GIF_FPS:
+    if suffix == ".gif" and fps > GIF_FPS:
         logger.warning(
             "%s: GIF output is limited to %d frames per second (the video has %g); use .mp4 to keep every frame",
             path,
@@ -87,8 +116,13 @@ def write_video(
         raise ValueError(f"crf must be an integer from 0 to 51, got {crf!r}")
     if shown_at is not None and not callable(shown_at) and _are_even(shown_at, fps):
         shown_at = None
-    with whole_file(path) as partial:
-        return _encode(partial, path.suffix.lower(), frames, _as_ratio(fps), crf, progress, shown_at, pixel_aspect)
+
+    options = {"movflags": "+faststart"} if suffix == ".mp4" else {}
+    pixel_format = TRANSPARENT_FORMATS[suffix] if transparent else "yuv420p"
+    with whole_file(path) as partial, av.open(str(partial), "w", format=suffix[1:], options=options) as container:
+        encoder = _Encoder(container, _as_ratio(fps), crf, shown_at, pixel_aspect, pixel_format)
+        yield encoder.add
+        encoder.finish()
 
 
 def check_video_ending(path: Path) -> None:
@@ -114,53 +148,77 @@ def _are_even(times: Sequence[float] | np.ndarray, fps: float) -> bool:
     return bool(off[:-1].max(initial=0) <= min(EVEN, 0.5 / fps) and off[-1] < 1 / fps)
 
 
-def _encode(
-    path: Path,
-    suffix: str,
-    frames: Iterable[np.ndarray],
-    rate: Fraction,
-    crf: int,
-    progress: Callable[[int], None],
-    shown_at: ShownAt | None,
-    pixel_aspect: Fraction,
-) -> int:
-    shape: tuple[int, ...] | None = None
-    done = 0
-    last = -1
-    lasting: dict[int, int] = {}
+@dataclass
+class _Encoder:
+    """Encodes frames into a container, whose stream gets the size of the first."""
 
-    def mux(packets: Iterable[Any]) -> None:
-        for packet in packets:
-            packet.duration = lasting.pop(packet.pts, packet.duration)  # of the last frame nothing else tells it
-            container.mux(packet)
+    container: Any
+    rate: Fraction
+    crf: int
+    shown_at: ShownAt | None
+    pixel_aspect: Fraction
+    pixel_format: str
 
-    options = {"movflags": "+faststart"} if suffix == ".mp4" else {}
-    with av.open(str(path), "w", format=suffix[1:], options=options) as container:
-        for frame in frames:
-            _check(frame, done, shape)
-            if shape is None:
-                shape = frame.shape
-                stream = (
-                    _gif_stream(container, rate, shape)
-                    if suffix == ".gif"
-                    else _stream(container, rate, crf, shape, pixel_aspect, even=shown_at is None)
-                )
-                convert = _palette_of_each() if suffix == ".gif" else _yuv_converter()
-                clock = stream.codec_context.time_base
-            shown, *gone = (round(Fraction(seconds) / clock) for seconds in _span(done, rate, shown_at))
-            if suffix != ".gif" or not done or shown >= last + GIF_CLOCK // GIF_FPS:
-                last = max(last + 1, shown)
-                if gone:
-                    lasting[last] = max(1, gone[0] - last)
-                picture = convert(frame)
-                picture.pts, picture.time_base = last, clock
-                mux(stream.encode(picture))
-            done += 1
-            progress(done)
-        if shape is None:
+    def __post_init__(self) -> None:
+        self._is_gif = self.container.format.name == "gif"
+        self._convert = _palette_of_each() if self._is_gif else _yuv_converter(self.pixel_format)
+        self._stream: Any = None
+        self._shape: tuple[int, ...] | None = None
+        self._count = 0
+        self._last_time = -1  # in ticks of the stream's clock
+        self._durations: dict[int, int] = {}  # by time; of the last frame nothing else tells it
+
+    def add(self, frame: np.ndarray) -> None:
+        _check(frame, self._count, self._shape, channels=4 if self.pixel_format.startswith("yuva") else 3)
+        if self._shape is None:
+            self._shape = frame.shape
+            self._stream = self._add_stream(*frame.shape[:2])
+
+        clock = self._stream.codec_context.time_base
+        shown, *gone = (round(Fraction(seconds) / clock) for seconds in _span(self._count, self.rate, self.shown_at))
+        if not self._is_gif or not self._count or shown >= self._last_time + GIF_CLOCK // GIF_FPS:
+            self._last_time = max(self._last_time + 1, shown)
+            if gone:
+                self._durations[self._last_time] = max(1, gone[0] - self._last_time)
+            image = self._convert(frame)
+            image.pts = self._last_time
+            image.time_base = clock
+            self._mux(self._stream.encode(image))
+        self._count += 1
+
+    def finish(self) -> None:
+        if self._stream is None:
             raise ValueError("there are no frames to write")
-        mux(stream.encode())
-    return done
+        self._mux(self._stream.encode())
+
+    def _mux(self, packets: Iterable[Any]) -> None:
+        for packet in packets:
+            packet.duration = self._durations.pop(packet.pts, packet.duration)
+            self.container.mux(packet)
+
+    def _add_stream(self, height: int, width: int) -> Any:
+        if self._is_gif:
+            return _gif_stream(self.container, self.rate, (height, width))
+        name = self.container.format.name
+        if name == "mov":
+            stream = _added(self.container, PRORES, self.rate, PRORES_OPTIONS)
+        elif name == "webm":
+            stream = _added(self.container, CODECS[".webm"], self.rate, VP9_OPTIONS | {"crf": str(self.crf)})
+        else:
+            # Uneven frames that are stored out of order make FFmpeg write a duration that is too short.
+            order = {} if self.shown_at is None else {"bf": "0"}
+            stream = _added(self.container, CODEC, self.rate, X264_OPTIONS | {"crf": str(self.crf)} | order)
+
+        context = stream.codec_context
+        context.height = height + height % 2
+        context.width = width + width % 2
+        context.pix_fmt = self.pixel_format
+        if self.pixel_aspect != SQUARE:
+            context.sample_aspect_ratio = self.pixel_aspect
+        context.time_base = 1 / self.rate if self.shown_at is None else _uneven_clock(self.rate)
+        context.colorspace = context.color_primaries = context.color_trc = BT709
+        context.color_range = ColorRange.MPEG
+        return stream
 
 
 def _span(number: int, rate: Fraction, shown_at: ShownAt | None) -> Sequence[float | Fraction]:
@@ -170,25 +228,6 @@ def _span(number: int, rate: Fraction, shown_at: ShownAt | None) -> Sequence[flo
     if callable(shown_at):
         return [shown_at(number)]
     return [seconds - shown_at[0] for seconds in shown_at[number : number + 2]]
-
-
-def _stream(
-    container: Any, rate: Fraction, crf: int, shape: tuple[int, ...], pixel_aspect: Fraction, *, even: bool
-) -> Any:
-    codec = CODECS[".webm"] if container.format.name == "webm" else CODEC
-    options = (X264_OPTIONS if codec == CODEC else VP9_OPTIONS) | {"crf": str(crf)}
-    if codec == CODEC and not even:
-        options["bf"] = "0"  # frames stored out of order make FFmpeg write a duration that is too short
-    stream = _added(container, codec, rate, options)
-    context = stream.codec_context
-    context.height, context.width = (side + side % 2 for side in shape[:2])
-    context.pix_fmt = "yuv420p"
-    if pixel_aspect != SQUARE:
-        context.sample_aspect_ratio = pixel_aspect
-    context.time_base = 1 / rate if even else _uneven_clock(rate)
-    context.colorspace = context.color_primaries = context.color_trc = BT709
-    context.color_range = ColorRange.MPEG
-    return stream
 
 
 def _gif_stream(container: Any, rate: Fraction, shape: tuple[int, ...]) -> Any:
@@ -209,14 +248,14 @@ def _added(container: Any, codec: str, rate: Fraction, options: dict[str, str]) 
         ) from None
 
 
-def _yuv_converter() -> Callable[[np.ndarray], av.VideoFrame]:
+def _yuv_converter(pixel_format: str) -> Callable[[np.ndarray], av.VideoFrame]:
     """Make a converter to YUV whose threads end with it; PyAV's shared one lives on, and hangs in a forked child."""
     reformatter = VideoReformatter()
 
     def convert(frame: np.ndarray) -> av.VideoFrame:
-        picture = av.VideoFrame.from_ndarray(_even(frame), format="rgb24")
+        picture = av.VideoFrame.from_ndarray(_even(frame), format="rgba" if frame.shape[2] == 4 else "rgb24")
         return reformatter.reformat(
-            picture, format="yuv420p", dst_colorspace=Colorspace.ITU709, dst_color_range=ColorRange.MPEG
+            picture, format=pixel_format, dst_colorspace=Colorspace.ITU709, dst_color_range=ColorRange.MPEG
         )
 
     return convert
@@ -252,10 +291,10 @@ def _palette_of_each() -> Callable[[np.ndarray], av.VideoFrame]:
     return convert
 
 
-def _check(frame: np.ndarray, number: int, shape: tuple[int, ...] | None) -> None:
-    if not isinstance(frame, np.ndarray) or frame.dtype != np.uint8 or frame.ndim != 3 or frame.shape[2] != 3:
+def _check(frame: np.ndarray, number: int, shape: tuple[int, ...] | None, *, channels: int) -> None:
+    if not isinstance(frame, np.ndarray) or frame.dtype != np.uint8 or frame.ndim != 3 or frame.shape[2] != channels:
         seen = f"{frame.dtype} {frame.shape}" if isinstance(frame, np.ndarray) else type(frame).__name__
-        raise ValueError(f"frame {number} is {seen}; expected a uint8 array of shape (height, width, 3)")
+        raise ValueError(f"frame {number} is {seen}; expected a uint8 array of shape (height, width, {channels})")
     if shape is not None and frame.shape != shape:
         raise ValueError(
             f"frame {number} is {frame.shape[0]}×{frame.shape[1]} pixels (height×width), but earlier frames are "
