@@ -71,7 +71,7 @@ def _entry(name, summary, checkpoint=None):
     @_naming_old_dependencies()
     def entry(pretrained=True, **kwargs):
         from midway_hub import MidwayNetwork
-        from midway_hub.checkpoints.untrained import untrained_network
+        from midway_hub.models.storage.untrained import untrained_network
         from midway_hub.registry import RegisteredName, get_entry
 
         _check_pretrained(pretrained)
@@ -93,8 +93,8 @@ def _completed_entry(base, *, plugins=""):
     def entry(pretrained=True, **kwargs):
         from midway_hub import MidwayNetwork, list_models
         from midway_hub.checkpoints import resolve
-        from midway_hub.checkpoints.untrained import untrained_network
         from midway_hub.models.heads.base import MissingHeadError
+        from midway_hub.models.storage.untrained import untrained_network
         from midway_hub.registry import RegisteredName, UnknownModelError
 
         _check_pretrained(pretrained)

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.version import __version__
-from midway_hub.auto import classes as _auto_classes
+from midway_hub.models import auto_classes as _auto_classes
 
 if TYPE_CHECKING:
-    from midway_hub.actions.functions import classify, embed_clip
-    from midway_hub.actions.result import ClassificationResult
-    from midway_hub.auto.encoders import load_encoder
-    from midway_hub.config import MidwayConfig
+    from midway_hub.checkpoints.encoders import load_encoder
+    from midway_hub.checkpoints.optimizer_states import migrate_optimizer_state
+    from midway_hub.inference.actions.functions import classify, embed_clip
+    from midway_hub.inference.actions.result import ClassificationResult
     from midway_hub.inference.feature_files import load_features
     from midway_hub.inference.functions import (
         embed,
@@ -41,20 +41,20 @@ if TYPE_CHECKING:
     from midway_hub.media.samples import sample_clip
     from midway_hub.media.video import open_video
     from midway_hub.migrations.adapters import migrate_adapter_config
-    from midway_hub.migrations.optimizer_states import migrate_optimizer_state
     from midway_hub.models.backbone import MidwayBackbone
+    from midway_hub.models.config import MidwayConfig
     from midway_hub.models.network import MidwayNetwork
-    from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
-    from midway_hub.processing import MidwayImageProcessor
+    from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
+    from midway_hub.models.processing import MidwayImageProcessor
     from midway_hub.registry import list_models
     from midway_hub.tracking.object_prompts import Prompt
 
 _NAMES = {
     "migrations.adapters": "migrate_adapter_config",
-    "migrations.optimizer_states": "migrate_optimizer_state",
-    "actions.functions": "classify embed_clip",
-    "actions.result": "ClassificationResult",
-    "config": "MidwayConfig",
+    "checkpoints.optimizer_states": "migrate_optimizer_state",
+    "inference.actions.functions": "classify embed_clip",
+    "inference.actions.result": "ClassificationResult",
+    "models.config": "MidwayConfig",
     "inference.feature_files": "load_features",
     "inference.functions": "embed features flow motion perturb propagate segment segment_motion track",
     "inference.motion_files": "load_motion",
@@ -66,11 +66,11 @@ _NAMES = {
     "media.clip": "FrameOrigin",
     "media.samples": "sample_clip",
     "media.video": "open_video",
-    "auto.encoders": "load_encoder",
+    "checkpoints.encoders": "load_encoder",
     "models.network": "MidwayNetwork",
     "models.backbone": "MidwayBackbone",
-    "outputs": "ClipOutput Features FlowOutput Motion SegmentationOutput",
-    "processing": "MidwayImageProcessor",
+    "models.outputs": "ClipOutput Features FlowOutput Motion SegmentationOutput",
+    "models.processing": "MidwayImageProcessor",
     "registry": "list_models",
     "tracking.object_prompts": "Prompt",
 }

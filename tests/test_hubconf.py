@@ -16,9 +16,9 @@ from packaging.utils import canonicalize_name
 from transformers import AutoConfig
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
-from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.hub.completed import completed_repository
 from midway_hub.models.heads.base import MissingHeadError
+from midway_hub.models.identity import weights_digest
 from midway_hub.registry import COMPLETED, UnknownModelError, get_entry, list_models
 
 
@@ -132,7 +132,7 @@ def test_no_repository_without_an_organisation(monkeypatch):
 
 
 def test_old_dependency_is_named(monkeypatch):
-    monkeypatch.setitem(sys.modules, "midway_hub.checkpoints.untrained", None)
+    monkeypatch.setitem(sys.modules, "midway_hub.models.storage.untrained", None)
     with pytest.raises(ImportError, match="untrained"):
         load("midway_pico")
     version = metadata.version

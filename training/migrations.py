@@ -207,7 +207,7 @@ class SegmenterRun:
     def __init__(self, run_dir: Path) -> None:
         from torch import nn
 
-        from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
+        from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 
         architecture = read_json(run_dir / "architecture.json", "restore it from a backup")
         self.network = nn.ModuleDict({"model": MotionSegmenter(MotionSegmenterConfig.from_dict(architecture))})

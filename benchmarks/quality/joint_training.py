@@ -22,7 +22,9 @@ from segmentation import LinearProbe, occurring_miou, pixels_of
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils import console
-from midway_hub._utils.reuse import cached, files_identity, network_identity
+from midway_hub._utils.reuse import cached
+from midway_hub.media.identity import files_identity
+from midway_hub.models.identity import network_identity
 from midway_hub.models.windows import round_up
 from midway_hub.tracking.propagation_protocols import find_protocol
 from midway_hub.training.data.segmentation import build_segmentation_dataset

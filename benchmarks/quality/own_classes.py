@@ -21,7 +21,7 @@ from rich.console import Console
 from rich.table import Table
 
 import midway_hub as mh
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE
 from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.segmentation import fit_examples
 from midway_hub.training.data.segmentation.classes import CAMVID

@@ -17,12 +17,12 @@ from rich.console import Console
 from rich.table import Table
 
 from midway_hub import MidwayNetwork
+from midway_hub.inference.retrieval.descriptors import WindowSettings, describe_moment, index_processor
+from midway_hub.inference.retrieval.index import WAYS, MomentIndex
+from midway_hub.jobs.index import build_index
 from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video.writer import write_video
-from midway_hub.retrieval.building import build_index
-from midway_hub.retrieval.descriptors import WindowSettings, describe_moment, index_processor
-from midway_hub.retrieval.index import WAYS, MomentIndex
 
 FPS = 24
 FRAMES = 13  # of a moment

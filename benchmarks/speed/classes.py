@@ -37,7 +37,7 @@ def write_clip(path: Path, count: int) -> None:
 
 def measure(video: str, arguments: list[str]) -> None:
     """Run the command in this process, and print its CPU time and the peak memory as the last line."""
-    import midway_hub.inference.jobs.segmentation  # noqa: F401
+    import midway_hub.jobs.segmentation  # noqa: F401
     from midway_hub.cli import app
 
     start = time.process_time()

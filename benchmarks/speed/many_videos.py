@@ -31,9 +31,9 @@ from safetensors import safe_open
 
 from midway_hub import MidwayNetwork
 from midway_hub.cli import app
-from midway_hub.inference.jobs import embeddings
+from midway_hub.inference.retrieval.index import PARTS, TABLE
+from midway_hub.jobs import embeddings
 from midway_hub.media.video.writer import write_video
-from midway_hub.retrieval.index import PARTS, TABLE
 
 MODEL = "midway_pico"
 SIDE = 32  # pixels

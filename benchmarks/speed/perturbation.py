@@ -27,7 +27,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps, random_directions
 from midway_hub.analysis.tangents import JvpPush
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 
 PICO = {
     "embed_dim": 128,

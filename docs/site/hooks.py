@@ -24,7 +24,7 @@ REFERENCE = {
     ),
     "Actions": (
         *("midway_hub.classify", "midway_hub.embed_clip", "midway_hub.ClassificationResult"),
-        "midway_hub.actions.classifier.ClipClassifier",
+        "midway_hub.inference.actions.classifier.ClipClassifier",
     ),
     "Results": (
         *(f"midway_hub.{name}Result" for name in ("Flow", "Segmentation", "Track", "Feature", "Correspondence")),
@@ -41,7 +41,7 @@ REFERENCE = {
         *("midway_hub.MotionStream", "midway_hub.sample_clip"),
     ),
     "Checkpoints": (
-        *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.load_report.LoadReport"),
+        *("midway_hub.models.pretrained.MidwayPreTrainedModel", "midway_hub.models.storage.load_report.LoadReport"),
         *("midway_hub.list_models", "midway_hub.load_encoder"),
         *(f"midway_hub.registry.{name}" for name in ("RegistryEntry", "compose", "register_checkpoint")),
         *("midway_hub.checkpoints.resolve", "midway_hub.checkpoints.push_folder"),

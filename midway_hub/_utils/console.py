@@ -40,7 +40,7 @@ from midway_hub._utils.progress import Pace, duration, speed, told, watched_down
 from midway_hub._utils.urls import redact_urls
 
 if TYPE_CHECKING:
-    from midway_hub.inference.jobs import runner
+    from midway_hub.jobs import runner
 
 OUT, ERR = Console(), Console(stderr=True)
 MAX_COLUMNS = 100_000

@@ -11,142 +11,29 @@ stay valid and inputs can be added.
 from __future__ import annotations
 
 import hashlib
-import inspect
 import json
 import os
-import stat
-import zlib
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
 from midway_hub._utils.array_files import save_npy
 from midway_hub._utils.files import as_json, changes, read_json, some_of, write_json
-from midway_hub.media.finding import entries, files_in
-
-if TYPE_CHECKING:
-    from torch import nn
-
-    from midway_hub.config import MidwayConfig
+from midway_hub._utils.folders import entries
 
 IDENTITY = "identity"
 
-IGNORED_CONFIG = ("drop_path_rate", "encoder_source", "initializer_range", "layer_scale", "target_network")
-"""Hyperparameters that do not affect the outputs of given weights in eval mode."""
-MAX_LIST_LENGTH = 8  # longer lists in a configuration, such as class names, are recorded as a hash
 HASH_DIGITS = 16
 
-BLOCK_BYTES = 4096
-SAMPLED_BLOCKS = 16  # per file; editing a compressed file changes its size or nearly all later bytes
-RAW_SAMPLED_BLOCKS = 128  # per uncompressed array, which an edit changes only locally
-RAW_SUFFIXES = (".bmp", ".flo", ".flo5", ".npy", ".pfm", ".pgm", ".ppm", ".tif", ".tiff")
-RAW_VIDEO_SUFFIXES = (".avi", ".y4m")  # often uncompressed
-UNSAMPLED_SUFFIXES = (".csv", ".json", ".mat", ".pkl", ".safetensors", ".txt", ".xml")
-"""Annotations and weights, which are read in full because a single number may change."""
 
 T = TypeVar("T")
 
 
-# Identities
-
-
-def network_identity(net: nn.Module) -> dict[str, Any]:
-    """Return what a network's outputs depend on, independent of its name, location and device.
-
-    Any module has `weights` and `adapters`. A `MidwayNetwork` also has `config`, `normalisation` and `precision`.
-    """
-    # Imported here, so that processes that only check files start without torch
-    from midway_hub.checkpoints.verify import state_digest
-    from midway_hub.models.network import MidwayNetwork
-    from midway_hub.models.states import stored_form
-
-    if isinstance(net, MidwayNetwork):
-        config, state = stored_form(net)
-        settings = {
-            "config": config_identity(config),
-            "normalisation": net.image_processor.normalisation.to_dict(),
-            "precision": net.precision,
-        }
-    else:
-        state, settings = net.state_dict(), {}
-    return {"weights": state_digest(state)[:HASH_DIGITS], "adapters": _active_adapters(net), **settings}
-
-
-def config_identity(config: MidwayConfig) -> dict[str, Any]:
-    """Return the hyperparameters that affect a network's outputs."""
-    parameters = inspect.signature(type(config).__init__).parameters.values()
-    names = [parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY]
-    values = {name: getattr(config, name) for name in names if name not in IGNORED_CONFIG}
-    if config.encoder is not None:  # identified by its checksum, wherever it was loaded from
-        values["encoder"] = {key: value for key, value in config.encoder.items() if key not in ("source", "revision")}
-    return _hash_long_lists(values)
-
-
-def _hash_long_lists(value: Any) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _hash_long_lists(inner) for key, inner in value.items()}
-    return _short_hash(value) if isinstance(value, list | tuple) and len(value) > MAX_LIST_LENGTH else value
-
-
-def _active_adapters(net: nn.Module) -> list[str]:
-    """Name each enabled PEFT adapter, with a hash of its layers and scales, which no weight reflects."""
-    layers = defaultdict(list)
-    module: Any
-    for name, module in net.named_modules():
-        if getattr(module, "disable_adapters", None) is False:  # a method in transformers' models
-            scaling = getattr(module, "scaling", None)
-            for adapter in module.active_adapters:
-                layers[adapter].append([name, repr(scaling.get(adapter)) if isinstance(scaling, dict) else None])
-    return [f"{adapter} {_short_hash(scales)}" for adapter, scales in layers.items()]
-
-
-def files_identity(files: Iterable[str | Path]) -> str:
-    """Return a hash of the names, sizes and sampled contents of files; a folder stands for its images.
-
-    Moving, copying or touching the files does not change it. Files of up to 64 KiB, annotations and weights are read in
-    full. Of other files it reads evenly spaced blocks, so it can miss a small edit that keeps the size.
-    """
-    paths = [file for path in map(Path, files) for file in (files_in(path) if path.is_dir() else [path])]
-    digest = hashlib.sha256()
-    for path in paths:
-        digest.update(json.dumps(path.name).encode())
-        with suppress(OSError):  # the code that reads the file reports this
-            digest.update(_hash_contents(path))
-    return digest.hexdigest()[:HASH_DIGITS]
-
-
-def is_sample_proof(path: Path) -> bool:
-    """Return whether `files_identity` notices any ordinary edit of a file, since that is compressed or read in full."""
-    suffix = path.suffix.lower()
-    if suffix not in (*RAW_SUFFIXES, *RAW_VIDEO_SUFFIXES):
-        return True
-    return path.stat().st_size <= (RAW_SAMPLED_BLOCKS if suffix in RAW_SUFFIXES else SAMPLED_BLOCKS) * BLOCK_BYTES
-
-
-def _hash_contents(path: Path) -> bytes:
-    status = path.stat()
-    if not stat.S_ISREG(status.st_mode):  # opening a pipe would block
-        return b""
-
-    suffix = path.suffix.lower()
-    blocks = RAW_SAMPLED_BLOCKS if suffix in RAW_SUFFIXES else SAMPLED_BLOCKS
-    checksum = 0  # CRC-32 is enough to notice an edit, and much faster than SHA-256
-    with path.open("rb", buffering=0) as file:
-        if suffix in UNSAMPLED_SUFFIXES or status.st_size <= blocks * BLOCK_BYTES:
-            while chunk := file.read(RAW_SAMPLED_BLOCKS * BLOCK_BYTES):
-                checksum = zlib.crc32(chunk, checksum)
-        else:
-            for block in range(blocks):
-                file.seek(block * (status.st_size - BLOCK_BYTES) // (blocks - 1))
-                checksum = zlib.crc32(file.read(BLOCK_BYTES), checksum)
-    return f"{status.st_size} {checksum}".encode()
-
-
-def _short_hash(value: Any) -> str:
+def short_hash(value: Any) -> str:
+    """Return a hash of a JSON value."""
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:HASH_DIGITS]
 
 
@@ -302,4 +189,4 @@ def store_cached(entry: Path, identity: Mapping[str, Any], result: Any) -> None:
 
 
 def _cache_file(entry: Path, identity: Mapping[str, Any]) -> Path:
-    return entry.with_stem(f"{entry.stem}-{_short_hash(identity)}")
+    return entry.with_stem(f"{entry.stem}-{short_hash(identity)}")

@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.models.layers.flow import sample
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing.validation import need_finite
 
 
 def matching_heatmaps(source: Tensor, target: Tensor) -> Tensor:

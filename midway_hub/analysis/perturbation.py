@@ -10,8 +10,8 @@ from torch import Tensor
 
 from midway_hub.analysis.tangents import make_push
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.outputs import Motion
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.outputs import Motion
+from midway_hub.models.processing.validation import need_finite
 
 Measure = Literal["alignment", "gain"]
 Score = Literal["cosine", "share"]

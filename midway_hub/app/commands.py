@@ -106,8 +106,10 @@ class Settings:
 
 def classes_text(classes: ClassSelection) -> str | None:
     """Return the value of --classes, which is a row of a CSV file."""
-    if not classes or isinstance(classes, str):
-        return classes or None
+    if not classes:
+        return None
+    if isinstance(classes, str):
+        return classes
     return ",".join('"{}"'.format(name.replace('"', '""')) if {",", '"'} & {*name} else name for name in classes)
 
 

@@ -16,17 +16,17 @@ from PIL import Image
 import midway_hub as mh
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import no_empty_folder, whole_file, write_text
-from midway_hub._utils.parallel import submit_or_defer
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.app import figures, latents, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import Model
+from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
 from midway_hub.inference.writers import tracked_frame
 from midway_hub.media.drawing import scale_bar, strip
+from midway_hub.models.batching.workers import submit_or_defer
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
-from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 OVERVIEW = overview.VIDEO_NAME
 FILE_NAMES = re.compile(

@@ -20,6 +20,8 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, VideoClip
+from midway_hub.inference.drawing.flow import ColourScale, FlowStyle, common_length
+from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
 from midway_hub.inference.pictures import FeatureLook
 from midway_hub.media.drawing import mark_box, mark_ring, overlay_heat
 from midway_hub.media.flow import draw_arrows
@@ -32,14 +34,12 @@ from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ALL
 from midway_hub.models.heads.segmentation import SegmentationHeadConfig
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 from midway_hub.registry import DEFAULT_CHECKPOINT, offline_flow_models
 from midway_hub.tracking.patch_tracker import PatchPlaces
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import track_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
-from midway_hub.visualization.flow import ColourScale, FlowStyle, common_length
-from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 Place = tuple[float, float]  # a point as fractions of a frame's width and height, from the top left
 Panels = list[tuple[str, Image.Image]]  # images with captions

@@ -11,8 +11,8 @@ import midway_hub as mh
 from midway_hub._utils.progress import Progress
 from midway_hub.analysis.pca import motion_path
 from midway_hub.app import figures
+from midway_hub.inference.drawing.latents import draw_latent_grids, plot_trajectories
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.visualization.latents import draw_latent_grids, plot_trajectories
 
 GRID_CAPTION = "Each cell is one motion latent. Its arrow shows its motion, and similar latents have similar colours."
 PATH_CAPTION = "Each dot is the motion between two frames. Dots that lie close together stand for similar motion."

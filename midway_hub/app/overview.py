@@ -13,6 +13,7 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip
+from midway_hub.inference.drawing.tracks import TrackStyle
 from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.labels import overlay_labels
@@ -20,7 +21,6 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.tracks import TrackedFrame
-from midway_hub.visualization.tracks import TrackStyle
 
 VIDEO_NAME = "overview.mp4"
 GIF_NAME = "overview.gif"

@@ -11,7 +11,7 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import html, results, tabs
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
-from midway_hub.app.tabs import Context, Slider, steps
+from midway_hub.app.tabs import Context, clamped, steps
 from midway_hub.media.samples import sample_clip
 from midway_hub.registry import best_first, get_entry, list_models
 
@@ -28,7 +28,14 @@ class Controls:
     """The controls for the clip and its frames, placed in `above`, and for the model, placed in `below`."""
 
     def __init__(
-        self, context: Context, models: Models, options: PageOptions, start: Session, above: gr.Column, below: gr.Column
+        self,
+        context: Context,
+        models: Models,
+        options: PageOptions,
+        start: Session,
+        length: gr.Slider,
+        above: gr.Column,
+        below: gr.Column,
     ) -> None:
         self.context, self.models, self.options = context, models, options
         self.names = list(dict.fromkeys([start.model.name, *best_first(list_models())]))
@@ -49,9 +56,11 @@ class Controls:
                     self.film = gr.HTML(_film(start), elem_id="mw-film")
                 with gr.Column(min_width=260):
                     slider: dict[str, Any] = {"step": 1, "buttons": []}
-                    self.source = Slider(0, last - 1, start.source, label="Start frame", elem_id="mw-source", **slider)
-                    self.gap = Slider(1, last, start.gap, label="Frame step", elem_id="mw-gap", **slider)
-                    context.length.render()
+                    self.source = gr.Slider(
+                        0, last - 1, start.source, label="Start frame", elem_id="mw-source", **slider
+                    )
+                    self.gap = gr.Slider(1, last, start.gap, label="Frame step", elem_id="mw-gap", **slider)
+                    length.render()
             self.trouble = gr.HTML(elem_id="mw-trouble")
             self.warning = gr.HTML(_warnings(start), elem_id="mw-warning")
 
@@ -85,7 +94,7 @@ class Controls:
         gr.on([load.click, other.submit], self.choose, other, **about)
         sliders = [self.source, self.gap]
         quiet: dict[str, Any] = {"show_progress": "hidden", "trigger_mode": "always_last"}
-        gr.on([slider.input for slider in sliders], self.scrub, sliders, context.changed, **quiet)
+        gr.on([slider.input for slider in sliders], self.scrub, sliders, context.changed, preprocess=False, **quiet)
 
     def upload(
         self,
@@ -132,8 +141,8 @@ class Controls:
             return tuple(changed.get(component, gr.skip()) for component in self.shown)
         return self._all(session)
 
-    def scrub(self, source: float, gap: float, request: gr.Request) -> str:
-        self.context.session(request).choose_frames(source, gap)
+    def scrub(self, source: float | None, gap: float | None, request: gr.Request) -> str:
+        self.context.session(request).choose_frames(source or 0, gap or 1)  # None while a field is empty
         return uuid4().hex
 
     def _all(self, session: Session) -> tuple[Any, ...]:
@@ -203,7 +212,7 @@ def build_page(
 
     with gr.Blocks(title=TITLE, analytics_enabled=False, delete_cache=(60, TRANSFERS_LIVE)) as page:
         gr.Markdown(f"# {TITLE}\n{INTRO}")
-        length = Slider(
+        length = gr.Slider(
             2,
             MAX_LENGTH,
             results.LENGTH,
@@ -213,12 +222,12 @@ def build_page(
             elem_id="mw-length",
             render=False,  # `Controls` places it
         )
-        context = Context(sessions, gr.State(""), gr.State(opening), length, page.load(arrive, queue=False))
+        context = Context(sessions, gr.State(""), gr.State(opening), clamped(length), page.load(arrive, queue=False))
         above = gr.Column()
         with gr.Tabs(selected=opening):
             tabs.build(context, models, start, options.live)
         below = gr.Column()
-        Controls(context, models, options, start, above, below)
+        Controls(context, models, options, start, length, above, below)
 
         page.unload(leave)
     # Only long computations wait for each other.

@@ -14,6 +14,7 @@ from midway_hub.app.clips import VideoClip
 from midway_hub.app.commands import classes_text, clicks_text, points_text
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session
+from midway_hub.inference.drawing.names import drawable_names
 from midway_hub.inference.object_files import ObjectFile
 from midway_hub.inference.soft_masks import cut_out
 from midway_hub.media.clip import Frame, FrameOrigin
@@ -21,7 +22,6 @@ from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
 from midway_hub.media.video.writer import video_writer
 from midway_hub.registry import recommended_for
-from midway_hub.visualization.names import drawable_names
 
 # Choices of the flow tab and of the tracks tab.
 HEAD = "flow head"

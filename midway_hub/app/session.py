@@ -24,14 +24,14 @@ from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
 from midway_hub.app.commands import Settings
 from midway_hub.app.figures import Pair, Place, choose_moment, finest_classes, has_real_classes, segmentation_config
 from midway_hub.app.html import escape, jpeg, note
+from midway_hub.app.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
+from midway_hub.app.live.recording import RecentScale, aligned, tinted
+from midway_hub.app.live.watching import SHORT_SIDE, LiveMethod
 from midway_hub.app.selection import Selection
+from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
 from midway_hub.inference.loading import Device, get_model
-from midway_hub.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
-from midway_hub.live.recording import RecentScale, aligned, tinted
-from midway_hub.live.watching import SHORT_SIDE, LiveMethod
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, RegisteredName, get_entry, list_models
-from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 
 # -- options -----------------------------------------------------------------------------------------------------------
@@ -356,7 +356,7 @@ class Session:
         self.clip, self.film = clip, film
         self.source, self.gap, self.far = clip.source, clip.gap, clip.far
         self.place = clip.queries[0] if clip.queries else (0.5, 0.5)
-        self.points = list[Place]()
+        self.points: list[Place] = []
         self.selection = None
         self.shown.clear()  # the files of earlier results are deleted with their clip
 

@@ -16,16 +16,16 @@ from midway_hub.app import figures, html, results
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.commands import Settings
 from midway_hub.app.figures import has_flow
+from midway_hub.app.live import FrameSource, PushedFrames, Watcher, play_video
+from midway_hub.app.live.recording import KEPT_SECONDS
+from midway_hub.app.live.watching import SHORT_SIDE
 from midway_hub.app.results import ALL_CLASSES, COARSE, DIS, GROUPS, HEAD, METHODS
 from midway_hub.app.selection import ADD_PART, NEW_OBJECT, REMOVE_PART, Selection
 from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError, live_place
-from midway_hub.live import FrameSource, PushedFrames, Watcher, play_video
-from midway_hub.live.recording import KEPT_SECONDS
-from midway_hub.live.watching import SHORT_SIDE
+from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
 from midway_hub.models.flow_peers import is_peer, make_peer
 from midway_hub.registry import best_first, offline_flow_models
 from midway_hub.tracking.tracks import TrackedFrame
-from midway_hub.visualization.tracks import DEFAULT_LOOK
 
 OVERVIEW = "overview"
 LIVE = "live"
@@ -45,13 +45,15 @@ Compute = Callable[..., str]
 """Computes the HTML of a result from a session, progress calls, and the values of its options."""
 
 
-class Slider(gr.Slider):
-    """A slider that clamps what is typed, since a number such as 10 passes through 1, which may be out of range."""
+def clamped(slider: gr.Slider) -> gr.State:
+    """Return a slider's value within its range. A typed number such as 10 passes through 1, which Gradio may refuse."""
 
-    is_template = True
+    def clamp(value: float | None) -> float:
+        return slider.minimum if value is None else min(max(value, slider.minimum), slider.maximum)
 
-    def preprocess(self, payload: float | None) -> float:
-        return self.minimum if payload is None else min(max(payload, self.minimum), self.maximum)
+    state = gr.State(slider.value)
+    slider.change(clamp, slider, state, preprocess=False, show_progress="hidden", trigger_mode="always_last")
+    return state
 
 
 @dataclass(frozen=True)
@@ -61,7 +63,7 @@ class Context:
     sessions: Sessions  # the users of the page
     changed: gr.State  # changes whenever a user's clip, frames or model do
     opened: gr.State  # the kind of result in the open tab
-    length: gr.Slider  # the number of frames that results cover
+    length: gr.State  # the number of frames that results cover
     loaded: Any  # the event after which a user has a session
 
     def session(self, request: gr.Request) -> Session:
@@ -193,7 +195,7 @@ def build(context: Context, models: Models, start: Session, live: LiveOptions) -
                 context.result(tab, "correspondence", results.correspondence, after=[clicked])
     with gr.Tab("Features", id="features") as tab:
         gr.Markdown("**Patch features**, reduced to three colours by PCA. Similar colours mean similar features.")
-        count = Slider(2, 12, value=4, step=1, buttons=[], label="Frames to show")
+        count = clamped(gr.Slider(2, 12, value=4, step=1, buttons=[], label="Frames to show"))
         context.result(tab, "features", results.features, [count])
     with gr.Tab("Live", id=LIVE):
         _live(context, models, start.model, live)
@@ -215,7 +217,7 @@ def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
         names = gr.Dropdown(
             first.class_names, value=[], multiselect=True, label="Only these", elem_id="mw-classes", min_width=260
         )
-        opacity = Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity", min_width=260)
+        opacity = clamped(gr.Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity", min_width=260))
     context.result(tab, "segmentation", results.segmentation, [opacity, detail, names])
     context.changed.change(adapt, names, [detail, names], show_progress="hidden")
 

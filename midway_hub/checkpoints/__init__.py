@@ -1,14 +1,12 @@
-"""Between a network and its files.
+"""Tools on checkpoints. Loading and saving themselves are in `models/storage/`.
 
-resolving, composition    a name or path becomes a checked local folder
-loading, saving           that folder becomes a network, and back; `untrained` builds one without weights
-convert, authors          the authors' `.pth` files; `pickles` converts those of this package
-cards, markdown           model cards
-upload, publishing        one folder to the Hub; all of this project's checkpoints
-verify, prediction        testing a checkpoint on this machine
+encoders                    `load_encoder`, for an encoder of any architecture
+verify, prediction          testing a checkpoint on this machine
+publishing                  uploading all of this project's checkpoints
+pickles, optimizer_states   converting what programs have stored, by `migrations/`
 """
 
-from midway_hub.checkpoints.resolving import resolve
-from midway_hub.checkpoints.upload import push_folder
+from midway_hub.models.storage.resolving import resolve
+from midway_hub.models.storage.upload import push_folder
 
 __all__ = ["push_folder", "resolve"]

@@ -7,13 +7,13 @@ import numpy as np
 
 from midway_hub._utils.files import whole_file
 from midway_hub._utils.pickles import ConversionError
-from midway_hub.checkpoints.convert import check_source, staged_folder
-from midway_hub.config import MidwayConfig
 from midway_hub.hub.credits import Origin
 from midway_hub.migrations.pickles import Key, PickledNetwork, read_own_pickle
 from midway_hub.models.backbone import MidwayBackbone
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.processing import MidwayImageProcessor
+from midway_hub.models.storage.convert import check_source, staged_folder
 
 
 def convert_pickle(file: Path, out: Path | None = None, *, overwrite: bool = False) -> dict[str, Any]:

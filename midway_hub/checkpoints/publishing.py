@@ -12,14 +12,14 @@ from huggingface_hub import CommitOperationAdd, HfApi, RepoFile, constants
 from midway_hub._utils.files import hash_file
 from midway_hub._utils.plugins import REPOSITORY, SOURCE
 from midway_hub._utils.version import __version__
-from midway_hub.checkpoints.cards import card_of
-from midway_hub.checkpoints.resolving import resolve, resolve_heads
-from midway_hub.checkpoints.upload import checkpoint_files, commit_operations, hub_client, name_repository
 from midway_hub.hub.completed import HEAD_FOLDER, TRIAL, completed_folder
 from midway_hub.hub.credits import origins_of, write_credits
 from midway_hub.hub.errors import NOT_DOWNLOADED
 from midway_hub.hub.weight_files import CARD, CREDITS, HEADS
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.storage.cards import card_of
+from midway_hub.models.storage.resolving import resolve, resolve_heads
+from midway_hub.models.storage.upload import checkpoint_files, commit_operations, hub_client, name_repository
 from midway_hub.registry import COMPLETED, PREDECESSORS, TOYS, RegisteredName, get_entry, own_models
 
 logger = logging.getLogger("midway_hub")

@@ -1,8 +1,7 @@
 """Verify a checkpoint on this machine: checksums, keys, finite weights, and stored reference ("golden") outputs."""
 
-import hashlib
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +11,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
-from torch import Tensor, nn
+from torch import Tensor
 
 from midway_hub._utils.files import whole_file
 from midway_hub.checkpoints.prediction import prediction_errors
@@ -20,8 +19,8 @@ from midway_hub.hub.errors import WeightsNotFoundError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import GOLDEN
 from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.identity import weights_digest
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.states import stored_form
 
 SIZES = ((224, 224), (96, 160))  # heights and widths in pixels, rounded up to whole patches
 
@@ -211,21 +210,3 @@ def describe_network(network: MidwayNetwork) -> dict[str, Any]:
         "device": str(network.device),
         **network.image_processor.normalisation.to_dict(),
     }
-
-
-@torch.no_grad()
-def weights_digest(module: nn.Module, about: str = "") -> str:
-    """Return the sha256 of the text `about` and a module's weights; it does not depend on the device.
-
-    Of a network, it covers the weights that `save_pretrained` writes, so not those of an unchanged published encoder.
-    """
-    return state_digest(stored_form(module)[1] if isinstance(module, MidwayNetwork) else module.state_dict(), about)
-
-
-def state_digest(state: Mapping[str, Tensor], about: str = "") -> str:
-    """Return the `weights_digest` of a state dict."""
-    digest = hashlib.sha256(about.encode())
-    for name, value in sorted(state.items()):
-        digest.update(f"{name} {tuple(value.shape)} {value.dtype}".encode())
-        digest.update(value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy().data)
-    return digest.hexdigest()

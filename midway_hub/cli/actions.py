@@ -44,11 +44,11 @@ def classify(
       midway-hub classify clip.mp4 --examples actions/ --save-classifier actions.safetensors
       midway-hub classify long.mp4 --classifier actions.safetensors --window 3 -o timeline.csv -o timeline.mp4
     """
-    from midway_hub.actions import functions
-    from midway_hub.actions.classifier import ClipClassifier
-    from midway_hub.actions.collection import read_collection
-    from midway_hub.actions.examples import read_examples
-    from midway_hub.actions.result import ClassificationResult
+    from midway_hub.inference.actions import functions
+    from midway_hub.inference.actions.classifier import ClipClassifier
+    from midway_hub.inference.actions.collection import read_collection
+    from midway_hub.inference.actions.examples import read_examples
+    from midway_hub.inference.actions.result import ClassificationResult
     from midway_hub.inference.stored_models import StoredModel
     from midway_hub.media.outputs import check_places
 

@@ -26,8 +26,8 @@ from midway_hub.registry import (
 from midway_hub.registry.names import COMPLETED, NON_COMMERCIAL
 
 if TYPE_CHECKING:
-    from midway_hub.checkpoints.cards import Description, Weights
-    from midway_hub.config import MidwayConfig
+    from midway_hub.models.config import MidwayConfig
+    from midway_hub.models.storage.cards import Description, Weights
 
 EXCERPT = 12  # lines of a model card that are shown
 DEFAULT_NOTES = {DEFAULT_CHECKPOINT: "The default of all tasks but flow.", FLOW_MODEL: "The default of flow."}
@@ -101,8 +101,8 @@ def info(
       midway-hub info midway_dinov2_v3
       midway-hub info path/to/checkpoint
     """
-    from midway_hub.checkpoints.cards import card_of, describe
     from midway_hub.hub.sources import locate
+    from midway_hub.models.storage.cards import card_of, describe
 
     location = locate(name, revision, cache_dir=cache_dir, local_files_only=offline)
     if isinstance(location, RegistryEntry):
@@ -123,7 +123,7 @@ def info(
 
 
 def _described(found: Description) -> dict[str, Any]:
-    from midway_hub.checkpoints.cards import head_facts
+    from midway_hub.models.storage.cards import head_facts
 
     config = found.config
     if isinstance(config, dict):
@@ -198,7 +198,7 @@ def download(name: Name, revision: Revision = None, cache_dir: CacheDir = None, 
     Examples:
       midway-hub download midway_dinov2_v3
     """
-    from midway_hub.auto.prefetch import prefetch
+    from midway_hub.inference.prefetch import prefetch
 
     with console.download_lines():
         facts = prefetch(name, revision=revision, cache_dir=cache_dir)
@@ -225,10 +225,10 @@ def convert(
       midway-hub convert midway-bdd-vit-s-ep300.pth -o vits
       midway-hub convert flow.pickle -o flow.npz
     """
-    from midway_hub.checkpoints.cards import write_model_card
-    from midway_hub.checkpoints.convert import convert_checkpoint
     from midway_hub.checkpoints.pickles import convert_pickle
     from midway_hub.migrations.pickles import is_own_pickle
+    from midway_hub.models.storage.cards import write_model_card
+    from midway_hub.models.storage.convert import convert_checkpoint
 
     if folder is not None and out is not None:
         raise ValueError(f"got two output folders, {folder} and -o {out}; give only one")

@@ -21,7 +21,7 @@ def doctor(as_json: Json = False) -> None:
     Examples:
       midway-hub doctor
     """
-    from midway_hub._utils.installation import examine
+    from midway_hub.cli.installation import examine
 
     report = examine()
     if as_json:

@@ -61,8 +61,8 @@ def embed(
     """
     from midway_hub.inference import functions
     from midway_hub.inference.feature_files import check_own_columns
-    from midway_hub.inference.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings, model_of_table
     from midway_hub.inference.results import ArrayResult
+    from midway_hub.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings, model_of_table
     from midway_hub.media.outputs import check_places
 
     opt.check_last_input(inputs)
@@ -105,8 +105,9 @@ def _has_several_videos(inputs: list[str], *, among_images: bool) -> bool:
 
     With `among_images`, so is a folder that contains videos beside its images, which may be their thumbnails.
     """
+    from midway_hub._utils.folders import files_below
     from midway_hub.media.clip_lists import is_clip_list, read_clip_list
-    from midway_hub.media.finding import files_below, files_in, kind_of
+    from midway_hub.media.finding import files_in, kind_of
 
     def is_video(path: Path) -> bool:  # among images, a GIF counts as a still image
         return kind_of(path) == "video" and path.suffix.lower() != ".gif"
@@ -147,8 +148,8 @@ def embed_clip(
       midway-hub embed-clip videos/
       midway-hub embed-clip long.mp4 --window 3 -o windows.parquet
     """
-    from midway_hub.inference.jobs.clip_embeddings import extract_clip_embeddings
-    from midway_hub.inference.jobs.embeddings import check_table, model_of_table
+    from midway_hub.jobs.clip_embeddings import extract_clip_embeddings
+    from midway_hub.jobs.embeddings import check_table, model_of_table
 
     opt.check_last_input(inputs)
     check_table(out)
@@ -225,10 +226,10 @@ def features(
     """
     from midway_hub.inference.feature_files import check_own_columns, save_table, table_path
     from midway_hub.inference.features import feature_processor
-    from midway_hub.inference.jobs.arrays import model_of_folder
-    from midway_hub.inference.jobs.features import extract_features
-    from midway_hub.inference.jobs.lerobot import extract_lerobot
     from midway_hub.inference.stored_models import model_of_files
+    from midway_hub.jobs.arrays import model_of_folder
+    from midway_hub.jobs.features import extract_features
+    from midway_hub.jobs.lerobot import extract_lerobot
     from midway_hub.media.sources import find_motion_sources, find_sources
 
     # Check the options before anything is loaded.
@@ -315,8 +316,8 @@ def motion(
       midway-hub motion a.png b.png -o motion.npz
     """
     from midway_hub.inference.features import feature_processor
-    from midway_hub.inference.jobs.arrays import model_of_folder
-    from midway_hub.inference.jobs.features import extract_motion
+    from midway_hub.jobs.arrays import model_of_folder
+    from midway_hub.jobs.features import extract_motion
     from midway_hub.media.sources import find_motion_sources
 
     inputs = opt.fetched(inputs)

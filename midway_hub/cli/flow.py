@@ -125,17 +125,17 @@ def flow(
       midway-hub flow videos/ -o flow/ --format npy --bidirectional
     """
     from midway_hub.inference.comparison import Comparison
+    from midway_hub.inference.drawing.flow import FlowStyle
     from midway_hub.inference.flow import FlowOptions, predict, predict_ahead
     from midway_hub.inference.inputs import first_frames, open_source
-    from midway_hub.inference.jobs.records import read_record
     from midway_hub.inference.loading import get_estimator
     from midway_hub.inference.stored_models import model_of_record
     from midway_hub.inference.writers import write_flow_pair, write_flow_video
+    from midway_hub.jobs.records import read_record
     from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import RECORD, Source, find_flow_sources
     from midway_hub.models.default_heads import name_with_default_heads
-    from midway_hub.visualization.flow import FlowStyle
 
     # Decide what is read and written.
     if out is None:
@@ -204,7 +204,7 @@ def flow(
     source = Source(sources[0].paths, "", "video" if clip else "pair")
     with console.step_bars() as bars:
         if to_folder:
-            from midway_hub.inference.jobs.flow import run_flow_job
+            from midway_hub.jobs.flow import run_flow_job
 
             formats = [each.strip() for each in format.split(",")]
             job: dict[str, Any] = {"formats": formats, "look": look, "overwrite": overwrite, "progress": bars}

@@ -18,7 +18,7 @@ from midway_hub.registry import FLOW_MODEL
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from midway_hub.live import FrameSource, Watcher
+    from midway_hub.app.live import FrameSource, Watcher
 
 HEADLESS_PANEL = "Without a browser"
 
@@ -79,10 +79,10 @@ def live(
       midway-hub live --camera 0
       midway-hub live clip.mp4 --headless --points '120,80'
     """
-    from midway_hub.live import SharedSource, Watcher, open_camera, play_video
-    from midway_hub.live.recording import check_written
-    from midway_hub.live.sources import camera_name
-    from midway_hub.live.watching import SHOWN_SIDE
+    from midway_hub.app.live import SharedSource, Watcher, open_camera, play_video
+    from midway_hub.app.live.recording import check_written
+    from midway_hub.app.live.sources import camera_name
+    from midway_hub.app.live.watching import SHOWN_SIDE
 
     if video is not None and camera is not None:
         raise ValueError(f"give a video or a camera, not both; got {video} and --{camera_name(camera)}")
@@ -141,7 +141,7 @@ def _record(
     flow: bool,
 ) -> dict[str, Any]:
     """Write a live view to files until it ends or the user stops it."""
-    from midway_hub.live import Live, write_live
+    from midway_hub.app.live import Live, write_live
 
     with console.stop_signals() as stopped, console.step_bars() as bars:
         running = Live(source(), watchers, points=points, flow=flow)

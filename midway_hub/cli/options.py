@@ -271,7 +271,7 @@ def size_value(text: str | None) -> int | Literal["original"] | None:
 
 def share_of(shard: str | None) -> dict[str, Any]:
     """Parse the value of --shard to a job's `rank` and `world_size`. Processes of torchrun or srun split the shard."""
-    from midway_hub.inference.jobs.runner import this_process
+    from midway_hub.jobs.runner import this_process
 
     if shard is None:
         return {}

@@ -9,7 +9,7 @@ import typer
 from midway_hub._utils import console
 
 if TYPE_CHECKING:
-    from midway_hub.inference.jobs.sharing import Shares
+    from midway_hub.jobs.sharing import Shares
 
 UNFINISHED = "the last shard to finish writes the table"
 

@@ -49,10 +49,10 @@ def index(
     Examples:
       midway-hub index videos/
     """
+    from midway_hub.inference.retrieval.descriptors import WindowSettings, index_processor
+    from midway_hub.inference.retrieval.index import RECORD, MomentIndex
     from midway_hub.inference.stored_models import model_of_record
-    from midway_hub.retrieval.building import build_index
-    from midway_hub.retrieval.descriptors import WindowSettings, index_processor
-    from midway_hub.retrieval.index import RECORD, MomentIndex
+    from midway_hub.jobs.index import build_index
 
     windows = WindowSettings(length, step, frame_interval)
     files = opt.fetched(inputs)
@@ -120,11 +120,11 @@ def search(
       midway-hub search index --like clip.mp4 --by appearance
     """
     from midway_hub.inference.loading import warn_if_toy
+    from midway_hub.inference.retrieval.index import MomentIndex
+    from midway_hub.inference.retrieval.search import clip_and_time
+    from midway_hub.inference.retrieval.search import search as find
+    from midway_hub.inference.retrieval.sheets import moment_name, moment_rows
     from midway_hub.media.outputs import check_places, checked_picture, save_picture
-    from midway_hub.retrieval.index import MomentIndex
-    from midway_hub.retrieval.search import clip_and_time
-    from midway_hub.retrieval.search import search as find
-    from midway_hub.retrieval.sheets import moment_name, moment_rows
 
     by = "looks" if by == "appearance" else by
     if by not in CRITERIA:
@@ -191,11 +191,11 @@ def curate(
       midway-hub curate index --keep 0.2
       midway-hub train pretrain RECIPE data.source=videos data.path=curated.txt
     """
+    from midway_hub.inference.retrieval.curation import curate as select
+    from midway_hub.inference.retrieval.curation import cut_out, write_list
+    from midway_hub.inference.retrieval.index import MomentIndex
+    from midway_hub.inference.retrieval.sheets import curated_sheet
     from midway_hub.media.outputs import check_places, checked_picture, save_picture
-    from midway_hub.retrieval.curation import curate as select
-    from midway_hub.retrieval.curation import cut_out, write_list
-    from midway_hub.retrieval.index import MomentIndex
-    from midway_hub.retrieval.sheets import curated_sheet
 
     place = checked_picture(preview or out.with_suffix(".jpg"))
     check_places([], [out, place])

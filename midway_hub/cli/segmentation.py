@@ -129,15 +129,15 @@ def segment(
       midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
       midway-hub segment other.mp4 --head my_head
     """
-    from midway_hub.inference.jobs.segmentation import RECORD, run_segmentation_job
+    from midway_hub.inference.drawing.labels import LabelStyle
     from midway_hub.inference.labels import SegmentOptions
     from midway_hub.inference.loading import check_head_options, prepared_for, with_head
     from midway_hub.inference.segmentation import write_segmentation
     from midway_hub.inference.stored_models import model_of_head, model_of_record
+    from midway_hub.jobs.segmentation import RECORD, run_segmentation_job
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_sources
     from midway_hub.media.video.writer import VIDEO_ENDINGS
-    from midway_hub.visualization.labels import LabelStyle
 
     check_head_options(head=head, examples=examples, save_head=save_head)
     options = SegmentOptions(
@@ -287,12 +287,12 @@ def propagate(
       midway-hub propagate clip.mp4 --points 120,80@30 --backward --cutout dog.webm
       midway-hub propagate clip.mp4 --mask first.png --box 1=60,30,200,160@90
     """
+    from midway_hub.inference.drawing.labels import LabelStyle
     from midway_hub.inference.masks import PropagateOptions, predict_propagated
     from midway_hub.inference.prompts import split_mask_path
     from midway_hub.inference.writers import write_objects
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
-    from midway_hub.visualization.labels import LabelStyle
 
     options = PropagateOptions(
         mask=mask,
@@ -369,7 +369,8 @@ def segment_motion(
     Examples:
       midway-hub segment-motion clip.mp4
     """
-    from midway_hub.inference.moving import MovingOptions, get_motion_model, write_moving_objects
+    from midway_hub.inference.moving import get_motion_model, write_moving_objects
+    from midway_hub.inference.moving_masks import MovingOptions
     from midway_hub.media.clip import VideoClip
     from midway_hub.models.auxiliary import auxiliary_of
     from midway_hub.models.default_heads import name_with_default_heads

@@ -130,6 +130,7 @@ def track(
       midway-hub track clip.mp4 --grid 20 --tracks tracks.csv
       midway-hub track clip.mp4 --mask dog.png --query-frame 30 --backward
     """
+    from midway_hub.inference.drawing.tracks import TrackStyle
     from midway_hub.inference.loading import prepared_for
     from midway_hub.inference.tracking import TrackingOptions, predict
     from midway_hub.inference.writers import write_tracks
@@ -137,7 +138,6 @@ def track(
     from midway_hub.media.outputs import check_places
     from midway_hub.tracking.point_options import TrackOptions
     from midway_hub.tracking.queries import is_points_file, parse_queries
-    from midway_hub.visualization.tracks import TrackStyle
 
     if out is None and tracks is None:
         out = Path("tracks.mp4")

@@ -10,9 +10,9 @@ from midway_hub.inference.labels import SegmentOptions, segmentation_sizes, slid
 from midway_hub.media.clip import size_of
 from midway_hub.models.flow_inference import FlowEstimator, predict_flow
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.processing.geometry import place, to_model
 from midway_hub.models.segmentation_inference import predict_classes
 from midway_hub.models.windows import Size, round_up
-from midway_hub.processing.geometry import place, to_model
 
 PARTS = ("encoder", "motion", "flow", "segmentation")
 

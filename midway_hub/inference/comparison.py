@@ -10,6 +10,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub.inference.drawing.flow import ColourScale, common_scale
 from midway_hub.inference.flow import CHECKPOINT_OPTIONS, DEFAULT_OPTIONS, FlowOptions, predict
 from midway_hub.inference.inputs import first_frames
 from midway_hub.inference.loading import Estimator, is_network
@@ -22,7 +23,6 @@ from midway_hub.media.flow import flow_picture
 from midway_hub.media.flow.pictures import vector_lengths
 from midway_hub.media.outputs import check_places, checked_picture, save_picture
 from midway_hub.media.video.writer import check_video_ending
-from midway_hub.visualization.flow import ColourScale, common_scale
 
 
 def supported_options(net: Estimator) -> Sequence[str]:

@@ -15,10 +15,10 @@ import numpy as np
 
 from midway_hub._utils.array_files import write_npy
 from midway_hub._utils.files import load_json, publish, safetensors_header, some_of, whole_file
+from midway_hub._utils.folders import files_below
 from midway_hub._utils.scratch import remove_leftovers as remove_leftovers
 from midway_hub._utils.scratch import scratch_folder
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum
-from midway_hub.media.finding import files_below
 from midway_hub.media.sources import StrPath
 from midway_hub.media.tables import write_csv
 

@@ -10,16 +10,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import CONSECUTIVE, Batcher, Marked, Pairing, Row, download
 from midway_hub._utils.iterators import with_keys
 from midway_hub.inference.motion_files import LATENTS
 from midway_hub.inference.sizes import DEFAULT_SIDE, Size, of_one_clip, short_side
 from midway_hub.inference.stored_models import StoredModel
 from midway_hub.inference.streaming import MotionEncoder, MotionFrames
 from midway_hub.media.clip import Clip, Frame, size_of
+from midway_hub.models.batching import CONSECUTIVE, Batcher, Marked, Pairing, Row, download
 from midway_hub.models.frames import Frames
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.processing import MidwayImageProcessor
 
 Rows = Mapping[str, np.ndarray]
 """Named arrays with equally many rows. The first is the main one, which a `.npy` file stores alone."""

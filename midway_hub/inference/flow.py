@@ -12,26 +12,26 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import Batcher, Marked, Row, check_batch, download, gather, upload
 from midway_hub._utils.memory import TooLargeError
-from midway_hub._utils.parallel import ahead, map_with_workers, with_workers
 from midway_hub.inference.collecting import GB, MEMORY_SHARE, total_memory
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.loading import Estimator, FlowNetwork, is_network, model_name
 from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.sizes import Size, check_size, of_one_clip, short_side
+from midway_hub.media.arrays import pixels_from_array
 from midway_hub.media.bars import cropped, find_bars, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, as_pixels, check_integer, size_of
+from midway_hub.models.batching import Batcher, Marked, Row, check_batch, download, gather, upload
+from midway_hub.models.batching.workers import ahead, map_with_workers, with_workers
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, check_options
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.flow_stream import FlowStream
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.flow import occluded
 from midway_hub.models.pixel_flow import PixelFlow
-from midway_hub.processing import IMAGENET, load_frame
-from midway_hub.processing.arrays import pixels_from_array
-from midway_hub.processing.geometry import Placement, from_model, place, to_model
+from midway_hub.models.processing import IMAGENET, load_frame
+from midway_hub.models.processing.geometry import Placement, from_model, place, to_model
 
 MIN_HALF_SIDE = 64  # pixels
 MAX_DEFAULT_PIXELS = 2**25  # of the network's input, a little more than 8K; more have to be asked for with `size`

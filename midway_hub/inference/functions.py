@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, Unpack, overload
 import numpy as np
 
 import midway_hub
-from midway_hub._utils.batching import Batcher, Pairing
 from midway_hub._utils.progress import Progress
 from midway_hub.inference import flow as flow_task
 from midway_hub.inference import keywords
@@ -39,10 +38,11 @@ from midway_hub.inference.stored_models import model_of_head
 from midway_hub.inference.video_folders import JoinedClips, is_video_folder, open_videos
 from midway_hub.media.clip import Clip, Frame, FrameOrigin, Reading, size_of
 from midway_hub.models.auxiliary import auxiliary_of
+from midway_hub.models.batching import Batcher, Pairing
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.heads.flow import Tile
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.propagation_protocols import FeatureSource

@@ -20,10 +20,11 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from midway_hub._utils.batching import CONSECUTIVE, Pairing
 from midway_hub._utils.files import some_of
+from midway_hub._utils.folders import is_hidden
 from midway_hub._utils.urls import is_url, without_secrets
 from midway_hub.media.alpha import is_alpha
+from midway_hub.media.arrays import colour_values, is_grey_stack, is_uint16, pixels_from_array
 from midway_hub.media.clip import (
     ALL_FRAMES,
     DECODED_TOGETHER,
@@ -35,7 +36,7 @@ from midway_hub.media.clip import (
     VideoClip,
     size_of,
 )
-from midway_hub.media.finding import files_in, is_hidden, kind_of
+from midway_hub.media.finding import files_in, kind_of
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.series import select_frames
 from midway_hub.media.sources import Source, find_sources, missing_file
@@ -44,8 +45,8 @@ from midway_hub.media.video.depth import RANGE_SAMPLES, Range, default_range, ev
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
 from midway_hub.media.video.reader import FrameValueError
 from midway_hub.media.video.timing import IMAGE_TIMING, Timing, decord_timing, read_opencv_capture
-from midway_hub.processing.arrays import colour_values, is_grey_stack, is_uint16, pixels_from_array
-from midway_hub.processing.frames import decode_frame
+from midway_hub.models.batching import CONSECUTIVE, Pairing
+from midway_hub.models.processing.frames import decode_frame
 
 STACK_AXES = 4  # of an array of frames: (T, H, W, C) or (T, C, H, W)
 GREY = 1  # channels

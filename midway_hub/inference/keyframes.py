@@ -17,7 +17,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.batching import Batcher, Marked, mark_first, upload
 from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.memory import release_free_memory
 from midway_hub._utils.transfer import to_device
@@ -25,16 +24,17 @@ from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.labels import Labelling, SegmentOptions, restore_labellings, segment_batch, segmentation_sizes
 from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.sizes import of_one_clip
+from midway_hub.media.arrays import pixels_from_array
 from midway_hub.media.clip import Clip, Frame, VideoClip, check_integer, size_of
 from midway_hub.media.edits import Opening
 from midway_hub.models.auxiliary import auxiliary_of
+from midway_hub.models.batching import Batcher, Marked, mark_first, upload
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import constant, inverted, resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.pixel_flow import pixel_flow
-from midway_hub.processing import IMAGENET, Geometry, load_frame
-from midway_hub.processing.arrays import pixels_from_array
+from midway_hub.models.processing import IMAGENET, Geometry, load_frame
 from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.tracking.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
 from midway_hub.tracking.propagation_protocols import PropagationProtocol

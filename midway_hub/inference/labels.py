@@ -10,11 +10,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import check_batch, download
-from midway_hub._utils.parallel import interruptible
 from midway_hub._utils.scales import rescaled_size
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.clip import size_of
+from midway_hub.models.batching import check_batch, download
+from midway_hub.models.batching.workers import interruptible
 from midway_hub.models.heads.class_sets import (
     ClassSelection,
     ClassSet,
@@ -26,8 +26,8 @@ from midway_hub.models.heads.class_sets import (
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
-    from midway_hub.outputs import SegmentationOutput
-    from midway_hub.processing import Geometry, MidwayImageProcessor
+    from midway_hub.models.outputs import SegmentationOutput
+    from midway_hub.models.processing import Geometry, MidwayImageProcessor
 
 UNLABELLED = 255  # the label of pixels that the processor cropped away
 MAX_DEFAULT_SIDE = 432  # pixels; logits have the size of the input, and take 1.3 GB for a photo of 12 megapixels

@@ -13,13 +13,13 @@ from PIL import Image
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.warnings import warn_user
+from midway_hub.inference.drawing.labels import Classes, Objects
 from midway_hub.inference.object_files import ObjectFile
 from midway_hub.inference.soft_masks import cut_out
 from midway_hub.media.checksums import can_replace_label_map, save_label_map
 from midway_hub.media.clip import Clip
 from midway_hub.media.outputs import check_places, numbered_files, output_suffix, save_picture
 from midway_hub.media.video.writer import TRANSPARENT_ENDINGS, video_writer
-from midway_hub.visualization.labels import Classes, Objects
 
 if TYPE_CHECKING:
     from midway_hub.inference.results import SegmentationResult

@@ -12,9 +12,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import Batcher, check_batch
 from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub.inference.drawing.labels import Objects
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL, clip_keyframes, propagate_by_keyframes
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.prompts import Schedule, read_prompts, schedule_prompts
@@ -27,6 +27,7 @@ from midway_hub.media.clip import Clip, Frame, FrameSequence, Pixels, check_inte
 from midway_hub.media.edits import warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.auxiliary import auxiliary_of
+from midway_hub.models.batching import Batcher, check_batch
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.segmentation.labels.prompts import ObjectMask, Planes, read_stored_ids
@@ -42,7 +43,6 @@ from midway_hub.tracking.propagation_protocols import (
 )
 from midway_hub.tracking.regions import as_image, box_of
 from midway_hub.tracking.shots import Shot
-from midway_hub.visualization.labels import Objects
 
 PROTOCOL_OPTIONS = ("protocol", "keyframes", "features", "layer")
 PROTOCOL_DEFAULTS = {"features": "teacher", "layer": -1}  # beside other prompts, these values do not ask for a protocol

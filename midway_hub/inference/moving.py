@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import math
 import os
-from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from functools import partial
-from importlib import import_module
 from itertools import chain, islice, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -20,20 +17,22 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.batching import Batcher, check_batch
 from midway_hub._utils.files import no_empty_folder
-from midway_hub._utils.parallel import with_workers
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.weight_files import is_segmenter, segmenter_folder
+from midway_hub.inference.drawing.explained_flow import plot_explained
+from midway_hub.inference.drawing.labels import MOVING, LabelStyle
 from midway_hub.inference.flow import FlowOptions, predict_pairs
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import carry_between, keyframe_interval, smooth_along_flow
 from midway_hub.inference.loading import Device, Dtype, Estimator, Model, is_network, model_for
 from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
+from midway_hub.inference.model_cache import warn_caller
+from midway_hub.inference.moving_masks import MotionSegmentation, MovingOptions
 from midway_hub.inference.results import SegmentationResult
-from midway_hub.inference.sizes import Size, check_size, short_side
-from midway_hub.inference.soft_masks import object_uncertainty
+from midway_hub.inference.segmenter_clips import SegmenterClip
+from midway_hub.inference.sizes import check_size, short_side
 from midway_hub.inference.writers import (
     OVERLAY,
     Facts,
@@ -46,8 +45,10 @@ from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.edits import first_full_frame
 from midway_hub.media.outputs import check_places, numbered_files, save_picture
 from midway_hub.models.auxiliary import auxiliary_of
-from midway_hub.models.cache import warn_caller
+from midway_hub.models.batching import Batcher
+from midway_hub.models.batching.workers import with_workers
 from midway_hub.models.devices import choose_device
+from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.explained_flow import shares_explained_by
 from midway_hub.tracking.mask_refiner import can_refine, refine_moving
@@ -59,12 +60,8 @@ from midway_hub.tracking.moving_section import (
     check_length,
     patch_aligned_size,
 )
-from midway_hub.tracking.regions import as_image, quantised
-from midway_hub.visualization.explained_flow import plot_explained
-from midway_hub.visualization.labels import MOVING, LabelStyle
-
-if TYPE_CHECKING:
-    from midway_hub.experimental.motion_segmenter import MotionSegmenter
+from midway_hub.tracking.regions import as_image
+from midway_hub.tracking.segmenter_masks import load_segmenter
 
 ENCODER_SIDE = 238  # default short side in pixels of a network's input
 MAX_SECTION = 300  # frames
@@ -73,21 +70,6 @@ MIN_SECTION = 24
 SECTION_PIXELS = 10**8  # that the frames of a longer section may have together
 MOVING_MASKS = "masks"
 EXPLAINED_PLOT = "explained.png"
-
-
-@dataclass(frozen=True)
-class MovingOptions:
-    """How moving objects are segmented; `midway_hub.segment_motion` describes the fields."""
-
-    size: Size = None
-    keyframes: int | None = None
-    method: str | None = None
-    batch: int | None = None
-
-    def __post_init__(self) -> None:
-        check_batch(self.batch)
-        if self.method not in (None, "background", "features"):
-            raise ValueError(f"method must be background or features, got {self.method!r}")
 
 
 def uses_segmenter(model: Model) -> bool:
@@ -116,37 +98,7 @@ def get_motion_model(
     if dtype not in (None, "float32", torch.float32):
         raise ValueError(f"a segmenter runs in float32, got dtype={dtype!r}; leave it out")
     name = str(model)
-    segmenter = import_module("midway_hub.experimental.motion_masks").load_segmenter(name)
-    return segmenter.to(choose_device(device)), name
-
-
-class MotionSegmentation(ABC):
-    """A model of what moves in one clip."""
-
-    @abstractmethod
-    def probabilities(self) -> Iterator[tuple[Frame, np.ndarray]]:
-        """Yield every frame with the probability (H, W) float32 that its pixels move; call it once."""
-
-    def masks(self) -> Iterator[tuple[Frame, np.ndarray]]:
-        """Do as `probabilities`, with the moving pixels (H, W) bool."""
-        return ((frame, probability > 0.5) for frame, probability in self.probabilities())
-
-    @abstractmethod
-    def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
-        """After `masks`, return the numbers of some frames and their `explained_shares`."""
-
-    def predict(self, model: str = "") -> Iterator[SegmentationResult]:
-        """Yield the moving pixels of every frame; `model` is the name that the results get."""
-        for frame, probability in self.probabilities():
-            labels = (probability > 0.5).astype(np.uint8)
-            yield SegmentationResult(
-                labels=labels,
-                model=model,
-                _head=MOVING,
-                _uncertainty=object_uncertainty(quantised(probability)),
-                _source=frame,
-                _has_time_axis=False,
-            )
+    return load_segmenter(name).to(choose_device(device)), name
 
 
 def fit_segmentation(
@@ -172,8 +124,7 @@ def fit_segmentation(
         return SectionSegmentation(net, estimator, without_bars(clip), options, progress)
     if options.keyframes not in (None, 1):
         raise ValueError(f"keyframes={options.keyframes} does not apply to a segmenter, which sees every frame")
-    segmenter_clips = import_module("midway_hub.experimental.segmenter_clips")
-    return segmenter_clips.SegmenterClip(net, estimator, clip, options, progress)
+    return SegmenterClip(net, estimator, clip, options, progress)
 
 
 class _ReadSection(NamedTuple):

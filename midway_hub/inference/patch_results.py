@@ -20,7 +20,7 @@ from midway_hub.media.drawing import MARK, mark_box, mark_ring
 from midway_hub.media.edits import Opening, without_blank
 from midway_hub.media.video import VideoError
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.processing.geometry import Size, nearest_from_model, place
+from midway_hub.models.processing.geometry import Size, nearest_from_model, place
 
 COMPANIONS = ("layers", "latents")  # arrays that have files of their own in a folder
 

@@ -16,6 +16,7 @@ from torch import Tensor
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.pca import MotionPath, PcaBasis, cls_attention, motion_path
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
+from midway_hub.inference.drawing.latents import MOST_MOMENTS, plot_trajectories, similar_moments
 from midway_hub.inference.inputs import SingleImage
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.inference.writers import joined_notes
@@ -26,11 +27,10 @@ from midway_hub.media.outputs import check_places, checked_picture, save_picture
 from midway_hub.media.video import as_uint8, open_images, open_video
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import load_frame
-from midway_hub.processing.geometry import Geometry
+from midway_hub.models.processing import load_frame
+from midway_hub.models.processing.geometry import Geometry
 from midway_hub.tracking.patch_tracker import PatchPlaces
 from midway_hub.tracking.points import checked_points
-from midway_hub.visualization.latents import MOST_MOMENTS, plot_trajectories, similar_moments
 
 PANEL_WIDTH, PANELS_IN_A_ROW = 360, 3
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub.models.heads import IGNORE
+from midway_hub.inference.drawing.labels import Objects
+from midway_hub.media.labels import IGNORE
 from midway_hub.segmentation.labels.prompts import ObjectMask, Planes
 from midway_hub.tracking.object_prompts import Prompt, checked_mask
-from midway_hub.visualization.labels import Objects
 
 PROMPT_TEXT = re.compile(r"\s*(?:(?P<id>\d+)\s*=)?(?P<value>.*?)(?:@\s*(?P<frame>\d+))?\s*", re.DOTALL)
 EXCLUDED = "not"  # before a click

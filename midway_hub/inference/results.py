@@ -24,6 +24,9 @@ from midway_hub._utils.array_files import save_npy, save_npz
 from midway_hub._utils.files import need_folder
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.inference import mask_outputs, writers
+from midway_hub.inference.drawing.flow import FlowStyle, common_scale
+from midway_hub.inference.drawing.labels import Classes, LabelPainter, LabelStyle, Objects
+from midway_hub.inference.drawing.tracks import TrackStyle
 from midway_hub.inference.feature_files import TABLES, FeatureTable
 from midway_hub.inference.inputs import SingleImage, open_clip
 from midway_hub.inference.object_files import OBJECT_SUFFIXES, ObjectFile
@@ -34,9 +37,6 @@ from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, folder_of_o
 from midway_hub.media.video.writer import VIDEO_ENDINGS
 from midway_hub.tracking.regions import box_of
 from midway_hub.tracking.tracks import Tracks
-from midway_hub.visualization.flow import FlowStyle, common_scale
-from midway_hub.visualization.labels import Classes, LabelPainter, LabelStyle, Objects
-from midway_hub.visualization.tracks import TrackStyle
 
 HEADER = "result"  # the array of an .npz with what `load_result` needs besides the arrays, as JSON
 NOTEBOOK_SIDE = 1280  # pixels that the image in a notebook is reduced to
@@ -577,7 +577,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
             IndexError: There is no such frame.
             ValueError: These are not motion latents, `image` is needed, or a path has fewer than two pairs.
         """
-        from midway_hub.visualization.latents import draw_latent_grids, plot_latent_path  # it imports the network
+        from midway_hub.inference.drawing.latents import draw_latent_grids, plot_latent_path  # it imports the network
 
         layout = self._layout
         if layout is None:

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.files import load_json, refuse_irregular
+from midway_hub.inference.drawing.labels import MOVING, Classes, Objects
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.patch_results import FeatureResult
 from midway_hub.inference.results import HEADER, ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
@@ -17,7 +18,6 @@ from midway_hub.media.clip import Clip, FrameOrigin, Pixels
 from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.tracking.propagation_protocols import object_palette
 from midway_hub.tracking.tracks import Tracks
-from midway_hub.visualization.labels import MOVING, Classes, Objects
 
 Arrays = Mapping[str, np.ndarray]
 Header = Mapping[str, Any]
@@ -70,7 +70,7 @@ def _read_fields(file: Path, arrays: Arrays) -> tuple[type[Result], dict[str, An
     if name is None:
         raise ValueError(f"its arrays are {', '.join(arrays) or 'none'}")
     has_time_axis = arrays[name].ndim > FRAME_DIMENSIONS[name]
-    header = {"has_time_axis": has_time_axis, "count": len(arrays[name]) if has_time_axis else 1}
+    header: dict[str, Any] = {"has_time_axis": has_time_axis, "count": len(arrays[name]) if has_time_axis else 1}
     header |= load_json(str(arrays[HEADER])) if HEADER in arrays else {}
 
     if name == "flow":
@@ -90,7 +90,7 @@ def _read_fields(file: Path, arrays: Arrays) -> tuple[type[Result], dict[str, An
 
 def _classes(arrays: Arrays, header: Header) -> Classes:
     names = tuple(arrays["names"].tolist())
-    palette = tuple(map(tuple, header.get("palette") or object_palette()))
+    palette = tuple((red, green, blue) for red, green, blue in header.get("palette") or object_palette())
     if names == MOVING.classes:
         return MOVING
     ids = header.get("ids", range(1, len(names)) if names[0] == "background" else None)

@@ -7,9 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
-from midway_hub._utils.batching import Batcher
-from midway_hub._utils.parallel import map_with_workers, with_workers
 from midway_hub._utils.progress import Progress
+from midway_hub.inference.drawing.labels import MOVING, Classes, LabelStyle
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.keyframes import Segmenter, clip_keyframes
 from midway_hub.inference.labels import Labelling, SegmentOptions
@@ -21,9 +20,10 @@ from midway_hub.inference.writers import Facts, write_label_image, write_label_v
 from midway_hub.media.bars import CroppedImages, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.sources import Source
+from midway_hub.models.batching import Batcher
+from midway_hub.models.batching.workers import map_with_workers, with_workers
 from midway_hub.models.heads.class_sets import OTHER, ClassSet, ListedClasses
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.visualization.labels import MOVING, Classes, LabelStyle
 
 
 def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:

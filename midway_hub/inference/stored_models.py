@@ -17,7 +17,7 @@ from midway_hub._utils.reuse import IDENTITY
 from midway_hub._utils.shared_paths import located
 from midway_hub.migrations.records import upgrade_model_path
 from midway_hub.models.auxiliary import release_of_config
-from midway_hub.models.load_report import split_source
+from midway_hub.models.storage.load_report import split_source
 from midway_hub.registry import RELEASES, TOY_MODEL
 
 if TYPE_CHECKING:
@@ -92,9 +92,9 @@ def model_of_head(head: str | os.PathLike[str] | None, *, offline: bool) -> Stor
     """Read a saved head, or a checkpoint whose head is used. The errors are those of `attach_head`."""
     if head is None:
         return None
-    from midway_hub.checkpoints.resolving import resolve_part
     from midway_hub.hub.credits import read_credits
     from midway_hub.hub.weight_files import CONFIG, read_object
+    from midway_hub.models.storage.resolving import resolve_part
 
     folder = resolve_part(head, local_files_only=offline).directory
     config = read_object(folder / CONFIG)
@@ -136,6 +136,6 @@ def _with_digest(name: str, request: Mapping[str, Any]) -> StoredModel | None:
 
 
 def _has_digest(digest: str, net: MidwayNetwork) -> bool:
-    from midway_hub.inference.jobs.provenance import network_digest
+    from midway_hub.models.identity import network_digest
 
     return network_digest(net) == digest

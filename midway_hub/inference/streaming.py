@@ -7,19 +7,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import Row, gather
-from midway_hub._utils.parallel import is_observed
+from midway_hub.inference.drawing.labels import MOVING
 from midway_hub.inference.flow import FlowInput, restore_flow
 from midway_hub.inference.labels import restore_labels
 from midway_hub.inference.sizes import check_size
 from midway_hub.media.bars import NO_BARS, Bars, next_bars
+from midway_hub.models.batching import Row, gather
+from midway_hub.models.batching.workers import is_observed
 from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.flow_stream import FlowStream
 from midway_hub.models.frames import EncodedFrame, Frames, as_frame
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.outputs import Features, Motion
-from midway_hub.processing import Geometry, MidwayImageProcessor, load_frame
-from midway_hub.visualization.labels import MOVING
+from midway_hub.models.outputs import Features, Motion
+from midway_hub.models.processing import Geometry, MidwayImageProcessor, load_frame
 
 
 @dataclass(frozen=True)

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from midway_hub.inference.drawing.labels import Objects
 from midway_hub.inference.inputs import read_frame
 from midway_hub.inference.loading import Device, Dtype, Model, get_model, model_for, prepared_for
 from midway_hub.inference.results import SegmentationResult, TrackResult
@@ -15,9 +16,9 @@ from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.inference.soft_masks import object_uncertainty
 from midway_hub.media.bars import NO_BARS, Bars, first_bars
 from midway_hub.media.clip import Pixels, size_of
+from midway_hub.media.labels import IGNORE
 from midway_hub.media.transitions import TransitionFinder, TransitionWarning
 from midway_hub.models.auxiliary import auxiliary_of
-from midway_hub.models.heads import IGNORE
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
 from midway_hub.tracking.mask_refiner import can_refine
@@ -29,7 +30,6 @@ from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.point_wrappers import BetweenBars
 from midway_hub.tracking.points import BasePointTracker, make_backend
 from midway_hub.tracking.regions import as_image
-from midway_hub.visualization.labels import Objects
 
 logger = logging.getLogger("midway_hub")
 

@@ -9,8 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.batching import Batcher, check_batch
-from midway_hub._utils.parallel import with_workers
 from midway_hub.inference.loading import model_name
 from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.inference.results import TrackResult
@@ -19,6 +17,8 @@ from midway_hub.media.bars import Bars, WithOpening, bars_of, uncropped, without
 from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
+from midway_hub.models.batching import Batcher, check_batch
+from midway_hub.models.batching.workers import with_workers
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.flow_tracking import flow_network
 from midway_hub.tracking.point_options import TrackOptions

@@ -18,6 +18,9 @@ from PIL import Image
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub.inference.drawing.flow import ColourScale, FlowStyle, common_scale
+from midway_hub.inference.drawing.labels import LISTED, Classes, LabelPainter, LabelStyle, Objects
+from midway_hub.inference.drawing.tracks import TrackStyle
 from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.media.checksums import can_replace_label_map, save_label_map
 from midway_hub.media.clip import Clip
@@ -35,9 +38,6 @@ from midway_hub.media.outputs import (
 )
 from midway_hub.media.video.writer import check_video_ending, write_video
 from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_tracks_file
-from midway_hub.visualization.flow import ColourScale, FlowStyle, common_scale
-from midway_hub.visualization.labels import LISTED, Classes, LabelPainter, LabelStyle, Objects
-from midway_hub.visualization.tracks import TrackStyle
 
 if TYPE_CHECKING:
     from midway_hub.inference.results import FlowResult, SegmentationResult, TrackResult

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from midway_hub._utils.files import some_of
+from midway_hub._utils.folders import is_hidden
 from midway_hub.media import finding
 from midway_hub.media.path_lists import existing_path, listed_path
 
@@ -131,6 +132,6 @@ def _entries(folder: Path) -> list[os.DirEntry[str]]:
     """List a folder like `finding.entries`, but without warnings, since the user did not name it."""
     try:
         with os.scandir(folder) as entries:
-            return sorted((entry for entry in entries if not finding.is_hidden(entry.name)), key=lambda each: each.name)
+            return sorted((entry for entry in entries if not is_hidden(entry.name)), key=lambda each: each.name)
     except OSError:
         return []

@@ -10,8 +10,9 @@ from PIL import Image, ImageDraw
 from midway_hub._utils.files import IrregularFileError
 from midway_hub.media.drawing import INK, PAPER, font_for
 from midway_hub.media.picture_files import opened_picture, upright, upright_pixels
-from midway_hub.models.heads import IGNORE
 from midway_hub.registry import DEFAULT_CHECKPOINT
+
+IGNORE = 255  # the label of pixels that belong to no class, as in the segmentation models of transformers
 
 _LOSSLESS = ("BMP", "PNG", "PPM", "TIFF")  # no GIF: writers sort its colours, which changes the numbers
 _MANY = 64

@@ -43,7 +43,7 @@ def read_picture(source: str | os.PathLike[str] | bytes, name: str = "picture") 
         pixels = upright_pixels(image, title)
     if pixels.dtype == np.uint8:
         return pixels
-    from midway_hub.processing.arrays import pixels_from_array
+    from midway_hub.media.arrays import pixels_from_array
 
     return (pixels_from_array(pixels, title).movedim(0, -1).numpy() * 255).round().astype(np.uint8)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Literal, TypeVar
 
 from midway_hub._utils.files import refuse_irregular, some_of
+from midway_hub._utils.folders import files_below
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media import finding
 from midway_hub.media.clip_lists import is_clip_list, read_clip_list
@@ -288,7 +289,7 @@ def _is_list(path: Path) -> bool:
 def _files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
     """Return name and path of all files below a folder, in natural order."""
     depth = len(folder.parts)  # `relative_to` would take as long as the rest of the search
-    found = (("/".join(path.parts[depth:]), path) for path in finding.files_below(folder, links_last=links_last))
+    found = (("/".join(path.parts[depth:]), path) for path in files_below(folder, links_last=links_last))
     return sorted(found, key=lambda item: natural_path_key(item[0]))
 
 

@@ -9,7 +9,7 @@ from torch import Tensor
 from transformers.backbone_utils import BackboneMixin
 from transformers.modeling_outputs import BackboneOutput
 
-from midway_hub.config import MidwayConfig
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
 from midway_hub.models.encoders.vit import MidwayEncoder

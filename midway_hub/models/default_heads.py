@@ -130,7 +130,7 @@ def _load(
     net: MidwayNetwork, task: str, name: str, earlier: _LoadedHead | None, *, offline: bool | None
 ) -> _LoadedHead:
     """Attach the first of a name's sources that fits to a view of the network."""
-    from midway_hub.models.parts import IncompatibleHeadError, attach_heads
+    from midway_hub.models.storage.parts import IncompatibleHeadError, attach_heads
 
     reasons: list[str] = []
     for files in chain([earlier.files] if earlier else [], _sources(net, name, reasons, offline=offline)):
@@ -153,9 +153,9 @@ def _load(
 
 def _sources(net: MidwayNetwork, name: str, reasons: list[str], *, offline: bool | None) -> Iterator[Resolved]:
     """Yield the files that may contain a head, the local ones first; add to `reasons` why others are unavailable."""
-    from midway_hub.checkpoints.resolving import resolve_part, resolve_published_head
     from midway_hub.hub.completed import completed_folder, own_repository
     from midway_hub.hub.errors import CorruptWeightsError, WeightsError
+    from midway_hub.models.storage.resolving import resolve_part, resolve_published_head
 
     cache_dir = net._download_options.get("cache_dir")
     if offline is None:

@@ -6,10 +6,10 @@ from typing import Literal
 
 from torch import Tensor
 
-from midway_hub.config import normalise_layers
+from midway_hub.models.config import normalise_layers
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.base import patch_map
-from midway_hub.outputs import Features
+from midway_hub.models.outputs import Features
 
 OutputFormat = Literal["grid", "tokens"]
 

@@ -16,13 +16,13 @@ from midway_hub.models.heads.flow import UPDATES, FlowHead, FlowSequence, Tile, 
 from midway_hub.models.layers.flow import occluded, resized
 from midway_hub.models.layers.lucas_kanade import polish
 from midway_hub.models.layers.modes import exact_gradients
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.models.windows import Size, overlapping_windows, pad_to, predict_in_windows
-from midway_hub.processing.validation import need_finite
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
+    from midway_hub.models.outputs import FlowOutput, Motion
     from midway_hub.models.pixel_flow import PixelFlow
-    from midway_hub.outputs import FlowOutput, Motion
 
 DEFAULT_OVERLAP = 0.5  # share of a window that the next one covers again
 PIXELS_AT_ONCE = 2**17  # of the windows in one batch: one of 320x384, or 32 of 64x64
@@ -307,7 +307,7 @@ class FlowEstimator:
 
     def output(self, source: EncodedFrame, target: EncodedFrame, estimate: Tensor, polished: bool = True) -> FlowOutput:
         """Finish an estimate, and add the backward flow and occlusions if both directions are wanted."""
-        from midway_hub.outputs import FlowOutput  # it imports transformers, which `flow` does not need
+        from midway_hub.models.outputs import FlowOutput  # it imports transformers, which `flow` does not need
 
         flow, scale = self._finished(source, target, estimate, polished)
         uncertainty = self._uncertainty(scale)

@@ -13,9 +13,9 @@ from torch import Tensor
 
 from midway_hub._utils.files import hash_file, refuse_irregular
 from midway_hub._utils.plugins import how_to_install
+from midway_hub.media.arrays import frame_tensor
 from midway_hub.models.devices import checked_device
 from midway_hub.models.windows import pad_to, round_up
-from midway_hub.processing.arrays import frame_tensor
 from midway_hub.registry import FLOW_BASELINES
 
 DIS_PRESETS = ("ultrafast", "fast", "medium")

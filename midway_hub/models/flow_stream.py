@@ -14,11 +14,11 @@ from midway_hub.models.flow_inference import FlowEstimator, PreparedFrame, prepa
 from midway_hub.models.frames import Encode, EncodedFrame, Frames, MotionCache, as_frame
 from midway_hub.models.layers.flow import best_explained, carried_on, resize_flow
 from midway_hub.models.layers.modes import exact_gradients, need_gradients
+from midway_hub.models.processing.validation import check_pair
 from midway_hub.models.windows import pad_to
-from midway_hub.processing.validation import check_pair
 
 if TYPE_CHECKING:
-    from midway_hub.outputs import FlowOutput
+    from midway_hub.models.outputs import FlowOutput
 
 
 class FlowStream:

@@ -10,13 +10,13 @@ from torch import Tensor
 
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.layers.modes import need_gradients
+from midway_hub.models.processing.validation import check_size
 from midway_hub.models.trainable import has_trainable_ema
 from midway_hub.models.windows import Size, pad_to
-from midway_hub.processing.validation import check_size
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
-    from midway_hub.outputs import Motion
+    from midway_hub.models.outputs import Motion
 
 Network = Literal["student", "teacher"]
 Tokens = Mapping[int, Tensor]

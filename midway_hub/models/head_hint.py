@@ -6,7 +6,7 @@ from typing import Any
 
 from midway_hub import registry
 from midway_hub.models.heads.base import MissingHeadError
-from midway_hub.models.load_report import LoadReport
+from midway_hub.models.storage.load_report import LoadReport
 from midway_hub.registry.lookup import ENTRIES
 
 

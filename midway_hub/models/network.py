@@ -12,10 +12,10 @@ from torch import Tensor, nn
 
 from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
-from midway_hub.config import MidwayConfig, PairDecoderConfig, normalise_layers
 from midway_hub.migrations.adapters import adapter_key_mapping
 from midway_hub.models import trainable
 from midway_hub.models.compilation import compile_blocks
+from midway_hub.models.config import MidwayConfig, PairDecoderConfig, normalise_layers
 from midway_hub.models.default_heads import attach_default_head, with_default_head
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.inference import encode_clips, latents_for
@@ -34,13 +34,13 @@ from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
 from midway_hub.models.heads.flow import FlowHead, Tile
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
 from midway_hub.models.layers.modes import exact_gradients
+from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
 from midway_hub.models.pair_decoder import PairDecoder
 from midway_hub.models.pretrained import MidwayPreTrainedModel
+from midway_hub.models.processing.validation import check_pair
 from midway_hub.models.segmentation_inference import segment_frame
-from midway_hub.models.states import complete_encoders, omitted_encoder
-from midway_hub.models.weight_checks import is_being_loaded, stored_shape
-from midway_hub.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
-from midway_hub.processing.validation import check_pair
+from midway_hub.models.storage.states import complete_encoders, omitted_encoder
+from midway_hub.models.storage.weight_checks import is_being_loaded, stored_shape
 
 
 class MidwayNetwork(MidwayPreTrainedModel):

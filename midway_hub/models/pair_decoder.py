@@ -5,7 +5,7 @@ import torch.nn.functional as F
 from timm.layers.mlp import Mlp
 from torch import Tensor, nn
 
-from midway_hub.config import MidwayConfig, PairDecoderConfig
+from midway_hub.models.config import MidwayConfig, PairDecoderConfig
 from midway_hub.models.layers.initialisation import SelfInitialising
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import RopeAttention, grid_places, rotated, rotation

@@ -16,12 +16,8 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
-from midway_hub.checkpoints.loading import load_model, requested_precision
-from midway_hub.checkpoints.resolving import resolve_part
-from midway_hub.checkpoints.saving import save_model
-from midway_hub.checkpoints.upload import push_model, push_saved
-from midway_hub.config import MidwayConfig
 from midway_hub.hub.credits import Origin
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.published import PublishedMixin
@@ -29,12 +25,16 @@ from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
 from midway_hub.models.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.layers.initialisation import SelfInitialising, SkipMetaInitialisation
-from midway_hub.models.load_report import LoadReport
-from midway_hub.models.parts import attach_heads, require_heads, stored_processor, write_head
-from midway_hub.models.states import differs_from_samples
-from midway_hub.models.weight_checks import check_against_stored
-from midway_hub.processing import MidwayImageProcessor, Normalisation
-from midway_hub.processing.validation import check_frames, check_weights
+from midway_hub.models.processing import MidwayImageProcessor, Normalisation
+from midway_hub.models.processing.validation import check_frames, check_weights
+from midway_hub.models.storage.load_report import LoadReport
+from midway_hub.models.storage.loading import load_model, requested_precision
+from midway_hub.models.storage.parts import attach_heads, require_heads, stored_processor, write_head
+from midway_hub.models.storage.resolving import resolve_part
+from midway_hub.models.storage.saving import save_model
+from midway_hub.models.storage.states import differs_from_samples
+from midway_hub.models.storage.upload import push_model, push_saved
+from midway_hub.models.storage.weight_checks import check_against_stored
 from midway_hub.registry import HeadSource
 
 Output = TypeVar("Output", bound=ModelOutput)

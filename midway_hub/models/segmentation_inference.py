@@ -12,9 +12,9 @@ from midway_hub.models.frames import EncodedFrame, as_frame
 from midway_hub.models.heads.base import patch_map
 from midway_hub.models.heads.class_sets import ClassSet, ListWithProbabilities
 from midway_hub.models.layers.flow import resized
+from midway_hub.models.outputs import SegmentationOutput
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.models.windows import predict_in_windows, stepped_windows
-from midway_hub.outputs import SegmentationOutput
-from midway_hub.processing.validation import need_finite
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork

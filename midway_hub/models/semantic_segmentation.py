@@ -6,13 +6,13 @@ import torch.nn.functional as F
 from torch import Tensor
 from transformers.modeling_outputs import SemanticSegmenterOutput
 
-from midway_hub.config import DEFAULT_LABELS
+from midway_hub.media.labels import IGNORE
+from midway_hub.models.config import DEFAULT_LABELS
 from midway_hub.models.default_heads import attach_default_head
-from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.own_classes import requested_classes, set_classes
+from midway_hub.models.storage.own_classes import requested_classes, set_classes
 
 
 class MidwayForSemanticSegmentation(MidwayNetwork):

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
-from midway_hub.processing.validation import is_recorded
+from midway_hub.models.processing.validation import is_recorded
 
 Size = tuple[int, int]
 Offset = tuple[int, int]

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.segmentation_inference import segmentation_features
 

@@ -14,8 +14,8 @@ import torch.nn.functional as F
 from scipy import ndimage
 from torch import Tensor
 
-from midway_hub._utils.parallel import parallel_map
 from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.models.batching.workers import parallel_map
 from midway_hub.tracking.regions import resize_image
 
 SAMPLES = 33  # frames that the median is taken of

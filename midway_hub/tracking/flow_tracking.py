@@ -15,12 +15,13 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub._utils.batching import Batcher, Row, gather, mark_first
-from midway_hub._utils.parallel import interruptible
 from midway_hub.hub.weight_files import WEIGHTS
+from midway_hub.media.arrays import pixels_from_array
 from midway_hub.media.clip import Frame, FrameOrigin, size_of
 from midway_hub.media.transitions import TransitionFinder
 from midway_hub.models.auxiliary import auxiliary_of
+from midway_hub.models.batching import Batcher, Row, gather, mark_first
+from midway_hub.models.batching.workers import interruptible
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
 from midway_hub.models.flow_stream import FlowStream
 from midway_hub.models.frames import Encode, EncodedFrame, Network, Tokens
@@ -29,9 +30,8 @@ from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
-from midway_hub.processing import IMAGENET, load_frame
-from midway_hub.processing.arrays import pixels_from_array
-from midway_hub.processing.geometry import Size, place, to_model
+from midway_hub.models.processing import IMAGENET, load_frame
+from midway_hub.models.processing.geometry import Size, place, to_model
 from midway_hub.registry import bundled_folder, config_of, get_entry
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.online_tracker import OnlineTracker

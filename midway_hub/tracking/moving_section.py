@@ -14,9 +14,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.parallel import interruptible, parallel_map
 from midway_hub._utils.progress import Progress
 from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.models.batching.workers import interruptible, parallel_map
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.background import Background
 from midway_hub.tracking.moving_objects import CELL, Appearance, MotionCues, MovingObjectModel

@@ -16,8 +16,8 @@ from torch import Tensor
 from midway_hub._utils.transfer import to_device
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import IMAGENET
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing import IMAGENET
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.tracking.point_features import feature_blocks, outline_block
 from midway_hub.tracking.regions import Window
 

@@ -15,9 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import Batcher, Row, gather
 from midway_hub._utils.transfer import to_device
 from midway_hub.media.clip import Frame, size_of
+from midway_hub.models.batching import Batcher, Row, gather
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.regions import Region, Window, as_image, box_centre, box_extent

@@ -17,7 +17,7 @@ from midway_hub.media.bars import Bars
 from midway_hub.media.clip import check_integer
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.models.layers.products import fast_products
-from midway_hub.processing import IMAGENET
+from midway_hub.models.processing import IMAGENET
 from midway_hub.registry import SAM, SAM_REVISION
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS, ObjectMask, Planes, read_objects
 from midway_hub.tracking.object_detection import nearby_parts

@@ -15,8 +15,8 @@ from torch import Tensor
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.models.flow_inference import Encode
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing.geometry import Geometry, Placement
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing.geometry import Geometry, Placement
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.tracking.point_options import Method, TrackOptions
 from midway_hub.tracking.tracks import TrackedFrame, checked_inside
 

@@ -15,7 +15,7 @@ from midway_hub.models.layers.flow import inverted, resize_flow, warp
 from midway_hub.models.layers.flow import sample as sample_grid
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.pixel_flow import PixelFlow
-from midway_hub.processing import IMAGENET
+from midway_hub.models.processing import IMAGENET
 from midway_hub.tracking.patch_matching import MIN_LOGIT, NOISE, cell_centres, sample, sampling_grid
 
 MIN_WIDTH = 384  # that of ViT-S; the narrower bundled encoders do not identify points in real footage

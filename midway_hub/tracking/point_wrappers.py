@@ -12,7 +12,7 @@ from torch import Tensor
 
 from midway_hub.media.bars import Bars
 from midway_hub.media.clip import Pixels, size_of
-from midway_hub.processing import load_frame
+from midway_hub.models.processing import load_frame
 from midway_hub.tracking.shots import Shot
 from midway_hub.tracking.tracks import TrackedFrame
 

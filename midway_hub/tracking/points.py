@@ -14,13 +14,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.batching import Batcher
 from midway_hub._utils.files import shown
 from midway_hub._utils.iterators import with_keys
 from midway_hub.media.clip import FrameSequence, VideoClip, check_integer
 from midway_hub.models.auxiliary import auxiliary_of
+from midway_hub.models.batching import Batcher
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import load_frame
+from midway_hub.models.processing import load_frame
 from midway_hub.tracking.flow_tracking import FlowTracker
 from midway_hub.tracking.patch_tracker import PatchTracker
 from midway_hub.tracking.point_options import MAX_POINTS, MAX_SIZE, NO_FRAMES, TrackOptions

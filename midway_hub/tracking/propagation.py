@@ -11,10 +11,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import IMAGENET, Normalisation, load_frame
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing import IMAGENET, Normalisation, load_frame
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.tracking.propagation_protocols import FeatureSource, PropagationProtocol
 
 # Label maps of pixels to soft labels on the patch grid, and back.
@@ -150,7 +150,7 @@ def encoded_frames(
 
     Args:
         encode: Turns normalised frames (1, 3, H, W) into features (1, D, h, w).
-        frames: Frames of one size, each as for `midway_hub.processing.load_frame`.
+        frames: Frames of one size, each as for `midway_hub.models.processing.load_frame`.
         protocol: Input size, context frames, neighbourhood and other settings.
         device: Where to compute; `encode` gets its frames there.
         size: Height and width that the frames must have; default: those of the first.
@@ -207,7 +207,7 @@ def propagate_labels(
         encode: Turns normalised frames (1, 3, H, W) of the protocol's size into features (1, D, h, w): those of a
             network by `network_features`, or any other. A `FrameEncoder` says how its frames are normalised and what
             sizes it takes; for any other function, the protocol says so.
-        frames: Frames of one size, each as for `midway_hub.processing.load_frame`.
+        frames: Frames of one size, each as for `midway_hub.models.processing.load_frame`.
         first_labels: (H, W) integer object or class ids, from 0; 255 marks unknown pixels, which are not
             propagated.
         protocol: Input size, context frames, neighbourhood and other settings.
@@ -384,7 +384,7 @@ def propagate_keypoints(
 
     Args:
         encode: Turns normalised frames (1, 3, H, W) into features (1, D, h, w).
-        frames: Frames of one size, each as for `midway_hub.processing.load_frame`.
+        frames: Frames of one size, each as for `midway_hub.models.processing.load_frame`.
         keypoints: (K, 2), x and y in pixels of the first frame, from 0.
         protocol: Input size, context frames, neighbourhood and other settings.
         device: Where to compute; `encode` gets its frames there.

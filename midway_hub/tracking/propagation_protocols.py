@@ -12,8 +12,7 @@ from typing import Any, Literal
 import numpy as np
 from PIL import Image, ImageDraw
 
-from midway_hub.media.labels import overlay_labels
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE, overlay_labels
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 FeatureSource = Literal["teacher", "student", "backward"]

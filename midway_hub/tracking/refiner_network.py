@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub.processing import IMAGENET
+from midway_hub.models.processing import IMAGENET
 from midway_hub.tracking.object_appearance import CELLS
 
 BLOCKS = 3  # of the encoder, as in a `View`

@@ -7,7 +7,7 @@ from torch import Tensor
 from midway_hub.media.transitions import TransitionFinder
 from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.pixel_flow import pixel_flow
-from midway_hub.processing import IMAGENET
+from midway_hub.models.processing import IMAGENET
 from midway_hub.registry import Release
 from midway_hub.tracking.flow_tracking import StreamingFlow
 from midway_hub.tracking.frame_motion import FrameMotion, look_alike

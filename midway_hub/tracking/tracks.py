@@ -13,7 +13,7 @@ from midway_hub._utils.files import load_json, refuse_irregular, shown, write_te
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.tables import write_csv
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing.validation import need_finite
 
 FORMAT = "midway-hub tracks 1"
 COLUMNS = {"positions": np.float32, "confidence": np.float32, "lost": np.bool_}

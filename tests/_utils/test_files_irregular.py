@@ -10,7 +10,7 @@ from midway_hub.media.flow import read_flow
 from midway_hub.media.labels import read_label_map
 from midway_hub.media.sources import find_sources
 from midway_hub.media.video import VideoError, open_video
-from midway_hub.processing import load_frame
+from midway_hub.models.processing import load_frame
 from midway_hub.tracking.tracks import Tracks
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.flow.files import read_frame, read_mask

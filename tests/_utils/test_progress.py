@@ -11,7 +11,7 @@ from rich.console import Console
 
 from midway_hub._utils import console
 from midway_hub._utils.progress import LONGEST, Lines, Pace, download_watcher, duration, speed, told, watched_downloads
-from midway_hub.inference.jobs.runner import Progress
+from midway_hub.jobs.runner import Progress
 from midway_hub.media.sources import Source
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.engine.run_log import ProgressReport

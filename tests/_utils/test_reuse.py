@@ -17,22 +17,24 @@ from small_heads import CORRELATION
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.reuse import cached, claim, files_identity, network_identity
-from midway_hub.actions.embedding import ClipEncoder
-from midway_hub.actions.examples import embed_examples
+from midway_hub._utils.reuse import cached, claim
 from midway_hub.experimental.fitting.video import FitSettings, fit_video
+from midway_hub.inference.actions.embedding import ClipEncoder
+from midway_hub.inference.actions.examples import embed_examples
 from midway_hub.inference.flow import FlowOptions
-from midway_hub.inference.jobs.features import extract_features
-from midway_hub.inference.jobs.flow import run_flow_job
-from midway_hub.inference.jobs.records import OutputExistsError
-from midway_hub.inference.jobs.segmentation import run_segmentation_job
 from midway_hub.inference.labels import SegmentOptions
+from midway_hub.inference.retrieval.descriptors import WindowSettings
+from midway_hub.inference.retrieval.index import MomentIndex
+from midway_hub.inference.retrieval.search import search
+from midway_hub.jobs.features import extract_features
+from midway_hub.jobs.flow import run_flow_job
+from midway_hub.jobs.index import build_index
+from midway_hub.jobs.records import OutputExistsError
+from midway_hub.jobs.segmentation import run_segmentation_job
 from midway_hub.media.clip import Reading
+from midway_hub.media.identity import files_identity
 from midway_hub.media.sources import FlowSource, Source
-from midway_hub.retrieval.building import build_index
-from midway_hub.retrieval.descriptors import WindowSettings
-from midway_hub.retrieval.index import MomentIndex
-from midway_hub.retrieval.search import search
+from midway_hub.models.identity import network_identity
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.features import FeatureFacts, FeaturesError, claim_features

@@ -6,8 +6,8 @@ import threading
 import pytest
 from PIL import Image
 
+from midway_hub.app.live import PushedFrames, Watcher
 from midway_hub.app.session import LiveSession
-from midway_hub.live import PushedFrames, Watcher
 from midway_hub.models.flow_peers import make_peer
 
 pytest.importorskip("cv2")

@@ -11,7 +11,7 @@ from tiny_networks import make_tiny_net
 
 from midway_hub.inference.pictures import read_pair
 from midway_hub.media.video import open_video
-from midway_hub.processing import load_frame
+from midway_hub.models.processing import load_frame
 
 FRAMES = 4
 

@@ -12,8 +12,8 @@ from PIL import Image
 from safetensors.numpy import load_file
 
 from midway_hub import __version__, list_models
-from midway_hub.checkpoints.cards import card_of
 from midway_hub.media.samples import sample_clip
+from midway_hub.models.storage.cards import card_of
 
 SAMPLE = str(sample_clip())
 

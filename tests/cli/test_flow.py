@@ -14,7 +14,7 @@ from midway_hub.media.flow import flow_picture, read_flow
 from midway_hub.media.labels import WORLD_CLASSES, class_legend, classes_note
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
-from midway_hub.processing import MidwayImageProcessor, load_frame
+from midway_hub.models.processing import MidwayImageProcessor, load_frame
 
 CLASSES = ("road", "sidewalk", "building", "sky")
 PALETTE = ((128, 64, 128), (244, 35, 232), (70, 70, 70), (70, 130, 180))

@@ -8,8 +8,8 @@ from hub_files import TINY, write
 from huggingface_hub import ModelCard
 
 from midway_hub import MidwayBackbone, MidwayNetwork
-from midway_hub.checkpoints.cards import MARKER, generated_card, write_model_card
 from midway_hub.hub.credits import Origin, origin_of, read_credits, write_credits
+from midway_hub.models.storage.cards import MARKER, generated_card, write_model_card
 from midway_hub.registry import config_of, get_entry
 
 AUTHORS = origin_of("midway_vits_bdd100k")

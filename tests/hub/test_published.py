@@ -16,11 +16,11 @@ from safetensors.torch import load_file
 
 from midway_hub import registry
 from midway_hub.checkpoints import resolve
-from midway_hub.checkpoints.authors import expected_shapes
-from midway_hub.config import MidwayConfig
 from midway_hub.hub import CorruptWeightsError
 from midway_hub.hub.credits import Origin, origin_of
 from midway_hub.hub.weight_files import HEADS
+from midway_hub.models.config import MidwayConfig
+from midway_hub.models.storage.authors import expected_shapes
 
 RELEASE = {"repo_id": "authors/release", "filename": "small.pth"}
 COMMIT = "0" * 40

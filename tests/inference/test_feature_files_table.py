@@ -11,7 +11,7 @@ from safetensors.numpy import load_file
 from tiny_networks import make_tiny_net
 
 from midway_hub import load_features
-from midway_hub.inference.jobs.features import extract_features, extract_motion
+from midway_hub.jobs.features import extract_features, extract_motion
 
 
 @pytest.fixture(scope="module")

@@ -14,12 +14,12 @@ from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
+from midway_hub.inference.drawing.flow import ColourScale, FlowStyle, moving_length, step_above
 from midway_hub.inference.flow import flow_size, max_displacement
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.pyav_reader import PyAVReader
-from midway_hub.processing import MidwayImageProcessor
-from midway_hub.visualization.flow import ColourScale, FlowStyle, moving_length, step_above
+from midway_hub.models.processing import MidwayImageProcessor
 
 HEAD = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
 
@@ -171,7 +171,7 @@ def test_a_fixed_scale_stays_what_it_is():
 
 def test_a_video_whose_motion_grows_says_from_where_on_its_colours_stand_for_what(tmp_path, net, clip, monkeypatch):
     lengths = iter([0.5, 0.5, 30, 30, 30, 30])
-    monkeypatch.setattr("midway_hub.visualization.flow.moving_length", lambda flow: next(lengths))
+    monkeypatch.setattr("midway_hub.inference.drawing.flow.moving_length", lambda flow: next(lengths))
     monkeypatch.setattr("midway_hub.inference.flow.unreliable_pairs", lambda *pairs: [False] * len(pairs[0]))
     facts = write_video_flow(net, clip, tmp_path / "out.mp4")
     assert facts["colours_full_at"] == 30

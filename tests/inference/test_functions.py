@@ -15,7 +15,7 @@ from tiny_networks import make_tiny_net
 import midway_hub as mh
 from midway_hub._utils import progress as _progress
 from midway_hub.inference import collecting, loading
-from midway_hub.inference.jobs.features import extract_features, extract_motion
+from midway_hub.jobs.features import extract_features, extract_motion
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video.writer import write_video
 from midway_hub.registry import FLOW_MODEL

@@ -16,8 +16,8 @@ from midway_hub.inference.queries import query_points
 from midway_hub.media.clip import Reading
 from midway_hub.media.labels import class_legend
 from midway_hub.media.video.writer import write_video
-from midway_hub.outputs import FlowOutput
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.outputs import FlowOutput
+from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.segmentation.labels.prompts import foreground_mask
 

@@ -10,11 +10,11 @@ from task_calls import clip_labels, write_label_folder
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayConfig, SegmentationOutput
-from midway_hub._utils.batching import Batcher
 from midway_hub.inference import keyframes
-from midway_hub.inference.jobs.records import OutputExistsError
+from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.sources import find_sources
 from midway_hub.media.video.writer import write_video
+from midway_hub.models.batching import Batcher
 
 HEAD = {"classes": ("red", "green", "blue"), "palette": ((255, 0, 0), (0, 255, 0), (0, 0, 255))}
 SHIFT = 3  # pixels per frame

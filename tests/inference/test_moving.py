@@ -9,9 +9,10 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub.experimental.motion_segmenter import MotionSegmenter
 from midway_hub.inference import moving as moving_task
-from midway_hub.inference.moving import MovingOptions, get_motion_model
+from midway_hub.inference.moving import get_motion_model
+from midway_hub.inference.moving_masks import MovingOptions
+from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.tracking import moving_section
 from midway_hub.tracking.moving_section import NothingMovesError
 

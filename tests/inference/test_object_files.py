@@ -7,10 +7,10 @@ from disc_clips import disc_frames
 from PIL import Image
 
 import midway_hub as mh
+from midway_hub.inference.drawing.labels import Objects
 from midway_hub.inference.inputs import open_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.segmentation.labels.rle import coco_runs, decode_coco, encode_coco
-from midway_hub.visualization.labels import Objects
 
 FRAMES, LABELS = disc_frames([{1: (30, 30), 3: (100, 60)}, {3: (104, 60)}])
 RESULT = mh.SegmentationResult(

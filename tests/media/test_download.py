@@ -23,7 +23,7 @@ from PIL import Image
 
 from midway_hub._utils.retries import asked_to_wait
 from midway_hub.media.download import FetchError, download_file, fetch
-from midway_hub.processing import MidwayImageProcessor, load_frame
+from midway_hub.models.processing import MidwayImageProcessor, load_frame
 
 BODY = bytes(range(256)) * 40
 MP4_START = b"\0\0\0\x18ftypisom\0\0\2\0isomiso2" + bytes(1000)

@@ -14,7 +14,7 @@ from PIL import Image, ImageCms
 
 from midway_hub.media.picture_files import read_picture, upright_pixels, upright_size
 from midway_hub.media.video import VideoError, open_video
-from midway_hub.processing import load_frame
+from midway_hub.models.processing import load_frame
 from midway_hub.training.data.flow.files import read_frame, read_mask
 from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.data.segmentation.datasets import read_image

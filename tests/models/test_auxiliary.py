@@ -11,8 +11,8 @@ from task_values import frames
 import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.inference import keyframes, loading, trackers
-from midway_hub.inference.jobs.provenance import network_digest
 from midway_hub.models.auxiliary import auxiliary_of
+from midway_hub.models.identity import network_digest
 from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, RELEASES
 from midway_hub.tracking import flow_tracking, online_tracker
 from midway_hub.training.data.manifests import read_manifest

@@ -19,15 +19,15 @@ from video_clips import write_clip
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub._utils.reuse import network_identity
 from midway_hub.app import figures
 from midway_hub.export.writing import export_part
 from midway_hub.hub.completed import completed_folder
 from midway_hub.hub.sources import Resolved
 from midway_hub.inference import loading
-from midway_hub.models.cache import ModelCache
+from midway_hub.inference.model_cache import ModelCache
 from midway_hub.models.head_hint import head_hint
 from midway_hub.models.heads.base import MissingHeadError, build_head
+from midway_hub.models.identity import network_identity
 from midway_hub.models.segmentation_inference import predict_classes
 from midway_hub.registry import COMPLETED, FLOW_MODEL, config_of, get_entry
 
@@ -47,7 +47,7 @@ def _authors_weights(tmp_path, monkeypatch):
     folder = tmp_path / "authors"
     files = Resolved(kind="registry name", name="", directory=folder, sha256={})
     monkeypatch.setattr(
-        "midway_hub.checkpoints.resolving.open_published", lambda entry, *_, **__: replace(files, name=entry.name)
+        "midway_hub.models.storage.resolving.open_published", lambda entry, *_, **__: replace(files, name=entry.name)
     )
 
 

@@ -10,11 +10,11 @@ import torch
 import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
-from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.models.flow_peers import DIS, DIS_PRESETS, RAFT
 from midway_hub.models.layers.correlation import global_matching, unit
 from midway_hub.models.layers.flow import clamp_grid
 from midway_hub.models.layers.pooling import adaptive_average_pool
+from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.models.precision import best_precision, explain_precision
 
 

@@ -14,10 +14,10 @@ from torchvision.models.optical_flow import Raft_Small_Weights
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.files import IrregularFileError
-from midway_hub.checkpoints.verify import weights_digest
 from midway_hub.models.flow_peers import DIS, RAFT, make_peer
 from midway_hub.models.heads.base import MissingHeadError
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.identity import weights_digest
+from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.training.evaluation.flow import (
     FeatureMatching,
     NetworkFlow,

@@ -7,7 +7,7 @@ from authors_checkpoint import build_authors_checkpoint, named_input
 from locations import TESTS
 
 from midway_hub import MidwayNetwork
-from midway_hub.checkpoints.convert import convert_checkpoint
+from midway_hub.models.storage.convert import convert_checkpoint
 
 TOKENS = [0, 1, 15, 97, 100, 196]
 

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch.testing import assert_close
 
 import midway_hub as mh
-from midway_hub.processing import IMAGENET
+from midway_hub.models.processing import IMAGENET
 from midway_hub.registry import FLOW_MODEL
 
 PIXEL_HEADS = ["midway_pico_flow_v2", "midway_pico_flow", "midway_pico_fast"]

@@ -10,8 +10,8 @@ from torch import nn
 from torch.export import Dim, export
 
 from midway_hub.models.flow_inference import predict_flow
+from midway_hub.models.outputs import ClipOutput
 from midway_hub.models.segmentation_inference import predict_classes
-from midway_hub.outputs import ClipOutput
 
 PATCH = 16
 SIZES = [(48, 80), (64, 64), (80, 48), (48, 160)]  # (64, 64) is the stored grid, which is not resized

@@ -13,9 +13,9 @@ from transformers import AutoBackbone, AutoModel
 from transformers.utils import logging as hf_logging
 
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork
-from midway_hub._utils.installation import examine
+from midway_hub.cli.installation import examine
 from midway_hub.models import devices, precision
-from midway_hub.models.weight_checks import StoredWeights, WeightsMismatchError
+from midway_hub.models.storage.weight_checks import StoredWeights, WeightsMismatchError
 
 
 @pytest.mark.parametrize("target_network", ["ema", "shared"])

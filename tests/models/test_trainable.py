@@ -15,10 +15,10 @@ from transformers import AutoModel, AutoModelForSemanticSegmentation
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.checkpoints.cards import generated_card
 from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.pixel_flow import PixelFlow
-from midway_hub.models.states import stored_form
+from midway_hub.models.storage.cards import generated_card
+from midway_hub.models.storage.states import stored_form
 from midway_hub.tracking.flow_tracking import flow_network
 
 DEFAULT = "midway_dinov2_v2"
@@ -87,7 +87,7 @@ def test_subclass_that_takes_only_a_config(monkeypatch):
             super().__init__(config)
             self.classifier = nn.Linear(config.embed_dim, 2)
 
-    monkeypatch.delattr("midway_hub.models.encoders.frozen.load_published")  # the encoder at hand is used
+    monkeypatch.delattr("midway_hub.models.encoders.importing.load_published")  # the encoder at hand is used
     net = Classifier.from_pretrained("timm:test_vit@untrained")
     shared = net.with_shared_encoder()
     assert type(shared) is Classifier

@@ -1,6 +1,7 @@
 """The boundaries of the tree: what the model needs, what is only imported on first use, and what is public."""
 
 import ast
+from graphlib import TopologicalSorter
 from pkgutil import resolve_name
 
 import pytest
@@ -11,7 +12,18 @@ from source_trees import imports_in, tree_of
 
 PACKAGE = ROOT / "midway_hub"
 SET_APART = {"experimental", "baselines"}
-LOADS_AND_SAVES = ("pretrained.py", "default_heads.py")  # transformers makes these methods of a model
+LAYERS = [  # a package imports only those on earlier lines; `tracking` also its neighbours
+    "_utils",
+    "registry migrations",
+    "hub media",
+    "models",
+    "analysis segmentation tracking checkpoints",
+    "inference",
+    "jobs experimental export",
+    "app",
+    "cli",
+]
+LEVELS = {name: level for level, names in enumerate(LAYERS) for name in names.split()}
 PUBLIC_API = ROOT / "docs" / "public_api.txt"
 
 EVERYDAY_USE = """
@@ -67,27 +79,40 @@ def test_living_code_imports_what_is_set_apart_only_on_first_use():
         assert list(filter(is_set_apart, imported_modules(at_import))) == [], file
 
 
-@pytest.mark.parametrize(
-    ("folder", "above"),
-    [
-        ("registry", ("hub", "media", "models", "config", "checkpoints")),
-        ("hub", ("media", "models", "config", "processing", "checkpoints")),
-        ("processing", ("models", "config", "checkpoints")),
-        ("models", ("checkpoints", "inference", "tracking", "experimental", "training", "cli")),
-        ("checkpoints", ("inference", "tracking", "experimental", "training", "cli")),
-    ],
-)
-def test_model_api_has_no_circle(folder, above):
-    for file in (PACKAGE / folder).rglob("*.py"):
-        names = set(above) - {"checkpoints"} if file.name in LOADS_AND_SAVES else above
-        forbidden = tuple(f"midway_hub.{name}." for name in names)
-        imported = imported_modules(imports_in(tree_of(file)))
-        assert [name for name in imported if f"{name}.".startswith(forbidden)] == [], file
+def module_name(file):
+    parts = file.relative_to(ROOT).with_suffix("").parts
+    return ".".join(("midway_hub", *parts[parts[0] == "midway_hub" :])).removesuffix(".__init__")
 
 
-def test_top_of_the_package_is_small():
-    entries = [path for path in PACKAGE.iterdir() if path.suffix == ".py" or (path / "__init__.py").is_file()]
-    assert len([path for path in entries if path.name not in ("model_cards", "__main__.py")]) <= 25
+def test_every_part_is_in_a_layer():
+    parts = {file.relative_to(PACKAGE).with_suffix("").parts[0] for file in PACKAGE.rglob("*.py")}
+    assert parts - {"__init__", "__main__", "training", "model_cards"} == LEVELS.keys()
+
+
+@pytest.mark.parametrize("package", LEVELS)
+def test_imports_follow_the_layers(package):
+    limit = LEVELS[package] + (package == "tracking")
+    forbidden = {name for name, level in LEVELS.items() if level >= limit and name != package}
+    forbidden |= set() if package == "cli" else {"training"}
+    for file in (PACKAGE / package).rglob("*.py"):
+        imported = [name.split(".") for name in imported_modules(imports_in(tree_of(file)))]
+        assert [name for name in imported if name[0] == "midway_hub" and forbidden & {*name[1:2]}] == [], file
+
+
+def test_no_file_imports_in_a_circle():
+    def run_time_imports(node):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            yield node
+        elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
+            for child in ast.iter_child_nodes(node):
+                yield from run_time_imports(child)
+
+    files = {module_name(file): file for file in (*PACKAGE.rglob("*.py"), *(ROOT / "training").rglob("*.py"))}
+    graph = {}
+    for module, file in files.items():
+        names = imported_modules(run_time_imports(tree_of(file)))
+        graph[module] = {name if name in files else name.rpartition(".")[0] for name in names} - {module, "midway_hub"}
+    assert set(TopologicalSorter(graph).static_order()) >= files.keys()  # it raises a CycleError that names a circle
 
 
 def test_public_api_is_the_listed_one():

@@ -11,14 +11,14 @@ from PIL import Image
 import midway_hub as mh
 from midway_hub.hub import FallbackWarning
 from midway_hub.inference import loading, read_metadata
-from midway_hub.inference.jobs.embeddings import extract_embeddings
-from midway_hub.inference.jobs.features import extract_features, extract_motion
+from midway_hub.inference.model_cache import ModelCache
+from midway_hub.jobs.embeddings import extract_embeddings
+from midway_hub.jobs.features import extract_features, extract_motion
+from midway_hub.jobs.index import build_index
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.cache import ModelCache
 from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, TOYS
 from midway_hub.registry.names import NON_COMMERCIAL
-from midway_hub.retrieval.building import build_index
 
 pytestmark = pytest.mark.whole
 

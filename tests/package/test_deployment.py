@@ -10,8 +10,8 @@ from processes import run_python
 from task_values import frames
 
 import midway_hub as mh
-from midway_hub._utils.reuse import network_identity
 from midway_hub.hub.errors import WeightsError
+from midway_hub.models.identity import network_identity
 from midway_hub.registry import DEFAULT_CHECKPOINT, get_entry
 
 

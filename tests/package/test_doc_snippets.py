@@ -156,7 +156,7 @@ def test_network_page_shows_the_outputs(folder, capsys):
 @pytest.mark.whole
 @pytest.mark.parametrize("name", ["midway_dinov2_v3", "midway_dino_s16", "midway_pico_flow_v3", "midway_vits_bdd100k"])
 def test_card_calls_its_model(name, folder):
-    from midway_hub.checkpoints.untrained import untrained_network
+    from midway_hub.models.storage.untrained import untrained_network
 
     (block,) = (block for block in blocks_of(ROOT / f"model_cards/{name}.md") if block.heading == "Usage")
     entry = registry.get_entry(name)

@@ -19,7 +19,7 @@ from safetensors.torch import load_file, save_file
 from tiny_networks import TINY, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.checkpoints.convert import convert_checkpoint
+from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods import Midway
 from midway_hub.training.methods.midway import MidwaySettings

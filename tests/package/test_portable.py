@@ -17,7 +17,7 @@ from video_clips import write_clip
 
 import midway_hub as mh
 from midway_hub._utils.files import read_at
-from midway_hub.retrieval.index import MomentIndex
+from midway_hub.inference.retrieval.index import MomentIndex
 
 pytestmark = [pytest.mark.portable, pytest.mark.whole]
 

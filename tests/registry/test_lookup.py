@@ -9,7 +9,7 @@ import pytest
 from locations import ROOT
 
 from midway_hub import registry
-from midway_hub.config import MidwayConfig
+from midway_hub.models.config import MidwayConfig
 from midway_hub.registry import TASKS, UnknownModelError, get_entry, list_models
 
 NAMES = [

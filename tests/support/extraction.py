@@ -8,7 +8,7 @@ import av
 import numpy as np
 
 from midway_hub import MidwayImageProcessor
-from midway_hub.inference.jobs.receipt_store import RECEIPTS, ReceiptStore
+from midway_hub.jobs.receipt_store import RECEIPTS, ReceiptStore
 
 SMALL = {"processor": MidwayImageProcessor(fit="resize", size=(64, 96))}
 

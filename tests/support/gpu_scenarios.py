@@ -28,7 +28,6 @@ from training_runs import without_plots
 
 import midway_hub
 from midway_hub import MidwayNetwork, open_video
-from midway_hub._utils.batching import Batcher
 from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
 from midway_hub.analysis.pca import PcaBasis, motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
@@ -36,6 +35,7 @@ from midway_hub.cli import app as hub_commands
 from midway_hub.inference.keyframes import smooth_along_flow
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
+from midway_hub.models.batching import Batcher
 from midway_hub.tracking.mask_refiner import refine_moving
 from midway_hub.training.__main__ import app as training_commands
 from midway_hub.training.data.dataset import RawFrames

@@ -134,7 +134,7 @@ def never_wait() -> None:
 
 def small_network(**changes: Any) -> Any:
     """Build a very small network that has nothing but an encoder."""
-    from midway_hub.config import MidwayConfig
+    from midway_hub.models.config import MidwayConfig
     from midway_hub.models.network import MidwayNetwork
 
     sizes = {"embed_dim": 12, "depth": 2, "image_size": 32, "dynamics": False, "target_network": "shared"}
@@ -164,7 +164,7 @@ def auto_model_is_same(repo_id: str, name: str) -> bool:
     """Tell whether `AutoModel` loads from a repository what `from_pretrained` loads by a registry name."""
     from transformers import AutoModel
 
-    from midway_hub.checkpoints.verify import weights_digest
+    from midway_hub.models.identity import weights_digest
     from midway_hub.models.network import MidwayNetwork
 
     nets = (AutoModel.from_pretrained(repo_id), MidwayNetwork.from_pretrained(name))
@@ -212,23 +212,23 @@ def run_code(code: str, folder: str) -> None:
 
 def prefetch(name: str, cache_dir: str) -> dict[str, Any]:
     """Do what `midway-hub download` does."""
-    from midway_hub.auto.prefetch import prefetch
+    from midway_hub.inference.prefetch import prefetch
 
     return prefetch(name, cache_dir=Path(cache_dir))
 
 
 def describe(name: str, **kwargs: Any) -> dict[str, Any]:
     """Say what a checkpoint is."""
-    from midway_hub.checkpoints.cards import describe
     from midway_hub.hub.sources import locate
+    from midway_hub.models.storage.cards import describe
 
     found = describe(locate(name, **kwargs))
     return {**dataclasses.asdict(found), "config": found.config.to_dict()}
 
 
 def _answer(request: dict[str, Any], lines: list[str], hashed: list[str]) -> dict[str, Any]:
-    from midway_hub.checkpoints import resolving, upload
     from midway_hub.hub import credits
+    from midway_hub.models.storage import resolving, upload
 
     lines.clear()
     hashed.clear()

@@ -13,36 +13,36 @@ import numpy as np
 import torch
 
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.experimental.motion_masks import SHORT_SIDE
-from midway_hub.experimental.motion_segmenter import MotionSegmenter
 from midway_hub.inference import flow, masks, moving, tracking, writers
 from midway_hub.inference.comparison import Comparison, supported_options
+from midway_hub.inference.drawing.flow import DEFAULT_LOOK as FLOW_LOOK
+from midway_hub.inference.drawing.flow import FlowStyle
+from midway_hub.inference.drawing.labels import DEFAULT_LOOK as LABEL_LOOK
+from midway_hub.inference.drawing.labels import LabelStyle
+from midway_hub.inference.drawing.tracks import DEFAULT_LOOK as TRACK_LOOK
+from midway_hub.inference.drawing.tracks import TrackStyle
 from midway_hub.inference.flow import FlowEstimate, FlowOptions
 from midway_hub.inference.inputs import first_frames, open_clip
-from midway_hub.inference.jobs.flow import FlowFolder, run_flow_job
-from midway_hub.inference.jobs.segmentation import LabelFolder, run_segmentation_job
 from midway_hub.inference.keyframes import segment_frames
 from midway_hub.inference.labels import SegmentOptions, Slide
 from midway_hub.inference.loading import Estimator
 from midway_hub.inference.segmentation import write_segmentation
 from midway_hub.inference.sizes import Size
 from midway_hub.inference.writers import Facts, StrPath
+from midway_hub.jobs.flow import FlowFolder, run_flow_job
+from midway_hub.jobs.segmentation import LabelFolder, run_segmentation_job
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places
 from midway_hub.media.sources import FlowSource, Source
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.heads.flow import Tile
+from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.points import checked_points
 from midway_hub.tracking.propagation import Encoder
 from midway_hub.tracking.propagation_protocols import PropagationProtocol
-from midway_hub.visualization.flow import DEFAULT_LOOK as FLOW_LOOK
-from midway_hub.visualization.flow import FlowStyle
-from midway_hub.visualization.labels import DEFAULT_LOOK as LABEL_LOOK
-from midway_hub.visualization.labels import LabelStyle
-from midway_hub.visualization.tracks import DEFAULT_LOOK as TRACK_LOOK
-from midway_hub.visualization.tracks import TrackStyle
+from midway_hub.tracking.segmenter_masks import SHORT_SIDE
 
 Estimators = Mapping[str, tuple[Estimator, Mapping[str, Any]]]
 

@@ -21,10 +21,10 @@ from safetensors.torch import load_file, save_file
 
 import midway_hub as mh
 from midway_hub.inference.feature_files import read_metadata
-from midway_hub.retrieval.building import build_index
-from midway_hub.retrieval.descriptors import WindowSettings, describe_moment
-from midway_hub.retrieval.index import TABLE, MomentIndex
-from midway_hub.retrieval.search import search
+from midway_hub.inference.retrieval.descriptors import WindowSettings, describe_moment
+from midway_hub.inference.retrieval.index import TABLE, MomentIndex
+from midway_hub.inference.retrieval.search import search
+from midway_hub.jobs.index import build_index
 
 CHECKPOINTS = {"7fe6ccca": "v2", "916cf52e": "v3"}
 CLASSIFIER = "classifier.safetensors"

@@ -11,12 +11,12 @@ from small_heads import ALL_PAIRS
 from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub._utils.batching import Batcher
+from midway_hub.models.batching import Batcher
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.flow import FlowHead, FlowSequence
 from midway_hub.models.heads.pyramid import PyramidHeadConfig
 from midway_hub.models.pixel_flow import NO_ENCODER, PixelFlow
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.tracking import online_tracker
 from midway_hub.tracking.flow_tracking import StreamingFlow
 from midway_hub.tracking.frame_motion import ExposureChange

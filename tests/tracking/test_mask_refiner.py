@@ -13,8 +13,8 @@ from scipy import ndimage
 from task_values import walking
 
 import midway_hub as mh
-from midway_hub._utils.batching import Batcher
 from midway_hub.inference import moving, trackers
+from midway_hub.models.batching import Batcher
 from midway_hub.tracking import mask_refiner
 from midway_hub.tracking.mask_refiner import bundled_refiner, can_refine, refine_moving
 from midway_hub.tracking.moving_objects import MotionCues

@@ -6,8 +6,8 @@ import torch
 from disc_clips import texture
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.batching import Batcher
 from midway_hub.inference.inputs import open_clip
+from midway_hub.models.batching import Batcher
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.object_flow import ObjectFlow
 from midway_hub.tracking.regions import Window, as_image

@@ -11,7 +11,7 @@ from tiny_networks import make_deep_net
 
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.models.dynamics.attention import DynamicsLevel
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.tracking import patch_tracker
 from midway_hub.tracking.points import grid_points, track_points
 from midway_hub.tracking.tracks import Tracks

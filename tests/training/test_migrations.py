@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 from training_runs import command
 
 from midway_hub._utils.files import flatten
-from midway_hub.experimental.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
+from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.training import migrations
 from midway_hub.training.configuration.text import ConfigError, dump_yaml, overridden
 from midway_hub.training.recipes import list_recipes, read_recipe

@@ -6,7 +6,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.outputs import Features
+from midway_hub.models.outputs import Features
 
 PATCH_SIZE = 8  # pixels
 OFFSETS = ((0, 1), (1, 0), (1, 1), (1, -1), (0, 2), (2, 0), (2, 2), (2, -2))  # pixels, down and across

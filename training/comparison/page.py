@@ -12,8 +12,7 @@ from PIL import Image
 
 from midway_hub.media.drawing import stacked
 from midway_hub.media.flow.pictures import draw_arrows
-from midway_hub.media.labels import overlay_labels
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE, overlay_labels
 from midway_hub.training.comparison.motion_pairs import CropPair, MotionPairs
 from midway_hub.training.comparison.results import AGREEMENT, COLUMNS, MASKS, Comparison
 from midway_hub.training.evaluation.probes.labels import evenly_spaced

@@ -102,7 +102,7 @@ def compare(
 
     # Consecutive networks with the same encoders are scored together
     entries: list[Entry] = []
-    settings = {}
+    settings: dict[str, Any] = {}
     total = len(first) + len(candidates) + 1
     progress("scoring", 0, total)
     for _, alike in groupby(load(), key=lambda loaded: encoder_outputs(loaded[1])):

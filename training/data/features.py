@@ -20,10 +20,11 @@ from torch import Tensor
 
 from midway_hub._utils.deletion import delete_files
 from midway_hub._utils.files import as_json, no_empty_folder, read_json
-from midway_hub._utils.reuse import IDENTITY, claim, files_identity
+from midway_hub._utils.reuse import IDENTITY, claim
 from midway_hub.inference.feature_files import StorageError, remove_leftovers
+from midway_hub.media.identity import files_identity
 from midway_hub.media.video import FrameReader, VideoError, open_video
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.training.data import store
 from midway_hub.training.data.clip import Clip
 from midway_hub.training.data.needs import PAIR, Frames, Needs

@@ -8,7 +8,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from midway_hub.processing import IMAGENET, Normalisation
+from midway_hub.models.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.dataset import VisitDataset, VisitResult
 from midway_hub.training.data.loader import Loader

@@ -29,8 +29,8 @@ from torch import Tensor, nn
 
 from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.files import differences, read_json, remove_partials, whole_folder
-from midway_hub.media.finding import entries
-from midway_hub.models.states import without_published_weights
+from midway_hub._utils.folders import entries
+from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.engine.protocol import Keep, Run
 from midway_hub.training.engine.settings import refuse_changes
 from midway_hub.training.migrations import upgrade_run, with_format

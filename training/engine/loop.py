@@ -13,7 +13,7 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
-from midway_hub.models.states import without_published_weights
+from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.engine.checkpoint import Best, Checkpoint
 from midway_hub.training.engine.processes import EXIT_CODE, Cancelled, Collectives, Interrupt
 from midway_hub.training.engine.protocol import Batch, Monitor, Probe, Run, Trainable

@@ -12,6 +12,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub._utils.files import load_json
+from midway_hub.inference.drawing.tracks import TrackStyle
 from midway_hub.media.labels import read_binary_mask
 from midway_hub.media.picture_files import read_picture
 from midway_hub.tracking.tracks import TrackedFrame
@@ -19,7 +20,6 @@ from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, part, shown
 from midway_hub.training.evaluation.tapvid import PointTracker, Queries
-from midway_hub.visualization.tracks import TrackStyle
 
 ANNOTATED_SIZE = (1920, 1080)  # width and height in pixels of the frames in which the joints were annotated
 RESOLUTIONS = ("480p", "Full-Resolution")  # folders of DAVIS, in order of preference

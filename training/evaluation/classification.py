@@ -15,10 +15,12 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
-from midway_hub._utils.reuse import IDENTITY, cached, files_identity, without_identity
-from midway_hub.media.finding import files_below, folders, kind_of
+from midway_hub._utils.folders import files_below, folders
+from midway_hub._utils.reuse import IDENTITY, cached, without_identity
+from midway_hub.media.finding import kind_of
+from midway_hub.media.identity import files_identity
 from midway_hub.media.splits import SPLITS, find_splits, split_folder
-from midway_hub.processing import load_frame
+from midway_hub.models.processing import load_frame
 from midway_hub.training.engine.run_directory import versions
 from midway_hub.training.evaluation.loop import Progress, Rows, network_settings, plain, shown, write_results
 from midway_hub.training.evaluation.probes.recognition import score_labels

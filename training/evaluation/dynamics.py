@@ -30,9 +30,9 @@ from midway_hub.analysis.coarse_flow import (
 from midway_hub.analysis.perturbation import perturbation_heatmaps, without_gates
 from midway_hub.media.drawing import INK, PAPER, strip
 from midway_hub.media.flow import flow_picture, flow_wheel
-from midway_hub.processing import MidwayImageProcessor
-from midway_hub.processing.geometry import Geometry
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing import MidwayImageProcessor
+from midway_hub.models.processing.geometry import Geometry
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, network_settings, part, shown
 

@@ -20,7 +20,7 @@ from midway_hub.models.flow_peers import PEERS, FlowPeer, is_peer, make_peer
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.flow import latent_flow
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample
 from midway_hub.training.evaluation.loop import (
     HeadProbe,

@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.files import refuse_irregular
-from midway_hub.media.finding import files_in, folders
+from midway_hub._utils.folders import folders
+from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import opened_picture
 from midway_hub.media.text import read_lines
 from midway_hub.training.data.clip import SampleError

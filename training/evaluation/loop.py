@@ -17,11 +17,13 @@ from torch import Tensor
 from midway_hub import MidwayNetwork
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import damaged, fitting, need_keys, read_json, write_json, write_text
-from midway_hub._utils.reuse import HASH_DIGITS, IDENTITY, claim, files_identity, network_identity, settings_changes
+from midway_hub._utils.reuse import HASH_DIGITS, IDENTITY, claim, settings_changes
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.checkpoints.verify import describe_network
+from midway_hub.media.arrays import frame_tensor
+from midway_hub.media.identity import files_identity
 from midway_hub.media.outputs import refuse_existing
-from midway_hub.processing.arrays import frame_tensor
+from midway_hub.models.identity import network_identity
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions

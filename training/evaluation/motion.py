@@ -10,10 +10,12 @@ import numpy as np
 import torch
 from PIL import Image
 
+from midway_hub.inference.drawing.labels import overlay_moving
 from midway_hub.inference.inputs import open_clip
-from midway_hub.inference.moving import MovingOptions, SectionSegmentation
+from midway_hub.inference.moving import SectionSegmentation
+from midway_hub.inference.moving_masks import MovingOptions
 from midway_hub.media.drawing import strip
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.explained_flow import FlowBetween
 from midway_hub.tracking.moving_objects import otsu_threshold
@@ -25,7 +27,6 @@ from midway_hub.training.data.synthetic.surfaces import find_photographs
 from midway_hub.training.evaluation.labelled_videos import MOVING, SequenceSet
 from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, by_name, evaluate, network_settings, part
 from midway_hub.training.evaluation.propagation_scores import region_similarity
-from midway_hub.visualization.labels import overlay_moving
 
 FRAME_RATE = 2  # frames per unit of time of a synthetic scene, as in training
 

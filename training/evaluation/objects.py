@@ -22,7 +22,7 @@ from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.drawing import strip
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.global_state import quiet_loading
-from midway_hub.models.load_report import split_source
+from midway_hub.models.storage.load_report import split_source
 from midway_hub.tracking.object_prompts import SAM, SAM_SIDE, load_sam, sam_folder, sam_input
 from midway_hub.tracking.regions import as_image, box_extent, box_of
 from midway_hub.training.data.sources.videos import hash_files

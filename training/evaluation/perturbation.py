@@ -23,7 +23,7 @@ from midway_hub.analysis.perturbation import heatmaps_to_pixels, perturbation_he
 from midway_hub.media.drawing import mark_ring, overlay_heat, stacked, strip
 from midway_hub.media.finding import files_in
 from midway_hub.media.labels import read_binary_mask
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, evaluate, inputs_of, network_settings, part, shown
 from midway_hub.training.evaluation.probes.tokens import Tokens, prediction_error
 from midway_hub.training.evaluation.tapvid import PointVideo, PointVideos

@@ -13,9 +13,9 @@ from PIL import Image
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.files import some_of
+from midway_hub.inference.drawing.names import drawable_names
 from midway_hub.media.drawing import PAPER, strip
-from midway_hub.media.labels import Palette, class_legend, overlay_labels
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE, Palette, class_legend, overlay_labels
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ClassSelection, as_keyword
 from midway_hub.training.data.segmentation.datasets import LabelledImage, SegmentationDataset
@@ -33,7 +33,6 @@ from midway_hub.training.evaluation.loop import (
     shown,
 )
 from midway_hub.training.migrations import scored_classes
-from midway_hub.visualization.names import drawable_names
 
 # PooDLe's class groups (App. H). Small classes cover few pixels of an image, and rare ones occur in few images.
 SMALL_CLASSES = ("pole", "bicycle", "person", "motorcycle", "traffic sign", "rider", "traffic light")

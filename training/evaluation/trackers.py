@@ -15,7 +15,7 @@ from midway_hub._utils.plugins import how_to_install
 from midway_hub.inference.flow import FlowOptions, estimate_flow
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.layers.flow import occluded
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.tracking import flow_tracking
 from midway_hub.tracking.point_features import FeatureMap
 from midway_hub.tracking.point_options import TrackOptions

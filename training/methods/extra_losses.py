@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from midway_hub._utils.plugins import VARIABLE
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 
 
 @dataclass(frozen=True)

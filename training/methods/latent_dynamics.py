@@ -16,9 +16,9 @@ from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.encoders.frozen import config_for_encoder
 from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.processing import IMAGENET
+from midway_hub.models.processing.validation import check_size
 from midway_hub.models.trainable import target_side
-from midway_hub.processing import IMAGENET
-from midway_hub.processing.validation import check_size
 from midway_hub.training.data.needs import PAIR, Crops, Needs, Share, Views, ViewSize
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, register

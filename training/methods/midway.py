@@ -29,7 +29,7 @@ from torch.optim import Optimizer
 
 from midway_hub import MidwayConfig
 from midway_hub.models.dynamics.projected import ProjectedDynamics
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 from midway_hub.training.data.views.draw import ViewSettings
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register

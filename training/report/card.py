@@ -11,9 +11,9 @@ from typing import Any
 
 from midway_hub._utils.files import differences, flatten, load_json
 from midway_hub._utils.shared_paths import without_folders
-from midway_hub.checkpoints.cards import CARD, card_header, encoder_note, made_from
-from midway_hub.checkpoints.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.hub.credits import read_credits
+from midway_hub.models.storage.cards import CARD, card_header, encoder_note, made_from
+from midway_hub.models.storage.markdown import markdown_block, markdown_code, markdown_table, markdown_text
 from midway_hub.training.recipes import command_of
 from midway_hub.training.recipes.configuration import Configuration
 from midway_hub.training.report.record import RunRecord

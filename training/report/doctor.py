@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import torch
 
 from midway_hub._utils.console import text_table
-from midway_hub.models.states import without_published_weights
+from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.engine.cluster import devices_and_nodes
 from midway_hub.training.engine.numerics import preserved_numerics
@@ -243,8 +243,8 @@ def time_steps(config: RunConfig, visits: int, seconds: float) -> Cost:
 
         # Repeat the run's last step, since early ones may leave out a part of the network
         last_step = run.plan.run_length.steps - 1
-        loading = []
-        compute = []
+        loading: list[float] = []
+        compute: list[float] = []
         with closing(_OneCoreFeed(run.batches, 0, 2**31)) as feed:
             memory = stepper.estimate_memory(feed.peek(), last_step)
             stepper.limit = memory.limit_for(device_memory(device))

@@ -16,11 +16,11 @@ from transformers import PreTrainedModel
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub._utils.files import need_empty, read_json, remove_partials, whole_folder
-from midway_hub.auto.encoders import load_encoder
+from midway_hub.checkpoints.encoders import load_encoder
 from midway_hub.checkpoints.verify import GOLDEN, save_golden
 from midway_hub.checkpoints.verify import verify as verify_network
 from midway_hub.hub.weight_files import HEADS
-from midway_hub.models.parts import IncompatibleHeadError
+from midway_hub.models.storage.parts import IncompatibleHeadError
 from midway_hub.training.engine.checkpoint import BEST, CheckpointError, checkpoint_steps, verify
 from midway_hub.training.engine.protocol import Trainable
 from midway_hub.training.report.card import ChainFacts, LoadRecipe, reproduction_command, write_card

@@ -7,9 +7,9 @@ import torch
 from PIL import Image, ImageDraw
 from torch import Tensor
 
+from midway_hub.inference.drawing.flow import FlowStyle
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
-from midway_hub.visualization.flow import FlowStyle
 
 TILE = 200  # pixels of width
 MIN_SCALE = 1.0  # pixels of flow at which the colours saturate, at least

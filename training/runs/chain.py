@@ -16,10 +16,11 @@ import torch
 from pydantic import Field, field_validator, model_validator
 
 from midway_hub._utils.files import need_empty, write_json
-from midway_hub._utils.reuse import IDENTITY, claim, files_identity
+from midway_hub._utils.reuse import IDENTITY, claim
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.checkpoints.verify import save_golden
-from midway_hub.config import MidwayConfig
+from midway_hub.media.identity import files_identity
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import HEAD_TASKS, get_entry, is_name
 from midway_hub.training.configuration.settings import Settings

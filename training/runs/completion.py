@@ -9,14 +9,15 @@ from typing import Any
 
 from midway_hub import MidwayConfig
 from midway_hub._utils.files import hash_file, write_json
-from midway_hub._utils.reuse import IDENTITY, claim, config_identity
+from midway_hub._utils.reuse import IDENTITY, claim
 from midway_hub._utils.shared_paths import without_folders
-from midway_hub.checkpoints.convert import convert_checkpoint
-from midway_hub.checkpoints.resolving import resolve
 from midway_hub.hub.cache import read_note
 from midway_hub.hub.completed import TRIAL
 from midway_hub.hub.credits import origin_of
 from midway_hub.hub.weight_files import CONVERSION, is_pickle
+from midway_hub.models.identity import config_identity
+from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.runs.chain import Stage, chain_for, read_chain, reproduce

@@ -10,13 +10,13 @@ from typing import Any, cast
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub._utils.files import read_json, write_text
-from midway_hub.checkpoints.resolving import resolve
 from midway_hub.hub.errors import WeightsNotFoundError
 from midway_hub.hub.weight_files import PREPROCESSOR
 from midway_hub.media.outputs import save_picture
 from midway_hub.models.heads.base import HeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig
-from midway_hub.processing import read_processor
+from midway_hub.models.processing import read_processor
+from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import is_encoder
 from midway_hub.training.data.flow import FlowMixSettings, build_flow_mix
 from midway_hub.training.data.flow.conventions import check_flow_convention

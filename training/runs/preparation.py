@@ -9,8 +9,8 @@ from typing import get_args
 
 import torch
 
-from midway_hub.inference.jobs.runner import this_process
-from midway_hub.inference.jobs.sharing import may_be_alone, ranks_to_do
+from midway_hub.jobs.runner import this_process
+from midway_hub.jobs.sharing import may_be_alone, ranks_to_do
 from midway_hub.models.devices import choose_device
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Self
 
 from pydantic import Field, SerializeAsAny, ValidationInfo, field_validator, model_validator
 
-from midway_hub.config import MidwayConfig
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.conv import ConvConfig
 from midway_hub.training.configuration.settings import KeywordsOf, Oddities, Settings
 from midway_hub.training.configuration.text import ConfigError

@@ -7,8 +7,8 @@ from typing import Any, Protocol
 from midway_hub import registry
 from midway_hub._utils.files import as_json, differences, read_json, write_json
 from midway_hub._utils.progress import told
-from midway_hub.checkpoints.resolving import resolve
 from midway_hub.models.devices import checked_device
+from midway_hub.models.storage.resolving import resolve
 from midway_hub.training.data import mixed_clips
 from midway_hub.training.engine.processes import choose_accelerator
 from midway_hub.training.engine.run_directory import CONFIG, stored_config

@@ -10,7 +10,7 @@ from typing import ClassVar, Literal, TypeAlias
 from pydantic import Field, model_validator
 
 from midway_hub import MidwayConfig
-from midway_hub.checkpoints.resolving import resolve
+from midway_hub.models.storage.resolving import resolve
 from midway_hub.segmentation.crops import CROP
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError

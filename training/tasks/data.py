@@ -13,7 +13,7 @@ from pydantic import Field, model_validator
 from midway_hub import MidwayNetwork
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import flow_picture
-from midway_hub.processing import IMAGENET, Normalisation
+from midway_hub.models.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import KeywordsOf, Settings
 from midway_hub.training.data import flow
 from midway_hub.training.data.collages import CollageExamples, CollageFlow, CollageSettings

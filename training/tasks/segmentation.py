@@ -9,8 +9,8 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
+from midway_hub.media.labels import IGNORE
 from midway_hub.models.frames import EncodedFrame
-from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.segmentation import OPTIONAL_KEYS, AuxiliaryHead, SegmentationHeadConfig
 from midway_hub.models.segmentation_inference import head_features
 from midway_hub.segmentation.crops import crop_loss

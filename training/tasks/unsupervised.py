@@ -8,7 +8,7 @@ from pydantic import Field
 from torch import Tensor
 
 from midway_hub._utils.transfer import to_device
-from midway_hub.processing import Normalisation
+from midway_hub.models.processing import Normalisation
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.views.transforms import normalise, turn_hue
 from midway_hub.training.engine.protocol import StepOutput

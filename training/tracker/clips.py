@@ -11,7 +11,7 @@ from torch import Tensor
 
 from midway_hub._utils.files import whole_file
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import IMAGENET
+from midway_hub.models.processing import IMAGENET
 from midway_hub.tracking.flow_tracking import FLOW_SCALE, StreamingFlow
 from midway_hub.tracking.point_features import FeatureMap
 from midway_hub.training.data.collages.clips import draw_clip

@@ -16,9 +16,11 @@ from torch import Tensor, nn
 
 from midway_hub._utils.files import read_json
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.reuse import IDENTITY, files_identity, network_identity
+from midway_hub._utils.reuse import IDENTITY
 from midway_hub.media.clip import check_integer
+from midway_hub.media.identity import files_identity
 from midway_hub.models.auxiliary import auxiliary_of
+from midway_hub.models.identity import network_identity
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.tracking.point_network import PointNetwork

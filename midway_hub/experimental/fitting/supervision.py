@@ -13,7 +13,7 @@ from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import resize_flow, resized
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.processing import IMAGENET
+from midway_hub.models.processing import IMAGENET
 from midway_hub.tracking.flow_tracking import KEYFRAME_INTERVAL, MIN_FLOW_SIDE, SUBSTITUTE_SCALE
 from midway_hub.tracking.online_tracker import OnlineTracker
 from midway_hub.tracking.point_features import pretrained_encoder

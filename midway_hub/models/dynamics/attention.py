@@ -6,12 +6,12 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 from torch import Tensor, nn
 
-from midway_hub.config import MidwayConfig
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.layers.blocks import CrossBlock, GatingUnit, SelfAttentionBlock
 from midway_hub.models.layers.modes import without_gradients
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.products import fast_products
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 
 
 class DynamicsLevel(nn.Module):

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.layers.modes import exact_gradients
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork

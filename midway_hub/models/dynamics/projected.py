@@ -7,10 +7,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub.config import MidwayConfig
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.layers.positions import resize_position_embedding
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 
 Tokens = Mapping[int, Tensor]
 Grid = tuple[int, int]

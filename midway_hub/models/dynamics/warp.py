@@ -14,14 +14,14 @@ import torch.nn.functional as F
 from timm.layers.mlp import Mlp
 from torch import Tensor, nn
 
-from midway_hub.config import MidwayConfig
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.dynamics.subpatch import SubpatchRefinement
 from midway_hub.models.layers.initialisation import SelfInitialising
 from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import grid_places
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 
 Grid = tuple[int, int]
 Tokens = Mapping[int, Tensor]

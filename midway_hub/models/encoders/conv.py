@@ -13,9 +13,9 @@ from transformers import PreTrainedConfig, PreTrainedModel
 
 from midway_hub.hub.weight_files import replacing_checkpoint
 from midway_hub.models.encoders.libraries import check_timm_name
-from midway_hub.outputs import Features
-from midway_hub.processing import IMAGENET
-from midway_hub.processing.validation import check_values
+from midway_hub.models.outputs import Features
+from midway_hub.models.processing import IMAGENET
+from midway_hub.models.processing.validation import check_values
 
 OUTPUT_STRIDES = (8, 16, 32)
 

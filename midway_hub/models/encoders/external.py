@@ -17,7 +17,7 @@ from midway_hub.models.encoders.published import PublishedMixin
 from midway_hub.models.global_state import quiet_loading
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.recording import make_recordable, recorded
-from midway_hub.processing.validation import check_size
+from midway_hub.models.processing.validation import check_size
 
 CLS = ("cls_token", "class_embedding")  # what libraries call the CLS token that their models learn
 

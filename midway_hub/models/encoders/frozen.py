@@ -8,13 +8,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from midway_hub.config import MidwayConfig
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights
-from midway_hub.models.encoders.importing import empty_encoder, imported, is_importable
-from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.importing import empty_encoder, imported, is_importable, load_published
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.global_state import TRANSFORMERS_LOCK
 
 SHARES = (0.75, 0.5, 0.25)  # shares of the depth that the paper predicts at: blocks 8, 5 and 2 of 12
 FRAME = 224  # side in pixels, or near it, that dynamics have places for where nothing else is said
@@ -29,17 +27,6 @@ class UnloadedEncoder(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.register_buffer("cls_token", torch.zeros(1, 1, 0), persistent=False)  # takes the device and precision
-
-
-def load_published(source: FrozenEncoderConfig) -> AnyEncoder:
-    """Load an encoder as a network has it. The random state is not affected, so seeded initialisation is not either."""
-    with TRANSFORMERS_LOCK, torch.random.fork_rng(devices=()):
-        dtype = torch.get_default_dtype()
-        torch.set_default_dtype(torch.float32)  # its hash is that of float32 weights
-        try:
-            return imported(load_external(source))
-        finally:
-            torch.set_default_dtype(dtype)
 
 
 def published_encoder(config: MidwayConfig, loaded: AnyEncoder | None = None) -> AnyEncoder:

@@ -6,11 +6,13 @@ from typing import Any
 
 import torch
 
-from midway_hub.config import MidwayConfig
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder
+from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.encoders.vit import MidwayEncoder, timm_keys
+from midway_hub.models.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.layers.initialisation import SkipMetaInitialisation
 
 VIT_SMALL = {
@@ -55,7 +57,7 @@ def imported(encoder: ExternalEncoder | MidwayEncoder) -> ExternalEncoder | Midw
     if encoder.published is not None:
         return encoder
     if not _is_known(encoder.config):
-        encoder.published = PublishedWeights.of(encoder.config, encoder.state_dict())
+        encoder.published = PublishedWeights.of(encoder.config, encoder.state_dict(), load_published)
         return encoder
 
     vit = empty_encoder(encoder.config)
@@ -75,7 +77,7 @@ def empty_encoder(source: FrozenEncoderConfig) -> MidwayEncoder:
 
 def published_weights(source: FrozenEncoderConfig) -> PublishedWeights:
     """Return the record of an encoder of `ARCHITECTURES`."""
-    return PublishedWeights(source, CHECKSUMS[ARCHITECTURES[source.sha256]["encoder_source"]])
+    return PublishedWeights(source, CHECKSUMS[ARCHITECTURES[source.sha256]["encoder_source"]], load_published)
 
 
 def known_source(name: str | None) -> FrozenEncoderConfig | None:
@@ -106,3 +108,14 @@ def with_builtin_encoder(config: MidwayConfig) -> MidwayConfig:
 
 def _is_known(source: FrozenEncoderConfig) -> bool:
     return source.sha256 in ARCHITECTURES and source.library != "midway"
+
+
+def load_published(source: FrozenEncoderConfig) -> MidwayEncoder | ExternalEncoder:
+    """Load an encoder as a network has it. The random state is not affected, so seeded initialisation is not either."""
+    with TRANSFORMERS_LOCK, torch.random.fork_rng(devices=()):
+        dtype = torch.get_default_dtype()
+        torch.set_default_dtype(torch.float32)  # its hash is that of float32 weights
+        try:
+            return imported(load_external(source))
+        finally:
+            torch.set_default_dtype(dtype)

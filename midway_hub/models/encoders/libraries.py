@@ -32,7 +32,7 @@ from midway_hub.hub.weight_files import CONFIG, INDEX, PREPROCESSOR, WEIGHTS
 from midway_hub.models.encoders.config import FOLDER_OF_TIMMS, FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
 from midway_hub.models.global_state import quiet_loading
-from midway_hub.processing import IMAGENET, Normalisation
+from midway_hub.models.processing import IMAGENET, Normalisation
 
 ANY_SIZE = "dynamic_img_size"
 NORMS = ("norm", "layernorm", "post_layernorm", "fc_norm")  # what libraries call the norm behind the last block

@@ -6,7 +6,6 @@ import hashlib
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from importlib import import_module
 from typing import Any, Self
 
 import torch
@@ -18,6 +17,8 @@ from midway_hub.models.encoders.config import FrozenEncoderConfig
 PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # rounding weights to one of these does not change them
 WRAPPED = "external."  # prefix of the keys under which files store the weights of another library's model
 
+Loader = Callable[[FrozenEncoderConfig], nn.Module]
+
 
 @dataclass(frozen=True)
 class PublishedWeights:
@@ -26,14 +27,16 @@ class PublishedWeights:
     Attributes:
         config: Their source, revision and hash.
         checksums: The `checksum` of their state dict in each of `PRECISIONS`.
+        load: Loads an encoder with them, given `config`.
     """
 
     config: FrozenEncoderConfig
     checksums: tuple[str, ...]
+    load: Loader
 
     @classmethod
-    def of(cls, config: FrozenEncoderConfig, state: Mapping[str, Tensor]) -> Self:
-        return cls(config, tuple(checksum(state, dtype) for dtype in PRECISIONS))
+    def of(cls, config: FrozenEncoderConfig, state: Mapping[str, Tensor], load: Loader) -> Self:
+        return cls(config, tuple(checksum(state, dtype) for dtype in PRECISIONS), load)
 
     def matches(self, state: Mapping[str, Tensor]) -> bool:
         """Return whether a state dict has these weights. Sharded tensors and those without values never match."""
@@ -73,8 +76,7 @@ class PublishedMixin(nn.Module):
             return self.state_dict()
         if warn and not self.cls_token.is_meta:
             warn_user(f"The state dict has no encoder, so the weights of {self.config.source} are restored.")
-        frozen = import_module("midway_hub.models.encoders.frozen")  # it imports the subclasses
-        return frozen.load_published(self.published.config).state_dict()
+        return self.published.load(self.published.config).state_dict()
 
     def train(self, mode: bool = True) -> Self:
         """Switch the mode as torch does; a published encoder stays in eval mode while none of it is trained."""

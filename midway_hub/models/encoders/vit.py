@@ -14,14 +14,14 @@ from timm.models.vision_transformer import Block, VisionTransformer
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from midway_hub.config import MidwayConfig
+from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.int8 import Int8Blocks
 from midway_hub.models.encoders.published import PublishedMixin
 from midway_hub.models.layers.blocks import FusedMlp
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import RopeBlock, grid_places, rotation
-from midway_hub.processing.validation import check_size
+from midway_hub.models.processing.validation import check_size
 
 REGISTER_STD = 1e-6  # of the normal that register tokens start from, as in DINOv2
 

@@ -10,9 +10,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from midway_hub import registry
-from midway_hub.config import normalise_layers
+from midway_hub.media.labels import IGNORE
+from midway_hub.models.config import normalise_layers
 from midway_hub.models.encoders.base import FeatureInfo
-from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.base import Head, HeadConfig, head_class, head_config
 from midway_hub.models.heads.class_names import coco_order
 from midway_hub.models.heads.class_sets import (

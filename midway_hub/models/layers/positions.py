@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from midway_hub.models.layers.modes import full_precision
-from midway_hub.processing.validation import sizes_are_free
+from midway_hub.models.processing.validation import sizes_are_free
 
 A = -0.75  # of torch's bicubic kernel
 

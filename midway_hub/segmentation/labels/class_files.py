@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from midway_hub._utils.files import some_of
+from midway_hub.media.labels import IGNORE
 from midway_hub.media.text import read_lines
-from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels.class_tables import ClassTable, Numbering, counted_from, find_table
 
 CLASS_FILE = "classes.txt"

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub._utils.files import load_json, refuse_irregular, some_of
+from midway_hub._utils.folders import entries, files_below
 from midway_hub._utils.urls import redact_urls
-from midway_hub.media.finding import entries, files_below, files_in
+from midway_hub.media.finding import files_in
 from midway_hub.media.natural_order import natural_key
 from midway_hub.media.splits import SPLITS
 from midway_hub.segmentation.labels import coco, label_studio, labelme

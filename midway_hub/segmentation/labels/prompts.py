@@ -13,9 +13,8 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub._utils.files import load_json, refuse_irregular
-from midway_hub.media.labels import LossyFormatError, object_numbers, read_label_map
+from midway_hub.media.labels import IGNORE, LossyFormatError, object_numbers, read_label_map
 from midway_hub.media.picture_files import opened_picture, upright
-from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import labelme
 from midway_hub.segmentation.labels.class_files import BACKGROUND, Colour, is_background, is_class
 from midway_hub.segmentation.labels.mask_files import (

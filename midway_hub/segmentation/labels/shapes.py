@@ -12,8 +12,8 @@ import numpy as np
 from PIL import Image, ImageDraw
 
 from midway_hub._utils.files import shown, some_of
+from midway_hub.media.labels import IGNORE
 from midway_hub.media.picture_files import read_picture
-from midway_hub.models.heads import IGNORE
 from midway_hub.models.heads.class_sets import distinct_colour
 from midway_hub.segmentation.labels.class_files import (
     BACKGROUND,

@@ -11,7 +11,7 @@ import midway_hub as mh
 from midway_hub.inference.inputs import open_clip
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import open_video
-from midway_hub.processing import load_frame
+from midway_hub.models.processing import load_frame
 
 IMAGE = np.random.default_rng(0).integers(0, 256, (24, 32, 3), dtype=np.uint8)
 INFRARED = np.random.default_rng(1).integers(0, 256, (24, 32), dtype=np.uint8)

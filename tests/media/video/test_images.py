@@ -10,7 +10,7 @@ from video_clips import numbered_frame, numbers_of
 
 from midway_hub.media.finding import is_clip, kind_of
 from midway_hub.media.video import VideoError, as_uint8, open_images, open_video
-from midway_hub.processing import load_frame
+from midway_hub.models.processing import load_frame
 
 THERMAL = np.random.default_rng(0).integers(7000, 7200, (4, 24, 32), dtype=np.uint16)
 """16-bit frames that span less than one 8-bit level."""

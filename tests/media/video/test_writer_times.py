@@ -14,13 +14,13 @@ from task_calls import (
 from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.experimental.motion_masks import load_segmenter
 from midway_hub.inference.pictures import write_video_features
+from midway_hub.inference.retrieval.curation import Judged, cut_out
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import make_peer
-from midway_hub.retrieval.curation import Judged, cut_out
 from midway_hub.tracking.propagation import network_features
 from midway_hub.tracking.propagation_protocols import DINO, adjusted
+from midway_hub.tracking.segmenter_masks import load_segmenter
 
 TICKS = [0, 1, 2, 15, 60, 75, 90]
 """When frames are shown, in thirtieths of a second."""

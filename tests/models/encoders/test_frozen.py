@@ -26,13 +26,13 @@ from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork, open_video, 
 from midway_hub.analysis.pca import cls_attention
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.checkpoints import push_folder
-from midway_hub.checkpoints.cards import write_model_card
 from midway_hub.checkpoints.verify import verify
 from midway_hub.hub.errors import CorruptWeightsError, WeightsError
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import config_for_encoder
 from midway_hub.models.encoders.libraries import load_external
-from midway_hub.processing import IMAGENET
+from midway_hub.models.processing import IMAGENET
+from midway_hub.models.storage.cards import write_model_card
 
 SIZES = {"hidden_size": 48, "num_hidden_layers": 4, "num_attention_heads": 4, "intermediate_size": 96}
 KINDS = {

@@ -16,7 +16,7 @@ from torch import nn
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.media.video.reader import VideoError
 from midway_hub.media.video.writer import write_video
-from midway_hub.outputs import Motion
+from midway_hub.models.outputs import Motion
 from midway_hub.training.data.synthetic import TextureSettings
 from midway_hub.training.evaluation.audit.measure import audit_network, fit_probe
 from midway_hub.training.evaluation.audit.page import judge, write_audit

@@ -13,7 +13,7 @@ from tiny_networks import make_deep_net
 
 from midway_hub.analysis.perturbation import perturbation_heatmaps, without_gates
 from midway_hub.models.dynamics.attention import DynamicsLevel
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.training.data.flow import build_flow_dataset
 from midway_hub.training.evaluation.dynamics import (
     CoarseEstimate,

@@ -12,7 +12,7 @@ from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads.base import MissingHeadError
-from midway_hub.outputs import SegmentationOutput
+from midway_hub.models.outputs import SegmentationOutput
 from midway_hub.training.data.segmentation.classes import class_list
 from midway_hub.training.data.segmentation.datasets import LabelledImage
 from midway_hub.training.data.segmentation.pipeline import SegmentationPipeline, resize_for_test

@@ -11,10 +11,10 @@ from run_folders import CONFIG, write_run
 from tiny_networks import MINIMAL, TINY
 
 from midway_hub import MidwayNetwork
-from midway_hub.checkpoints.cards import MARKER
 from midway_hub.checkpoints.verify import verify
 from midway_hub.hub.credits import origin_of
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.processing import MidwayImageProcessor
+from midway_hub.models.storage.cards import MARKER
 from midway_hub.training.engine.checkpoint import Checkpoint, Checkpoints
 from midway_hub.training.engine.protocol import Run, RunLength
 from midway_hub.training.engine.settings import EngineSettings

@@ -20,12 +20,8 @@ from midway_hub.training.data.needs import Frames
 from midway_hub.training.data.packs import PackSettings, pack
 from midway_hub.training.data.rejections import TooManyRejectedError
 from midway_hub.training.data.settings import GapSettings
-<<<<<<< HEAD
-from midway_hub.training.runs.cached_videos import cache_frames, cache_videos, cached_sources, read_footage
-=======
 from midway_hub.training.report.doctor import examine_run
-from midway_hub.training.runs.cached_videos import cache_frames, cache_videos, decoded_sources, read_footage
->>>>>>> dfeed1ee (wip)
+from midway_hub.training.runs.cached_videos import cache_frames, cache_videos, cached_sources, read_footage
 from midway_hub.training.runs.chain import initialise
 from midway_hub.training.runs.pretraining import build_parts, open_source
 from midway_hub.training.runs.pretraining_config import load_config

@@ -12,11 +12,11 @@ from tiny_networks import make_minimal_net, make_tiny_net
 from training_runs import SHALLOW
 
 from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
-from midway_hub.checkpoints.convert import convert_checkpoint
 from midway_hub.hub.weight_files import HEADS
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
-from midway_hub.models.states import without_published_weights
-from midway_hub.processing import MidwayImageProcessor
+from midway_hub.models.processing import MidwayImageProcessor
+from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.methods import METHODS

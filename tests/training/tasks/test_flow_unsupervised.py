@@ -11,7 +11,7 @@ from training_runs import SMALL, command
 
 from midway_hub import sample_clip
 from midway_hub.models.heads.dpt import FlowHeadConfig
-from midway_hub.processing import IMAGENET
+from midway_hub.models.processing import IMAGENET
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.tasks.base import StartSettings, starting_network

@@ -200,13 +200,14 @@ def segment_motion(
 
     Examples: evaluate segment-motion --dataset davis2016/val --root /data/DAVIS --flow dis
     """
-    from midway_hub.experimental.motion_masks import SHORT_SIDE
-    from midway_hub.experimental.motion_segmenter import MotionSegmenter
     from midway_hub.inference.loading import get_model
-    from midway_hub.inference.moving import MovingOptions, get_motion_model
+    from midway_hub.inference.moving import get_motion_model
+    from midway_hub.inference.moving_masks import MovingOptions
     from midway_hub.models.auxiliary import auxiliary_of
     from midway_hub.models.devices import choose_device
+    from midway_hub.models.motion_segmenter import MotionSegmenter
     from midway_hub.registry import DEFAULT_CHECKPOINT
+    from midway_hub.tracking.segmenter_masks import SHORT_SIDE
     from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
     from midway_hub.training.evaluation import motion
     from midway_hub.training.experimental.segmenter_masks import SegmenterMasks

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.files import delete_oldest, remove_partials, whole_file
-from midway_hub._utils.reuse import IDENTITY, claim, network_identity
+from midway_hub._utils.reuse import IDENTITY, claim
 from midway_hub._utils.transfer import to_device
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.finding import kind_of
@@ -23,6 +23,7 @@ from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_
 from midway_hub.models.devices import checked_device
 from midway_hub.models.flow_inference import DEFAULT_OVERLAP, check_options
 from midway_hub.models.flow_peers import RAFT, FlowPeer, padded_frames
+from midway_hub.models.identity import network_identity
 from midway_hub.training.data.views.transforms import normalise
 
 logger = logging.getLogger("midway_hub")

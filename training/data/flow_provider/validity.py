@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from midway_hub.models.layers.flow import occluded, places, warp
-from midway_hub.processing.validation import lengths
+from midway_hub.models.processing.validation import lengths
 from midway_hub.training.data.flow_provider.choice import (
     DDFLOW_OFFSET,
     DDFLOW_SLOPE,

@@ -17,9 +17,10 @@ from filelock import FileLock, Timeout
 
 from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.files import no_empty_folder, some_of
-from midway_hub._utils.reuse import IDENTITY, claim, files_identity, settings_changes
+from midway_hub._utils.folders import entries
+from midway_hub._utils.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.version import __version__
-from midway_hub.media.finding import entries
+from midway_hub.media.identity import files_identity
 from midway_hub.media.sources import StrPath, find_sources
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.training.data.packs.forecast import Forecast, check_room, forecast_files, read_headers, usable_cores

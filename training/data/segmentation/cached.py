@@ -15,9 +15,9 @@ from safetensors.numpy import load_file, save_file
 
 from midway_hub._utils.files import whole_file
 from midway_hub._utils.progress import told
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.parts import Trunk
+from midway_hub.models.storage.parts import Trunk
 from midway_hub.segmentation.crops import LabelledFeatures, encode_labelled, label_weights, reduce_labels
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.segmentation.datasets import ExportedFolder, SegmentationDataset

@@ -12,11 +12,12 @@ import numpy as np
 from pydantic import Field, field_validator
 
 from midway_hub._utils.files import some_of
+from midway_hub._utils.folders import entries, files_below, folders
 from midway_hub.media import labels as label_files
-from midway_hub.media.finding import IMAGE_SUFFIXES, entries, files_below, folders
+from midway_hub.media.finding import IMAGE_SUFFIXES
+from midway_hub.media.labels import IGNORE
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.splits import split_folder, warn_of_splits
-from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import LabelFolder, open_label_folder
 from midway_hub.segmentation.labels.class_files import BACKGROUND, VOID_NAMES, is_background
 from midway_hub.segmentation.labels.folder import folder_class_file
@@ -37,7 +38,7 @@ class LabelledImage:
     """An image with a class label for every pixel."""
 
     image: np.ndarray  # (H, W, 3) uint8 RGB
-    labels: np.ndarray  # (H, W) uint8 class indices from 0; 255 (`midway_hub.models.heads.IGNORE`) is ignored
+    labels: np.ndarray  # (H, W) uint8 class indices from 0; 255 (`midway_hub.media.labels.IGNORE`) is ignored
     name: str  # shown in tables and contact sheets
 
 

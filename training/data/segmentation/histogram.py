@@ -10,7 +10,7 @@ import numpy as np
 
 from midway_hub._utils.console import text_table
 from midway_hub._utils.files import some_of
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.classes import ADE20K, Encoding
 from midway_hub.training.data.segmentation.datasets import LabelledFolder, SegmentationDataset

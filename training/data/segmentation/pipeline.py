@@ -7,8 +7,8 @@ import torch
 from pydantic import Field, model_validator
 
 from midway_hub._utils.scales import rescaled_size
-from midway_hub.models.heads import IGNORE
-from midway_hub.processing import IMAGENET, Normalisation
+from midway_hub.media.labels import IGNORE
+from midway_hub.models.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.flow.augment import Axis, interpolate
 from midway_hub.training.data.segmentation.datasets import LabelledImage

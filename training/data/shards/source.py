@@ -19,6 +19,7 @@ from filelock import FileLock
 from huggingface_hub import constants
 
 from midway_hub._utils.files import read_json, write_json
+from midway_hub._utils.folders import files_below
 from midway_hub.hub.connection import downloads
 from midway_hub.media import finding
 from midway_hub.media.natural_order import natural_path_key
@@ -331,7 +332,7 @@ def _list_shards(address: str, *, must_exist: bool = False) -> list[str]:
 
     path = Path(address).expanduser()
     if path.is_dir():
-        return _select_tar_files([str(file.absolute()) for file in finding.files_below(path)], str(path))
+        return _select_tar_files([str(file.absolute()) for file in files_below(path)], str(path))
     if must_exist and not path.exists():
         raise FileNotFoundError(f"data.path: {path} not found (resolved to {path.absolute()}); check the path")
     if path.suffix.lower() != finding.LIST_SUFFIX:

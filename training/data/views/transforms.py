@@ -19,7 +19,7 @@ from torch import Tensor
 
 from midway_hub._utils.transfer import to_device
 from midway_hub.media.drawing import stacked, strip
-from midway_hub.processing import IMAGENET, Normalisation
+from midway_hub.models.processing import IMAGENET, Normalisation
 from midway_hub.training.data.clip import Clip
 from midway_hub.training.data.views.draw import JITTER_OPERATIONS, ColourDraw, CropDraw, ViewDraw
 from midway_hub.training.engine.numerics import preserved_matmul_precision

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub.analysis.perturbation import without_gates
-from midway_hub.processing.validation import need_finite
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.evaluation.audit.scenes import STEPS, Scenes, Step
 from midway_hub.training.evaluation.probes.tokens import Tokens, concatenated

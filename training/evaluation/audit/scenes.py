@@ -19,7 +19,7 @@ from midway_hub.media.picture_files import read_picture
 from midway_hub.media.sources import find_flow_sources
 from midway_hub.media.video import open_video
 from midway_hub.media.video.images import FOLDER_FPS, numbered_pictures
-from midway_hub.outputs import TensorRecord
+from midway_hub.models.outputs import TensorRecord
 from midway_hub.training.data import synthetic
 
 Step = tuple[int, int]

@@ -10,8 +10,8 @@ from typing import TypeVar
 
 import numpy as np
 
+from midway_hub.media.labels import IGNORE
 from midway_hub.media.splits import SPLITS
-from midway_hub.models.heads import IGNORE
 from midway_hub.segmentation.labels import open_label_folder
 from midway_hub.segmentation.labels.class_files import CLASS_FILE, UNLABELLED, VOID_NAMES, Colour
 

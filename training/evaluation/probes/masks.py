@@ -8,7 +8,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from midway_hub.models.heads import IGNORE
+from midway_hub.media.labels import IGNORE
 from midway_hub.training.evaluation.labelled_videos import LabelledSequence, folder_sequences
 from midway_hub.training.evaluation.probes.labels import evenly_spaced
 from midway_hub.training.evaluation.probes.recognition import (

@@ -19,14 +19,14 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.folders import files_below
 from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores, matching_heatmaps
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.media.finding import files_below, kind_of
-from midway_hub.media.labels import read_label_map
+from midway_hub.media.finding import kind_of
+from midway_hub.media.labels import IGNORE, read_label_map
 from midway_hub.media.picture_files import read_picture
-from midway_hub.models.heads import IGNORE
-from midway_hub.outputs import TensorRecord
-from midway_hub.processing import IMAGENET, Normalisation
+from midway_hub.models.outputs import TensorRecord
+from midway_hub.models.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.synthetic import WorldPairs
 from midway_hub.training.data.views.transforms import normalise
@@ -156,7 +156,7 @@ def measure_scenes(
     outputs = concatenated(_run_network(network, pairs, rows, predicts=predicts) for rows in batches)
     source, target = outputs["features"].unbind(1)
 
-    metrics = {}
+    metrics: dict[str, float] = {}
     if settings.coarse_flow:
         matching = coarse_flow(matching_heatmaps(source, target), patch_size=patch_size)
         metrics |= _score_flows({"matching": matching}, pairs, patch_size, prefix="coarse_flow/all")
@@ -284,7 +284,7 @@ def _classify_patches(features: Tensor, labels: Tensor, neighbors: int) -> dict[
         "majority": train_labels.mode().values.expand(len(test)),
     }
 
-    metrics = {}
+    metrics: dict[str, float] = {}
     for method, predicted in predictions.items():
         scores = score_labels(classes, [(predicted.numpy(), labels[test_rows].numpy())])
         metrics |= {f"dense/{method}/accuracy": scores.accuracy / 100, f"dense/{method}/miou": scores.miou / 100}

@@ -13,8 +13,8 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.frames import EncodedFrame
-from midway_hub.outputs import Motion
-from midway_hub.processing import IMAGENET, Normalisation
+from midway_hub.models.outputs import Motion
+from midway_hub.models.processing import IMAGENET, Normalisation
 
 Key = TypeVar("Key")
 

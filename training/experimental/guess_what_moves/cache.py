@@ -22,8 +22,8 @@ from midway_hub import MidwayNetwork
 from midway_hub._utils.files import whole_file
 from midway_hub.media.bars import Bars, find_bars, sample_frames
 from midway_hub.media.video import FrameReader
-from midway_hub.models.parts import Trunk
 from midway_hub.models.segmentation_inference import segmentation_features
+from midway_hub.models.storage.parts import Trunk
 from midway_hub.training.data.flow_provider import FlowProvider
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.experimental.guess_what_moves.sampling import OFFSETS, Sample, Selection, Videos

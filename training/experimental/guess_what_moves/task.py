@@ -8,12 +8,12 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
+from midway_hub.inference.drawing.labels import MOVING
 from midway_hub.models.heads.guided import GuidedHead, GuidedHeadConfig, PatchClassifier
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.experimental.guess_what_moves.loss import motion_loss
 from midway_hub.training.experimental.guess_what_moves.settings import MovingObjectsConfig, RegionSettings
 from midway_hub.training.tasks.base import Task, TaskNetwork
-from midway_hub.visualization.labels import MOVING
 
 
 def network_with_head(config: MovingObjectsConfig) -> MidwayNetwork:

@@ -9,6 +9,7 @@ import torch
 from PIL import Image
 
 from midway_hub import MidwayNetwork
+from midway_hub.inference.drawing.labels import overlay_moving
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.outputs import save_picture
@@ -20,7 +21,6 @@ from midway_hub.training.experimental.guess_what_moves.sampling import Sample, e
 from midway_hub.training.experimental.guess_what_moves.task import RegionNetwork
 from midway_hub.training.report.page import LEARNING_IMAGES
 from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score, ScoreMonitor
-from midway_hub.visualization.labels import overlay_moving
 
 SCORE = Score("flow_iou", "held-out IoU with what moves in the flow", min_gain=MIN_MIOU_GAIN)
 MARKED = "marked_share"  # the metric that reveals a collapse

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from midway_hub._utils.transfer import to_device
 from midway_hub.models.layers.pooling import adaptive_average_pool
-from midway_hub.processing.validation import lengths
+from midway_hub.models.processing.validation import lengths
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import Crops, Frames, Needs, Positive, ShareRange, Views, ViewSize
 from midway_hub.training.engine.protocol import StepOutput

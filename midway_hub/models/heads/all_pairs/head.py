@@ -28,7 +28,7 @@ from midway_hub.models.windows import Size, pad_to, round_up
 from midway_hub.registry import RELEASES
 
 if TYPE_CHECKING:
-    from midway_hub.outputs import Motion
+    from midway_hub.models.outputs import Motion
 
 MATCH_CELL = 8  # pixels, at the level that is matched
 MOST_CELLS = 2600  # that are matched; larger frames are halved until they have no more, as the cost is quadratic

@@ -17,9 +17,9 @@ from training_runs import command
 from video_clips import numbers_of, write_clip
 
 from midway_hub import open_video, sample_clip
-from midway_hub.checkpoints.cards import card_of
 from midway_hub.media.download import FetchError, UnreachableError
 from midway_hub.media.video.writer import write_video
+from midway_hub.models.storage.cards import card_of
 from midway_hub.training.data import manifests
 from midway_hub.training.data.manifests import fetching, list_manifests, prepare, read_manifest, urls_of
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint, timeline

@@ -8,7 +8,7 @@ import torch
 from pydantic import ValidationError
 
 from midway_hub._utils.scales import rescaled_size
-from midway_hub.processing import Normalisation
+from midway_hub.models.processing import Normalisation
 from midway_hub.training.data.segmentation import (
     LabelledImage,
     SegmentationPipeline,

@@ -1,0 +1,221 @@
+"""A fitted classifier of clips, and its safetensors file."""
+
+import json
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Self
+
+import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load, save
+from scipy.special import softmax
+
+from midway_hub._utils.files import load_json, need_folder, whole_file
+from midway_hub._utils.memory import TooLargeError
+from midway_hub._utils.shared_paths import with_relative_paths
+from midway_hub._utils.urls import redact_urls
+from midway_hub.inference.actions.collection import read_collection
+from midway_hub.inference.actions.copies import find_originals
+from midway_hub.inference.actions.descriptor import DESCRIPTOR
+from midway_hub.inference.actions.embedding import ClipEncoder
+from midway_hub.inference.actions.examples import embed_examples
+from midway_hub.inference.actions.ridge import RidgeFit, fit_ridge
+from midway_hub.inference.collecting import total_memory
+from midway_hub.inference.feature_files import read_metadata
+from midway_hub.inference.loading import model_name
+from midway_hub.inference.sizes import Size, short_side
+from midway_hub.inference.stored_models import located_model, name_to_store
+from midway_hub.media.clip import Reading
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.storage.parts import Trunk, mismatches
+
+SHOWN_CONFUSIONS = 3
+MIN_VALIDATED = 3  # examples of a class; with two, the accuracy says only whether they resemble each other
+BYTES_PER_PAIR = 64  # of examples, in the matrices of `fit_ridge`
+DOUBTFUL = f"The accuracy is unreliable: cross-validation needs {MIN_VALIDATED} different examples per class."
+
+logger = logging.getLogger("midway_hub")
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class ClipClassifier:
+    """A linear classifier on clip embeddings; `midway_hub.classify` fits one, and takes one as `classifier`.
+
+    Attributes:
+        names: The classes.
+        fit: The weights, and the counts of the cross-validation.
+        model: Name or path of the network that it was fitted on. A path is where that network was loaded from.
+        size: Side of the frames for that network.
+        reads: Hashes of that network's encoder and dynamics.
+    """
+
+    names: list[str]
+    fit: RidgeFit
+    model: str
+    size: Size
+    reads: dict[str, list[str]]
+
+    @classmethod
+    def from_examples(
+        cls, encoder: ClipEncoder, examples: Any, reading: Reading, report: Callable[[int, int], None]
+    ) -> Self:
+        """Fit it to labelled clips; the arguments are those of `embed_examples`.
+
+        Raises:
+            MemoryError: There are too many examples.
+            ValueError: No clip of a class can be read.
+        """
+        examples = read_collection(examples)
+        _check_memory(len(examples.entries))
+        entries, rows = zip(*embed_examples(encoder, examples, reading, report), strict=True)
+        embeddings = np.stack(rows)
+        numbers = {label: number for number, label in enumerate(examples.classes)}
+        labels = np.array([numbers[entry.label] for entry in entries])
+        originals = find_originals(entries, embeddings)
+
+        return cls(
+            names=[*numbers],
+            fit=fit_ridge(embeddings[originals], labels[originals], encoder.appearance_dim),
+            model=_source_of(encoder.net),
+            size=short_side(encoder.size) or "original",
+            reads=_hashes(encoder.net),
+        )
+
+    @classmethod
+    def load(cls, path: str | os.PathLike[str]) -> Self:
+        """Read a file that `save` wrote.
+
+        Raises:
+            FileNotFoundError: There is no such file.
+            ValueError: It is damaged, or is not a classifier.
+        """
+        file = Path(path).expanduser()
+        if not file.is_file():
+            raise FileNotFoundError(
+                f"there is no classifier {redact_urls(str(file))}; write one with --save-classifier (save_classifier=)"
+            )
+        try:
+            fields = load_json(read_metadata(file)[DESCRIPTOR])
+            fields["model"] = located_model(fields["model"], file.parent)
+            return cls(fit=RidgeFit(**load(file.read_bytes())), **fields)
+        except (AttributeError, KeyError, TypeError, ValueError, SafetensorError) as error:
+            raise ValueError(f"{file} is damaged or not a clip classifier; fit it again from its examples") from error
+
+    def save(self, path: str | os.PathLike[str]) -> Path:
+        """Write it as a .safetensors file, and return the path; the errors are those of `check_path`."""
+        file = self.check_path(path)
+        fields = asdict(self) | {"model": with_relative_paths(self.model, file.parent)}
+        arrays = {name: np.ascontiguousarray(array) for name, array in fields.pop("fit").items()}
+        with whole_file(file) as partial:
+            partial.write_bytes(save(arrays, {DESCRIPTOR: json.dumps(fields)}))
+        return file
+
+    @staticmethod
+    def check_path(path: str | os.PathLike[str]) -> Path:
+        """Return the path to save to.
+
+        Raises:
+            OSError: Its folder does not exist, or it is a file with other weights.
+            ValueError: It has another extension.
+        """
+        file = Path(path).expanduser()
+        if file.suffix != ".safetensors":
+            raise ValueError(f"a classifier is saved as a .safetensors file, got {file}")
+        need_folder(file)
+        if file.exists() and DESCRIPTOR not in read_metadata(file):
+            raise FileExistsError(f"{file} contains other weights, which would be lost; choose another name")
+        return file
+
+    def encoder(self, net: MidwayNetwork, size: Size) -> ClipEncoder:
+        """Return the encoder of its inputs; a ValueError refuses weights or a size that it was not fitted on."""
+        if size is not None and size != self.size:
+            raise ValueError(f"the classifier was fitted at size {self.size}, got {size}; leave the size out")
+        if mismatches(_hashes(net), self.reads):
+            name = model_name(net)
+            if name == self.model:
+                raise ValueError(
+                    f"the classifier was fitted on other weights than those now in {name}; pass the network that it "
+                    "was fitted on as model, or fit it again"
+                )
+            raise ValueError(
+                f"the classifier was fitted on other weights ({self.model}) than those of {name}; pass that model, or "
+                "fit it again"
+            )
+        return ClipEncoder(net, self.size)
+
+    def probabilities(self, embeddings: np.ndarray) -> np.ndarray:
+        """Map results (..., C) of `embed_clip` with its `model` and `size` to probabilities (..., K) of `names`."""
+        return softmax(self.fit.logits(np.asarray(embeddings)), axis=-1)
+
+    @property
+    def accuracy(self) -> float | None:
+        """Leave-one-out accuracy from 0 to 1, averaged over the classes with three examples.
+
+        Unless two classes have three, it is that of the classes with two, with a warning; None if there are none.
+        """
+        if self._is_doubtful and self._is_validated.any():
+            logger.warning(DOUBTFUL)
+        return _accuracy(self.fit.confusion, self._is_validated)
+
+    @property
+    def _is_doubtful(self) -> bool:
+        return bool((self.fit.confusion.sum(1) >= MIN_VALIDATED).sum() < 2)
+
+    @property
+    def _is_validated(self) -> np.ndarray:
+        """(K,) bool, the classes that count for the accuracy."""
+        return self.fit.confusion.sum(1) >= (1 if self._is_doubtful else MIN_VALIDATED)
+
+    def summary(self) -> str:
+        """Describe the cross-validated accuracy, and the classes that were confused most often."""
+        confusion = self.fit.confusion * self._is_validated[:, None]
+        if self._is_doubtful:
+            return DOUBTFUL
+        lines = [
+            f"Cross-validated accuracy on {confusion.sum()} examples: {self.accuracy:.0%}; "
+            f"{_accuracy(self.fit.scene_confusion, self._is_validated):.0%} if similar-looking clips are held out "
+            "together."
+        ]
+        mistakes = sorted(
+            (pair for pair in np.argwhere(confusion) if pair[0] != pair[1]), key=lambda pair: -confusion[*pair]
+        )
+        shown = [
+            f"{self.names[true]} as {self.names[predicted]} ({confusion[true, predicted]})"
+            for true, predicted in mistakes[:SHOWN_CONFUSIONS]
+        ]
+        lines.append(f"Confused: {', '.join(shown) or 'none'}.")
+        if small := [name for name, row in zip(self.names, confusion, strict=True) if not row.any()]:
+            lines.append(f"Not validated, with fewer than {MIN_VALIDATED} examples: {', '.join(small)}.")
+        return "\n".join(lines)
+
+    def __repr__(self) -> str:
+        return f"ClipClassifier(names={self.names}, model={self.model!r})"
+
+
+def _source_of(net: MidwayNetwork) -> str:
+    """Return the path that a network was loaded from, where it may be saved again after training; else its name."""
+    path = name_to_store(net) if net.load_report and net.load_report.is_local else None
+    return path or model_name(net)
+
+
+def _hashes(net: MidwayNetwork) -> dict[str, list[str]]:
+    return Trunk.of_network(net).hashes("flow", ("encoder", "dynamics"))  # like flow, it reads both frames' encoders
+
+
+def _accuracy(confusion: np.ndarray, classes: np.ndarray) -> float | None:
+    """Return the mean accuracy of some classes (K,) bool; None without any."""
+    if not classes.any():
+        return None
+    return float((confusion.diagonal()[classes] / confusion.sum(1)[classes]).mean())
+
+
+def _check_memory(count: int) -> None:
+    """Refuse more examples than can be fitted, before hours are spent on encoding them."""
+    if (needed := BYTES_PER_PAIR * count**2) > total_memory():
+        raise TooLargeError(
+            f"fitting {count} examples needs {needed / 1e9:.3g} GB, more than the {total_memory() / 1e9:.3g} GB of "
+            "memory here; pass fewer per class, or fit a classifier of your own to the results of embed_clip"
+        )

@@ -1,0 +1,285 @@
+"""From videos to clip embeddings: opening the clips, cutting windows, and sampling their frames."""
+
+import logging
+import math
+import os
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import chain, pairwise
+from numbers import Real
+from pathlib import Path
+from typing import Any, Literal, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from midway_hub.inference.actions.collection import ClipEntry
+from midway_hub.inference.actions.descriptor import PAIRS, FrameFeatures, describe, frame_features
+from midway_hub.inference.inputs import open_clip, open_frame_folder
+from midway_hub.inference.sizes import Size, of_one_clip, short_side
+from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
+from midway_hub.media.video import VideoError
+from midway_hub.models.batching import Batcher, Marked, check_batch
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.processing import MidwayImageProcessor
+from midway_hub.models.processing.validation import need_finite
+
+MAX_SECONDS = 5.0  # that the sampled frames span; a longer clip is the mean of several sections
+TIME_TOLERANCE = 0.5  # seconds by which a trimmed video may differ from its annotation
+
+Part = Literal["both", "appearance", "motion"]
+
+logger = logging.getLogger("midway_hub")
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Sample(Frame):
+    """A frame that was sampled from a section of a window."""
+
+    window: Clip
+    starts_section: bool
+    ends_section: bool
+    ends_window: bool
+
+
+@dataclass(frozen=True)
+class ClipEncoder:
+    """Computes clip embeddings; a ValueError refuses a network without dynamics.
+
+    Attributes:
+        net: The network, in eval mode.
+        size: Side of the square that frames are resized to, as for `midway_hub.embed_clip`.
+        batch: Frames per forward pass; default: as many as suit the device.
+    """
+
+    net: MidwayNetwork
+    size: Size = None
+    batch: int | None = None
+
+    def __post_init__(self) -> None:
+        self.net.dynamics_layers()
+        short_side(self.size)
+        check_batch(self.batch)
+
+    @property
+    def appearance_dim(self) -> int:
+        """Number of leading values of an embedding that describe appearance; the others describe motion."""
+        return 2 * self.net.config.embed_dim
+
+    def __call__(self, clip: Clip, part: Part = "both") -> np.ndarray:
+        """Return the embedding of one clip, of unit length."""
+        (embedding,) = (row for rows in self.embed_videos([[clip]], part, read_ahead=False) for _, row in rows)
+        return embedding
+
+    def embed_videos(
+        self, videos: Iterable[Iterable[Clip]], part: Part = "both", *, read_ahead: bool = True
+    ) -> Generator[Iterator[tuple[Clip, np.ndarray]]]:
+        """Embed the windows of many videos, with batches that span them; see `Batcher.map_clips`.
+
+        Args:
+            videos: For each, its windows, such as `read_windows` yields them.
+            part: As for `midway_hub.embed_clip`.
+            read_ahead: As for `Batcher`.
+
+        Yields:
+            For every video, an iterator of its windows with their embeddings (C,) of unit length.
+        """
+        net = self.net
+        batcher = Batcher(net.device, self.batch, read_ahead=read_ahead)
+
+        def resize(images: Tensor) -> Tensor:
+            return square_processor(net, short_side(self.size) or min(size_of(images)))(images)["pixel_values"]
+
+        def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameFeatures]:
+            sections = ((cast(_Sample, frame).starts_section, frame) for _, frame in frames)
+            return frame_features(net, batcher, batcher.load(resize, sections))
+
+        with closing(batcher.map_clips(encode, map(_samples_of, videos))) as encoded:
+            for frames in encoded:
+                yield self._pooled(cast(Iterator[tuple[_Sample, FrameFeatures]], frames), part)
+
+    def _pooled(self, frames: Iterable[tuple[_Sample, FrameFeatures]], part: Part) -> Iterator[tuple[Clip, np.ndarray]]:
+        """Describe every section, and yield the mean of each window."""
+        section = []
+        total: Any = 0
+        for sample, features in frames:
+            section.append(features)
+            if sample.ends_section:
+                total = total + torch.cat(describe(section, with_latents=not self.net.config.has_warp_dynamics))
+                section = []
+            if sample.ends_window:
+                yield sample.window, self._normalised(np.asarray(total), part)
+                total = 0
+
+    def _normalised(self, total: np.ndarray, part: Part) -> np.ndarray:
+        appearance, motion = np.split(total, [self.appearance_dim])
+        chosen = {"both": (appearance, motion), "appearance": (appearance,), "motion": (motion,)}[part]
+        embedding = np.concatenate([each / max(float(np.linalg.norm(each)), 1e-2) for each in chosen])
+        need_finite(embedding, "the embedding")
+        return embedding / math.sqrt(len(chosen))
+
+
+def _samples_of(windows: Iterable[Clip]) -> Iterator[_Sample]:
+    """Divide every window into sections, and read some frames of each."""
+    for window in windows:
+        duration = window.times[-1]
+        sections = split_windows(window, duration / math.ceil(duration / MAX_SECONDS))
+        for section in sections:
+            frames = list(of_one_clip(sample_frames(section)))
+            for frame in frames:
+                yield _Sample(
+                    frame.origin,
+                    frame.content,
+                    window=window,
+                    starts_section=frame is frames[0],
+                    ends_section=frame is frames[-1],
+                    ends_window=frame is frames[-1] and section is sections[-1],
+                )
+
+
+def square_processor(net: MidwayNetwork, side: int) -> MidwayImageProcessor:
+    """Return a processor that resizes frames to a square of whole patches, so that all videos cost the same."""
+    side = max(1, round(side / net.patch_size)) * net.patch_size
+    normalisation: dict[str, Any] = net.image_processor.normalisation.to_dict()
+    return MidwayImageProcessor(fit="resize", size=(side, side), multiple=net.patch_size, **normalisation)
+
+
+def sample_frames(clip: Clip) -> list[Frame]:
+    """Read ten frames at equal intervals of time, or all frames of a shorter clip."""
+    times = clip.times[:-1]
+    positions = np.interp(np.linspace(0, times[-1], PAIRS + 1), times, np.arange(len(times)))
+    chosen = sorted({0, *positions.round().astype(int).tolist()})
+    return [*map(clip.frame, chosen, clip.read([clip.numbers[position] for position in chosen]))]
+
+
+def split_windows(clip: Clip, seconds: float | None) -> list[Clip]:
+    """Cut a clip into consecutive windows of at least two frames; a rest of less than half a window joins the last."""
+    if seconds is None:
+        return [clip]
+    times = clip.times
+    count = len(clip.numbers)
+    starts = [0]
+    for start in np.searchsorted(times, seconds * np.arange(1, int(times[-1] / seconds + 0.5)) - 1e-6).tolist():
+        if starts[-1] + 2 <= start <= count - 2:
+            starts.append(start)
+    return [clip.part(slice(start, end)) for start, end in pairwise([*starts, count])]
+
+
+def open_video_clip(source: Any, reading: Reading) -> Clip:
+    """Do as `open_clip`, but skip a folder's stray images with a warning; a ValueError refuses a still image."""
+    is_folder = isinstance(source, str | os.PathLike) and Path(source).expanduser().is_dir()
+    clip = open_frame_folder(Path(source).expanduser(), reading) if is_folder else open_clip(source, reading)
+    name = clip.files[0] if clip.files else "the input"
+    if len(clip.numbers) < 2:
+        clip.close()
+        raise ValueError(f"{name} gives only one frame, but motion needs a video; for a still image, use embed")
+    if clip.note:
+        logger.warning("%s: %s", name, clip.note)
+    return clip
+
+
+def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
+    """Return the frames between two times, or all of them if the video was evidently trimmed to these times already.
+
+    Raises:
+        ValueError: There are fewer than two frames between them.
+    """
+    if seconds is None:
+        return clip
+    start, end = seconds
+    duration = clip.time(clip.length if isinstance(clip, VideoClip) else clip.numbers[-1] + 1)
+    if duration + TIME_TOLERANCE < end and duration <= end - start + TIME_TOLERANCE:
+        return clip
+    first, last = np.searchsorted([*map(clip.time, clip.numbers)], np.subtract(seconds, 1e-6)).tolist()
+    if last - first < 2:
+        raise ValueError(
+            f"{clip.files[0]} lasts {duration:.3g} seconds, and has no two frames from {start:g} to {end:g}"
+        )
+    return clip.part(slice(first, last))
+
+
+def read_windows(entry: ClipEntry, reading: Reading, window: float | None) -> Generator[list[Clip]]:
+    """Open a clip, yield the list of its windows once, and close it; `map_windows` describes the errors."""
+    with open_video_clip(entry.source, reading) as clip:
+        check_window_length(window, clip)
+        yield split_windows(cut_segment(clip, entry.seconds), window)
+
+
+def map_windows(
+    encoder: ClipEncoder,
+    entries: Sequence[ClipEntry],
+    reading: Reading,
+    window: float | None,
+    report: Callable[[int, int], None],
+    *,
+    part: Part = "both",
+    look_up: Callable[[Clip], np.ndarray | None] = lambda clip: None,
+) -> Iterator[tuple[ClipEntry, Clip, np.ndarray]]:
+    """Embed every window of every clip. One video is open at a time, and is decoded while the device works.
+
+    Args:
+        encoder: Computes the embeddings.
+        entries: The clips.
+        reading: With `skip_broken`, a clip among several that cannot be read is named in a warning and left out.
+        window: Its length in seconds; None for whole clips.
+        report: Called with the finished and the total number of clips, or of windows if there is one clip.
+        part: As for `midway_hub.embed_clip`.
+        look_up: Returns the embedding of a whole clip if it is known already.
+
+    Yields:
+        The entry, the window, and its embedding.
+
+    Raises:
+        ValueError: `window` is shorter than two frames, or no clip can be read.
+    """
+    is_single = len(entries) == 1
+    total = len(entries)
+    known: dict[int, list[tuple[Clip, np.ndarray]]] = {}
+
+    def unknown_windows(number: int) -> Iterator[Clip]:
+        nonlocal total
+        for windows in read_windows(entries[number], reading, window):
+            total = len(windows) if is_single else total
+            if window is None and (embedding := look_up(windows[0])) is not None:
+                known[number] = [(windows[0], embedding)]
+            else:
+                yield from windows
+
+    done = 0
+    failures = 0
+    from_files = all(isinstance(entry.source, str | os.PathLike) for entry in entries)
+    videos = encoder.embed_videos(map(unknown_windows, range(len(entries))), part, read_ahead=from_files)
+    with closing(videos):
+        for number, (entry, embedded) in enumerate(zip(entries, videos, strict=True)):
+            try:
+                report(done, total)
+                for clip, embedding in chain(embedded, known.pop(number, ())):
+                    yield entry, clip, embedding
+                    if is_single and done + 1 < total:
+                        done += 1
+                        report(done, total)
+            except (OSError, ValueError, VideoError) as error:
+                if not reading.skip_broken or is_single:
+                    raise
+                logger.warning("skipped %s: %s", entry.path or f"clip {number}", error)
+                failures += 1
+            done += 1
+    if failures == len(entries):
+        raise ValueError(f"none of the {len(entries)} videos could be used")
+    report(total, total)
+
+
+def check_window_length(window: float | None, clip: Clip) -> None:
+    """Raise a ValueError if a window, in seconds, is shorter than two frames of a clip."""
+    if window is not None and round(window * clip.fps) < 2:
+        raise ValueError(f"window={window} is shorter than two frames, {2 / clip.fps:.3g} seconds")
+
+
+def check_window(window: Any) -> None:
+    """Raise a ValueError unless the option `window` is None or a positive number of seconds."""
+    if window is not None and (
+        isinstance(window, bool) or not isinstance(window, Real) or not 0 < float(window) < math.inf
+    ):
+        raise ValueError(f"window must be a positive number of seconds, got {window!r}")

@@ -1,0 +1,269 @@
+"""The embeddings of many images and videos, as one Parquet table."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from midway_hub._utils.files import load_json, need_folder, some_of
+from midway_hub._utils.reuse import describe_mismatch
+from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays, read_metadata
+from midway_hub.inference.features import FeatureOptions, feature_processor
+from midway_hub.inference.sizes import Size
+from midway_hub.inference.stored_models import StoredModel, model_of_files
+from midway_hub.jobs.arrays import ArrayJob, Extractor, Settings, model_of_folder, output_of
+from midway_hub.jobs.features import FeatureExtractor
+from midway_hub.jobs.merging import STATE, merge_outputs
+from midway_hub.jobs.provenance import as_metadata
+from midway_hub.jobs.records import OutputExistsError
+from midway_hub.jobs.runner import Extraction, Progress
+from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM
+from midway_hub.media.clip import ALL_FRAMES, Reading
+from midway_hub.media.sources import Source, Sources, StrPath, find_table_sources
+from midway_hub.media.video.images import numbered_pictures
+from midway_hub.media.video.timing import IMAGE_TIMING
+from midway_hub.models.network import MidwayNetwork
+
+TABLE_SUFFIX = ".parquet"
+PARTS_SUFFIX = ".parts"  # of the folder beside the table, with one file per source
+VECTORS = "cls"  # the array of these files that becomes the column `vector`
+COLUMNS = ("file", "frame", "time", "vector", "path")
+ROW_GROUP_SOURCES = 1024  # per row group at most, since each costs memory however few rows it has
+
+
+def extract_embeddings(
+    net: MidwayNetwork,
+    inputs: StrPath | Sequence[StrPath],
+    output: StrPath,
+    *,
+    size: Size = None,
+    reading: Reading = ALL_FRAMES,
+    batch: int | None = None,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Callable[[Progress], None] | None = None,
+) -> Extraction:
+    """Write the embedding of every image and frame, as `midway_hub.embed` computes it, to one Parquet table.
+
+    The columns are `file` (its name below the input folder or list), `frame`, `time` in seconds, `vector` (D,)
+    float32, and `path` (as it was opened).
+
+    Rows are in the order of the inputs. Each source is first written to the folder `NAME.parts` beside the
+    table, so runs resume and share work as in `extract_features`, which describes the other arguments and errors. The
+    last process to finish writes the table.
+
+    Args:
+        output: A .parquet file.
+        size: Short side of the network's input in pixels, or `"original"`; default: that of an existing table, or 224.
+        reading: Which frames of each video are read, and how. If all inputs are images, it selects among them.
+
+    Returns:
+        What this process did. Its `table` is None while other processes have work left, or if all sources failed.
+    """
+    stored = None if overwrite else model_of_table(Path(output), inputs, clips=False)
+    settings = Settings(net, reading, batch, feature_processor(net, size, stored), "safetensors")
+    sources, frames = _select_images(find_table_sources(inputs, clips=False), reading)
+    return run_embedding_job(
+        FeatureExtractor(settings, FeatureOptions(keep=(VECTORS,))),
+        settings,
+        sources,
+        Path(output),
+        frames=frames,
+        overwrite=overwrite,
+        rank=rank,
+        world_size=world_size,
+        progress=progress,
+    )
+
+
+def _select_images(sources: Sources, reading: Reading) -> tuple[Sources, Sequence[int] | None]:
+    """Select among inputs that are all images, as `midway_hub.embed` does.
+
+    Returns:
+        The sources, and their frame numbers. These are None for videos, and for a whole collection of photographs.
+    """
+    listed = sources.as_listed
+    if any(source.kind != "image" for source in listed):
+        return sources, None
+    numbers = reading.select(len(listed), "the list of images")
+    if len(numbers) == len(listed):
+        return sources, numbers if _are_frames([source.paths[0] for source in listed]) else None
+    chosen = tuple(listed[number] for number in numbers)
+    names = {source.name for source in chosen}
+    return replace(
+        sources, items=tuple(each for each in sources.items if each.name in names), as_listed=chosen
+    ), numbers
+
+
+def _are_frames(images: list[Path]) -> bool:
+    with suppress(OSError, ValueError):
+        return images == [*numbered_pictures(images[0].parent)]
+    return False
+
+
+def check_table(path: Path) -> None:
+    """Refuse a table that could not be written, before any work.
+
+    Raises:
+        ValueError: It is not named as a Parquet file.
+        FileNotFoundError: Its folder does not exist.
+        ModuleNotFoundError: pyarrow is not installed.
+    """
+    if path.suffix != TABLE_SUFFIX or path.is_dir():
+        raise ValueError(
+            f"the embeddings of many inputs are written to one {TABLE_SUFFIX} file, got {path}; "
+            f"use -o embeddings{TABLE_SUFFIX}"
+        )
+    need_folder(path)
+    import pyarrow.parquet  # noqa: F401
+
+
+def model_of_table(table: Path, inputs: StrPath | Sequence[StrPath], *, clips: bool) -> StoredModel | None:
+    """Return the model that made a table's parts, or without any the table itself."""
+    parts = table.with_suffix(PARTS_SUFFIX)
+    stored = model_of_folder(parts, find_table_sources(inputs, clips=clips), "safetensors") if parts.is_dir() else None
+    return stored or model_of_files([table])
+
+
+def run_embedding_job(
+    extractor: Extractor,
+    settings: Settings,
+    sources: Sources,
+    table: Path,
+    *,
+    frames: Sequence[int] | None = None,
+    overwrite: bool = False,
+    **options: Any,
+) -> Extraction:
+    """Store an extractor's `VECTORS`, `frame_indices` and `timestamps`, and merge them.
+
+    `frames` numbers the listed sources, if they are the images of one clip. The `options` are for `run_job`.
+    """
+    check_table(table)
+    job = ArrayJob(extractor, settings, sources, table.with_suffix(PARTS_SUFFIX), overwrite=overwrite, root=table)
+    if (
+        table.exists()
+        and table.stat().st_size
+        and not overwrite
+        and (reason := _what_would_be_lost(table, job, sources))
+    ):
+        raise OutputExistsError(
+            f"{table} exists, and {reason}; choose another name, or replace it with --overwrite (overwrite=True)"
+        )
+    result = job.run(**options)
+
+    rows = sources.as_listed or sources.items
+    write = partial(_write_table, sources=rows, frames=frames, metadata=as_metadata(job.request))
+    label = repr([(source.name, str(source)) for source in rows]) + ("" if frames is None else repr(frames))
+    result.table = merge_outputs(table, job, result, sources=sources.items, write=write, label=label)
+    return result
+
+
+def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
+    """Say why an existing table could not be rebuilt after the job has replaced it; empty if it could."""
+    from pyarrow import ArrowException, parquet
+
+    try:
+        metadata = read_metadata(table)
+        if STATE not in metadata:
+            return "another program has written or edited it"
+        request = load_json(metadata["request"])
+        with table.open("rb") as file:
+            stored = parquet.ParquetFile(file)
+            columns = stored.schema_arrow.names
+            keys = [name for name in ("file", "path") if name in columns]
+            inputs = stored.read(keys, use_threads=False).group_by(keys, use_threads=False).aggregate([]).to_pylist()
+    except (ArrowException, OSError, ValueError, KeyError):
+        return "" if job.folder.is_dir() else "it is damaged, or not a table of embeddings"
+
+    # With checksums, merging notices any edit
+    if INPUT_CHECKSUM not in metadata and (added := [name for name in columns if name not in COLUMNS]):
+        return f"it has the further columns {some_of(added)}"
+
+    # A row can be rebuilt from its part, or from the same input with the same request
+    is_same_request = not describe_mismatch(request, job.request)
+    asked = {_names_of(source) for source in sources.items} if is_same_request else set()
+    asked_files = {(file, None) for file, _ in asked}  # the tables of earlier releases have no paths
+    known = asked | asked_files
+    others = [row.get("file", "") for row in inputs if (row.get("file"), row.get("path")) not in known]
+    parts = {_names_of(source)[0]: source.name for source in sources.items}
+    lost = [name for name in others if not output_of(parts.get(name, name), job.folder, "safetensors").exists()]
+    return f"it has the only copy of its rows for {some_of(lost)}" if lost else ""
+
+
+def _names_of(source: Source) -> tuple[str, str]:
+    """Return a source's values of the columns `file` and `path`. File names may contain bytes that are not UTF-8."""
+    file, path = (
+        text.encode(errors="surrogateescape").decode(errors="backslashreplace")
+        for text in (source.file_name, str(source))
+    )
+    return file, path
+
+
+def _write_table(
+    path: Path,
+    outputs: Mapping[str, Path],
+    state: Mapping[str, str],
+    *,
+    sources: Sequence[Source],
+    frames: Sequence[int] | None,
+    metadata: Mapping[str, str],
+) -> None:
+    """Write the Parquet file; a `WriteTable`. Only one row group is in memory."""
+    from pyarrow import parquet
+
+    def read(position: int, source: Source) -> tuple[Source, Mapping[str, np.ndarray]]:
+        arrays = read_arrays(outputs[source.name], lambda _: True)
+        if frames is not None:
+            arrays["frame_indices"] = np.array([frames[position]], dtype=np.int64)
+            arrays["timestamps"] = np.array([IMAGE_TIMING.time(frames[position])]).round(9)  # as in `origins`
+        return source, arrays
+
+    groups = _row_groups(read(position, source) for position, source in enumerate(sources) if source.name in outputs)
+    first = next(groups)
+    schema = first.schema.with_metadata({**metadata, **state})
+    with path.open("wb") as file, parquet.ParquetWriter(file, schema, use_dictionary=["file", "path"]) as writer:
+        writer.write_table(first)
+        for group in groups:
+            writer.write_table(group)
+        writer.add_key_value_metadata({CHECKSUM: BLANK})
+
+
+def _row_groups(outputs: Iterable[tuple[Source, Mapping[str, np.ndarray]]]) -> Iterator[Any]:
+    """Yield the rows of consecutive sources as Arrow tables."""
+    group = []
+    size = 0
+    for source, arrays in outputs:
+        group.append((source, arrays))
+        size += arrays[VECTORS].nbytes
+        if size >= ROW_GROUP_BYTES or len(group) == ROW_GROUP_SOURCES:
+            yield _as_arrow(group)
+            group = []
+            size = 0
+    if group:
+        yield _as_arrow(group)
+
+
+def _as_arrow(group: Sequence[tuple[Source, Mapping[str, np.ndarray]]]) -> Any:
+    import pyarrow as pa
+
+    def column(name: str) -> np.ndarray:
+        return np.concatenate([arrays[name] for _, arrays in group])
+
+    files, paths = zip(*(_names_of(source) for source, _ in group), strict=True)
+    positions = np.arange(len(group)).repeat([len(arrays[VECTORS]) for _, arrays in group])
+    vectors = column(VECTORS).astype(np.float32, copy=False)
+    return pa.table(
+        {
+            "file": pa.array(files).take(positions),
+            "frame": column("frame_indices"),
+            "time": column("timestamps"),
+            "vector": pa.FixedSizeListArray.from_arrays(vectors.reshape(-1), vectors.shape[1]),
+            "path": pa.array(paths).take(positions),
+        }
+    )

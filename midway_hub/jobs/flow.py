@@ -1,0 +1,460 @@
+"""The flow of many clips and pairs as numbered files in a folder that a later run can resume."""
+
+from collections import Counter
+from collections.abc import Container, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from itertools import groupby, islice
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from midway_hub._utils.backups import Backup
+from midway_hub._utils.files import as_json, read_json, some_of, write_json
+from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.reuse import IDENTITY
+from midway_hub.inference.drawing.flow import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
+from midway_hub.inference.flow import FlowEstimate, FlowOptions, FrameAfterGap, predict_clips
+from midway_hub.inference.inputs import first_frames, open_source
+from midway_hub.inference.results import FlowResult
+from midway_hub.inference.stored_models import name_to_store
+from midway_hub.inference.writers import Tally, backward_files, write_flow_files
+from midway_hub.jobs.pipeline import batched_outcomes
+from midway_hub.jobs.provenance import reading_request
+from midway_hub.jobs.receipt_store import ReceiptStore
+from midway_hub.jobs.receipts import Receipt, describe_edits
+from midway_hub.jobs.records import ADVICE, LOOK, OutputExistsError, claim_sources, read_record
+from midway_hub.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
+from midway_hub.jobs.sharing import Shares
+from midway_hub.jobs.truncation import is_readable
+from midway_hub.media.bars import without_bars
+from midway_hub.media.clip import Clip, Frame, Reading
+from midway_hub.media.finding import files_in
+from midway_hub.media.flow import FLOW_SUFFIXES
+from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
+from midway_hub.media.sources import RECORD, FlowSource, Source
+from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.identity import head_request, network_identity, network_request
+from midway_hub.models.network import MidwayNetwork
+
+COLOURS = "colours.json"  # the colour scale of a clip, by the frame from which it applies
+KITTI = "kitti"
+REVISION = 1  # of the method; it goes up when the same frames, weights and options give other flow
+BY_PAIR = "pairs"  # stands for the fingerprint of a list in a record that has one for each of its pairs
+FORMATS = (
+    *dict.fromkeys(suffix[1:] for suffix in (*FLOW_SUFFIXES, *PICTURE_SUFFIXES) if suffix != ".jpeg"),
+    KITTI,
+)
+
+
+@dataclass
+class FlowFolder:
+    """What one process did in an output folder.
+
+    Attributes:
+        out: The folder.
+        done: Pairs estimated by this run.
+        skipped: Pairs whose files existed and were intact.
+        failed: Why the files of a source are incomplete, by its name.
+        beyond: Pairs of this run whose flow is probably wrong.
+        reach: The maximum displacement that the network finds, in pixels of the last frames.
+        notes: Remarks on single sources, such as where a video is cut off.
+        share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
+        shares: As in `Extraction`.
+    """
+
+    out: Path
+    done: int = 0
+    skipped: int = 0
+    failed: dict[str, str] = field(default_factory=dict)
+    beyond: int = 0
+    reach: float | None = None
+    notes: list[str] = field(default_factory=list)
+    share: str = ""
+    shares: Shares | None = None
+
+    def count(self, estimate: FlowEstimate) -> None:
+        """Count a pair that was written."""
+        self.done += 1
+        self.beyond += estimate.out_of_reach
+        self.reach = estimate.reach
+
+    def facts(self) -> dict[str, Any]:
+        """Return what to tell the user, as plain data."""
+        return {
+            "out": str(self.out),
+            **({"share": self.share} if self.share else {}),
+            "pairs": self.done,
+            "finished_before": self.skipped,
+            "failed": self.failed,
+            "reach": None,
+            **Tally(self.done, self.beyond, self.reach).facts(*self.notes),
+        }
+
+
+def run_flow_job(
+    net: MidwayNetwork | FlowPeer,
+    sources: Sequence[FlowSource],
+    out: str | Path,
+    options: FlowOptions,
+    reading: Reading,
+    *,
+    formats: Sequence[str] = ("flo",),
+    look: FlowStyle = DEFAULT_LOOK,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Progress = no_progress,
+) -> FlowFolder:
+    """Write the flow of every pair of frames to its own file: OUT/NAME/00000.flo, or for one source OUT/00000.flo.
+
+    Files are named after the first frame of the pair: its number in a video, or its name in a folder of frames. Pairs
+    of a list are numbered. With `bidirectional`, 00000_backward.flo contains the backward flow and 00000_occluded.png
+    is white where the frame is occluded in the next.
+
+    Intact files are kept, so the same call resumes an interrupted run; a warm start then begins from scratch. Several
+    processes share the clips and the pairs of lists. `flow.json` records how the files were made.
+
+    Args:
+        net: A network with a flow head, or another estimator.
+        sources: From `find_flow_sources`.
+        out: The output folder.
+        options: How flow is estimated.
+        reading: Which frames of each clip are read, and how.
+        formats: Any of flo, pfm, flo5, npy, npz (arrays), kitti (16-bit .png), and png, jpg, webp (colour-coded).
+        look: How colour-coded images are drawn.
+        overwrite: Replace all files, whatever exists.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
+        progress: Called with the name of a clip, its pairs that are done, and their total; and likewise with "files".
+
+    Returns:
+        What this process did. If a source fails, the others continue.
+
+    Raises:
+        ValueError: A format is unknown, two have one extension, an option does not apply to `net`, or files would be
+            written into an input folder.
+        OutputExistsError: The folder contains files that were made with other options or from other inputs; or
+            files would be added to those of another `REVISION`.
+
+    Note:
+        After resuming, the automatic colour scale may grow at another frame than in an uninterrupted run. After an
+        interrupted `overwrite`, the next run replaces the remaining files.
+    """
+    options.check(net)
+    job = FlowJob(
+        net=net,
+        sources=sources,
+        folder=Path(out),
+        suffixes=_suffixes(formats),
+        reading=reading,
+        look=look,
+        overwrite=overwrite,
+        options=options,
+        result=FlowFolder(Path(out)),
+    )
+    ran = run_job(job, rank=rank, world_size=world_size, progress=as_steps(progress))
+    skipped = {written.source for written in ran.skipped}
+    finished = {
+        source: summary
+        for name in job.names
+        if (source := job.source_of(name)) in skipped and (summary := job.receipts.get(name).summary)
+    }
+    return replace(
+        job.result,
+        skipped=job.result.skipped + sum(finished[written.source]["count"] for written in ran.skipped),
+        notes=job.result.notes + [f"{source}: {each['note']}" for source, each in finished.items() if each["note"]],
+        failed={failure.source.name: failure.reason for failure in ran.failed},
+        share=ran.share,
+        shares=ran.shares,
+    )
+
+
+def _suffixes(formats: Sequence[str]) -> dict[str, bool]:
+    """Return the extensions of the formats, and whether each is an array, not a colour-coded image."""
+    suffixes: dict[str, bool] = {}
+    for name in formats:
+        if name not in FORMATS:
+            raise ValueError(f"the format must be one of {', '.join(FORMATS)}, got {name!r}")
+        suffix = ".png" if name == KITTI else f".{name}"
+        if suffix in suffixes:
+            raise ValueError(f"formats {', '.join(formats)} would write two files NAME{suffix}; choose one of them")
+        suffixes[suffix] = name == KITTI or suffix not in PICTURE_SUFFIXES
+    if not suffixes:
+        raise ValueError(f"name at least one format of {', '.join(FORMATS)}")
+    return suffixes
+
+
+@dataclass(frozen=True)
+class FlowTask(Task):
+    """A clip, or one pair of a list; `output` is the folder of its files."""
+
+    receipt: Receipt
+    origin: FlowSource  # the clip, or the whole list
+    pair_name: str | None = None  # the stem of a pair's files; None for a clip
+
+
+@dataclass(frozen=True)
+class _Pairs:
+    """The pairs of a task's source."""
+
+    clip: Clip
+    names: Sequence[str]  # the stems of their files
+    missing: Sequence[range]  # the positions of those that have to be estimated, in runs without gaps
+
+    def frames(self) -> Iterator[Frame]:
+        """Yield the frames of all runs as one clip."""
+        picture = without_bars(self.clip, separate=True) if self.missing else self.clip
+        for run in self.missing:
+            for position, frame in enumerate(picture.part(slice(run.start, run.stop + 1))):
+                yield frame if position else FrameAfterGap(**vars(frame))
+
+
+@dataclass(frozen=True)
+class FlowJob:
+    """The `Job` of `run_flow_job`, which describes the fields. A clip resumes at its first missing pair."""
+
+    net: MidwayNetwork | FlowPeer
+    sources: Sequence[FlowSource]
+    folder: Path
+    suffixes: Mapping[str, bool]  # whether each extension is an array
+    reading: Reading
+    look: FlowStyle
+    overwrite: bool
+    options: FlowOptions
+    result: FlowFolder  # counts pairs as they are written, also those of a clip that fails later
+
+    @cached_property
+    def request(self) -> dict[str, Any]:
+        """What the files depend on besides their frames. Formats are left out, so that more can be added."""
+        options = self.options
+        size = "default" if options.size is None else None if options.size == "original" else options.size
+        request = {**reading_request(self.reading), "size": size, "tile": options.tile, "overlap": options.overlap}
+        optional = {"updates": options.iterations, "both": options.bidirectional, "revision": self._revision}
+        request |= {name: value for name, value in optional.items() if value}
+        if isinstance(self.net, MidwayNetwork):
+            head = {} if self.net.flow_head.config_in_digest else head_request(self.net, "flow")
+            identity = {"network": network_identity(self.net)}
+            return as_json({**network_request(self.net), **head, **request, IDENTITY: identity})
+        return as_json({"estimator": dict(self.net.settings), **request})
+
+    @cached_property
+    def _revision(self) -> int | None:
+        """The revision of the method that the folder's files have after this run; None if that is unknown."""
+        recorded = {} if self.overwrite else read_record(self.folder, RECORD)
+        return recorded.get("revision") if recorded else REVISION
+
+    def _check_revision(self, unfinished: Sequence[FlowTask]) -> None:
+        """Refuse to add flow to that of another revision."""
+        if unfinished and self._revision != REVISION:
+            raise OutputExistsError(
+                f"cannot add the flow of {some_of([task.source.name for task in unfinished])} to {self.folder}: its "
+                f"files are from another release, whose method gives other values; {ADVICE}"
+            )
+
+    @cached_property
+    def _units(self) -> dict[str, tuple[FlowSource, int | None]]:
+        """Every clip, and every pair with its position in its list, by its name in the folder's record."""
+        units: dict[str, tuple[FlowSource, int | None]] = {}
+        for source in self.sources:
+            if source.clip is not None:
+                units[source.name] = (source, None)
+            for position in range(len(source.pairs)):
+                units[str(PurePosixPath(source.name, _pair_name(position)))] = (source, position)
+        return units
+
+    @cached_property
+    def receipts(self) -> ReceiptStore:
+        return ReceiptStore(self.folder, self.request, RECORD)
+
+    @property
+    def names(self) -> list[str]:
+        return [*self._units]
+
+    def plan(self, share: slice) -> list[FlowTask]:
+        tasks = {name: self._task(name) for name in self.names[share]}
+        if not tasks:
+            return []
+        for task in tasks.values():
+            if task.output.resolve() in {parent.resolve() for parent in {file.parent for file in task.receipt.inputs}}:
+                raise ValueError(f"the output would overwrite the input folder {task.output}; choose another folder")
+        self._check_revision([task for task in tasks.values() if not task.output.exists()])  # before they are recorded
+
+        # Earlier releases recorded a list of pairs as a whole.
+        lists = {task.origin.name: task.origin for task in tasks.values() if task.pair_name}
+        recorded = read_record(self.folder, RECORD, "sources") if lists and not self.overwrite else {}
+        whole_lists = [name for name in lists if recorded.get(name, BY_PAIR) != BY_PAIR]
+        receipts = {name: Receipt(self.receipts, name, lists[name].files) for name in whole_lists}
+
+        claim_sources(
+            self.folder,
+            RECORD,
+            receipts | {name: task.receipt for name, task in tasks.items()},
+            self.request | ({LOOK: self._look} if self._draws else {}),
+            overwrite=self.overwrite,
+            model=name_to_store(self.net),
+            others=[name for name in self._units if name not in tasks],
+            unprocessed=[name for name, task in tasks.items() if not task.output.exists()],
+            existing=lambda name: self._existing(tasks[name], recorded),
+            further=dict.fromkeys(lists, BY_PAIR),
+        )
+        for name, source in lists.items():
+            self._prepare_folder(self.folder / name, [*map(_pair_name, range(len(source.pairs)))])
+        return [*tasks.values()]
+
+    def _existing(self, task: FlowTask, recorded: Container[str]) -> Sequence[Path]:
+        """Return the files that could be taken for a task's outputs. The record of a list covers all of its pairs."""
+        if task.pair_name is None:
+            return files_in(task.output, [*self.suffixes])
+        files = self._variants(task.output, task.pair_name)
+        return [] if task.origin.name in recorded else [*filter(Path.is_file, files)]
+
+    def _task(self, name: str) -> FlowTask:
+        origin, position = self._units[name]
+        inputs = origin.files if position is None else origin.pairs[position]
+        selection = repr([sorted(self.suffixes.items()), self._draws and self._look])
+        receipt = Receipt(self.receipts, name, inputs, selection)
+        pair_name = None if position is None else _pair_name(position)
+        return FlowTask(self.source_of(name), self.folder / origin.name, receipt, origin, pair_name)
+
+    def source_of(self, name: str) -> Source:
+        """Return the clip or the pair of one of `names`."""
+        origin, position = self._units[name]
+        if position is None:
+            return Source(origin.paths, name or origin.paths[0].resolve().name, "video")
+        first, second = origin.pairs[position]
+        return Source((first, second), f"{first} and {second}", "pair")
+
+    def outputs(self, task: FlowTask) -> Outputs:
+        if task.pair_name is not None:
+            return Outputs(self._variants(task.output, task.pair_name), count=1)
+        with open_source(task.source, self.reading) as clip:
+            return self._clip_outputs(task, _Pairs(clip, first_frames(clip, "flow").names(), ()))
+
+    def _clip_outputs(self, task: FlowTask, pairs: _Pairs) -> Outputs:
+        files = {path: variant for name in pairs.names for path, variant in self._variants(task.output, name).items()}
+        colours = task.output / COLOURS
+        if self._draws and (colours.exists() or task.receipt.lists(colours)):
+            files[colours] = ""
+        return Outputs(files, len(pairs.names), pairs.clip.note)
+
+    def process(self, tasks: Sequence[FlowTask]) -> Generator[Outcome]:
+        self._check_revision(tasks)
+        compute = partial(predict_clips, self.net, options=self.options)
+        return batched_outcomes(tasks, open_task=self._open, read=_Pairs.frames, compute=compute, write=self._store)
+
+    @contextmanager
+    def _open(self, task: FlowTask) -> Iterator[_Pairs]:
+        with open_source(task.source, self.reading) as clip:
+            if task.pair_name is not None:
+                yield _Pairs(clip, [task.pair_name], [range(1)])
+                return
+            names = first_frames(clip, "flow").names()
+            self._prepare_folder(task.output, names)
+            colours = task.output / COLOURS
+            if self._draws and task.receipt.lists(colours) and not is_readable(colours):  # draw with a new scale
+                drawn = [path for name in names for path, look in self._variants(task.output, name).items() if look]
+                task.receipt.discard(path for path in drawn if not task.receipt.is_edited(path))
+            missing = [position for position, name in enumerate(names) if not self._has(task, name)]
+            yield _Pairs(clip, names, [*_consecutive(missing)])
+
+    def _store(self, task: FlowTask, pairs: _Pairs, results: Iterator[FlowResult], report: Report) -> Written:
+        if task.pair_name is not None:
+            (result,) = results
+            self._write(task, task.pair_name, result, self.look.largest or common_scale([result.flow]))
+            self.outputs(task).finish(task.receipt)
+            return Written(task.source, task.output, count=1)
+
+        if pairs.clip.note:
+            self.result.notes.append(f"{task.source}: {pairs.clip.note}")
+        total = len(pairs.names)
+        count = sum(map(len, pairs.missing))
+        done = total - count
+        self.result.skipped += done
+        report(done=done, total=total)
+
+        colours = task.output / COLOURS
+        extended = {colours: ""} if self._draws and (count or colours.exists()) else {}
+        with task.receipt.writing(extended, Backup(self.folder, overwrite=True)):  # it is updated in place
+            for run in pairs.missing:
+                for name, result, largest in self._with_scales(islice(results, len(run)), pairs.names, run, colours):
+                    self._write(task, name, result, largest)
+                    done += 1
+                    report(done=done, total=total)
+        self._clip_outputs(task, pairs).finish(task.receipt)
+        return Written(task.source, task.output, count, pairs.clip.note)
+
+    @property
+    def _look(self) -> list[Any]:
+        return [self.look.largest, self.look.arrows, self.look.legend, bool(self.look.beside)]
+
+    @property
+    def _draws(self) -> bool:
+        return not all(self.suffixes.values())
+
+    def _with_scales(
+        self, results: Iterable[FlowResult], names: Sequence[str], positions: range, colours: Path
+    ) -> Iterator[tuple[str, FlowResult, float]]:
+        """Yield name, flow and colour scale of consecutive pairs. The scale continues from the pairs before."""
+        steps: dict[str, float] = {}
+        with suppress(OSError, ValueError):  # none yet, or damaged: the scale starts from scratch
+            steps = {} if len(positions) == len(names) else read_json(colours)
+        recorded = max((steps[name] for name in names[: positions.start] if name in steps), default=0.0)
+        scale = ColourScale(self.look.largest, start=recorded)
+        if self._draws:
+            write_json(colours, steps)  # drops the scale of files that are being replaced
+
+        for result, name in zip(results, names[positions.start : positions.stop], strict=True):
+            largest = scale.of(result.flow, reliable=bool(result.reliable)) if self._draws else 0.0
+            if self._draws and scale.largest > recorded:
+                recorded = scale.largest
+                steps[name] = recorded
+                write_json(colours, {each: steps[each] for each in names if each in steps})
+            yield name, result, largest
+
+    def _write(self, task: FlowTask, name: str, result: FlowResult, largest: float) -> None:
+        forward, backward = self._files(task.output, name)
+        look = replace(self.look, legend=self.look.legend and "corner")  # so that images keep the frames' size
+        files = self._variants(task.output, name)
+        missing = {path: variant for path, variant in files.items() if not task.receipt.has(path, variant)}
+        if edited := [*filter(task.receipt.is_edited, missing)]:  # it is asked for in another style
+            raise ValueError(describe_edits(edited))
+        with task.receipt.writing(missing, Backup(self.folder, overwrite=self.overwrite)):
+            write_flow_files(result, forward, list(backward), look=look, largest=largest, keep=files.keys() - missing)
+        self.result.count(FlowEstimate(result.flow, result.max_displacement, out_of_reach=not result.reliable))
+
+    def _prepare_folder(self, folder: Path, names: Sequence[str]) -> None:
+        """Create the folder for pairs of these names; a ValueError refuses clashes among them or with other files."""
+        counts = Counter(path.name for name in names for files in self._files(folder, name) for path in files)
+        if doubled := [name for name, count in counts.items() if count > 1]:
+            raise ValueError(f"two frames would write {doubled[0]}; rename them, or leave out --bidirectional")
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        folder_of_one_run(folder, counts, self.suffixes)
+
+    def _files(self, folder: Path, name: str) -> tuple[dict[Path, bool], dict[Path, bool]]:
+        """Return the files of a pair's forward flow and its `backward_files`, and whether each is an array."""
+        forward = {folder / f"{name}{suffix}": is_array for suffix, is_array in self.suffixes.items()}
+        if not self.options.bidirectional:
+            return forward, {}
+        backward, occluded = backward_files(max(forward, key=lambda path: forward[path]))
+        return forward, {backward: any(forward.values()), occluded: False}
+
+    def _variants(self, folder: Path, name: str) -> dict[Path, str]:
+        """Return all files of a pair, as for `Receipt.add`. A .png may contain flow, or show it in some style."""
+        forward, backward = self._files(folder, name)
+        files = {path: "" if is_array else repr(self._look) for path, is_array in (forward | backward).items()}
+        return files | dict.fromkeys([*backward][1:], "")  # the occlusions have no style
+
+    def _has(self, task: FlowTask, name: str) -> bool:
+        return all(task.receipt.has(path, variant) for path, variant in self._variants(task.output, name).items())
+
+
+def _pair_name(position: int) -> str:
+    return f"{position:05d}"
+
+
+def _consecutive(numbers: Sequence[int]) -> Iterator[range]:
+    """Split ascending numbers into ranges without gaps."""
+    for _, group in groupby(enumerate(numbers), key=lambda entry: entry[1] - entry[0]):
+        members = [number for _, number in group]
+        yield range(members[0], members[-1] + 1)

@@ -1,0 +1,264 @@
+"""Build an index of the windows of many videos."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import Counter, deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from midway_hub._utils.files import no_empty_folder, read_json
+from midway_hub._utils.shared_paths import located, stored_path, with_relative_paths
+from midway_hub.inference.actions.descriptor import DESCRIPTOR, FrameFeatures, frame_features
+from midway_hub.inference.features import Rows, model_inputs
+from midway_hub.inference.retrieval.descriptors import TOO_SHORT, WindowSettings, describe_window, index_processor
+from midway_hub.inference.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project_appearance, project_motion
+from midway_hub.inference.stored_models import name_to_store
+from midway_hub.jobs.arrays import ArrayJob, Extractor, Frames, Settings
+from midway_hub.jobs.merging import merge_outputs
+from midway_hub.jobs.receipt_store import hashed_name
+from midway_hub.jobs.records import claim_folder, read_record
+from midway_hub.jobs.runner import Extraction, Progress
+from midway_hub.media.checksums import BLANK, CHECKSUM
+from midway_hub.media.clip import Frame, Reading
+from midway_hub.media.outputs import resumable_folder
+from midway_hub.media.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
+from midway_hub.models.batching import Marked
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.processing import MidwayImageProcessor
+
+# Maximum dimensions in the table, so that millions of windows fit into memory
+MOTION_AXES = 32  # of the motion of half a window
+LOOKS_AXES = 128  # of the appearance of a window
+
+WHITENING = 0.1  # share of the strongest axis's variance that is added before whitening the motion
+CLIP_WHITENING = 0.5  # the same for `Described.clip`, whose parts are balanced already
+
+
+def build_index(
+    net: MidwayNetwork,
+    inputs: StrPath | Sequence[StrPath],
+    output: StrPath,
+    *,
+    windows: WindowSettings | None = None,
+    model: str | None = None,
+    batch: int | None = None,
+    processor: MidwayImageProcessor | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Callable[[Progress], None] | None = None,
+) -> Extraction:
+    """Describe all windows of videos by motion and appearance, and write them to one table.
+
+    Every video has its own file below `output`: the same call resumes after an interruption, and a call with other
+    videos adds them. Unreadable ones are in `failed` of the result, with the reason. Several processes share the
+    videos, and the last to finish writes the table.
+
+    Args:
+        inputs: Videos, multi-page TIFFs, folders of frames, and folders or `.txt` lists of them.
+        model: Name of the network, for searches to load it; default: what it was loaded from.
+        processor: Makes model input; default: `index_processor`.
+        stretch: As for `open_video`; searches then stretch their query too.
+        overwrite: Replace an index that was made with other options, instead of an `OutputExistsError`.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
+    """
+    windows = windows or WindowSettings()
+    folder = Path(output)
+    processor = processor or index_processor(net)
+    settings = Settings(net, Reading(reader=reader, stretch=stretch), batch, processor, "safetensors", windows.apart)
+    recorded = {} if overwrite else read_record(folder, RECORD)  # an existing index keeps its descriptor
+    job = WindowJob(settings, windows, uses_clip=net.config.dynamics and (not recorded or "descriptor" in recorded))
+    sources, paths_by_name = _find_videos(inputs, folder, read_record(folder, RECORD, "sources"))
+    with no_empty_folder(folder):
+        request = {**settings.request, **job.request}
+        claim_folder(
+            resumable_folder(folder),
+            RECORD,
+            paths_by_name,
+            request,
+            overwrite=overwrite,
+            model=model or name_to_store(net),
+        )
+        parts = ArrayJob(job, settings, sources, folder / PARTS, overwrite=overwrite, root=folder)
+        result = parts.run(rank=rank, world_size=world_size, progress=progress)
+
+    # The table also has the videos of earlier calls, if they still exist.
+    record = read_json(folder / RECORD, REMEDY, keys=("request", "sources"))
+    paths = {name: Path(located(stored, folder)) for name, stored in record["sources"].items()}
+    videos = {name: path for name, path in paths.items() if name in paths_by_name or path.exists()}
+    loaded = net.load_report
+    label = model or (str(loaded.directory) if loaded else "")
+    about = {"model": with_relative_paths(model or name_to_store(net) or "", folder), "request": record["request"]}
+    write = partial(_write_table, videos=with_relative_paths(record["sources"], folder), about=about)
+    indexed = [Source((path,), name, "video") for name, path in videos.items()]
+    result.table = merge_outputs(folder / TABLE, parts, result, sources=indexed, write=write, label=label)
+    return result
+
+
+@dataclass(frozen=True)
+class WindowJob(Extractor):
+    """Describes every window of a video; rows are as in `Described`, and `seconds` (W, 2) its start and end."""
+
+    settings: Settings
+    windows: WindowSettings
+    uses_clip: bool = False  # whether `Described.clip` is stored as the motion
+
+    @property
+    def request(self) -> dict[str, Any]:
+        descriptor = {"descriptor": DESCRIPTOR} if self.uses_clip else {}
+        return {"kind": "moments", "length": self.windows.length, "step": self.windows.step, **descriptor}
+
+    def count(self, frames: Frames) -> int:
+        if len(frames) < 2:
+            raise ValueError(TOO_SHORT.format(self.windows.apart))
+        return len(self.windows.spans(len(frames)))
+
+    def compute(self, sources: Iterable[Iterable[Frame]]) -> Generator[Iterator[tuple[Frame, FrameFeatures]]]:
+        batcher = self.settings.batcher()
+
+        def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameFeatures]:
+            images = model_inputs(batcher, self.settings.processor, frames)
+            return frame_features(self.settings.net, batcher, images, with_latents=True)
+
+        return batcher.map_clips(encode, sources)
+
+    def rows(self, frames: Frames, results: Iterator[tuple[Frame, FrameFeatures]]) -> Iterator[Rows]:
+        net = self.settings.net
+        starts = {last: first for first, last in self.windows.spans(len(frames))}
+        recent: deque[FrameFeatures] = deque(maxlen=self.windows.pairs + 1)
+        for last, (_, frame) in enumerate(results):
+            recent.append(frame)
+            if last in starts:
+                window = describe_window(net, [*recent])
+                yield {
+                    "motion": window.indexed_motion(self.uses_clip)[None].half().numpy(),
+                    "looks": window.looks[None].numpy(),
+                    "strength": np.array([window.strength], dtype=np.float32),
+                    "seconds": frames.timestamps[None, [starts[last], last]],
+                }
+
+
+def _find_videos(
+    inputs: StrPath | Sequence[StrPath], folder: Path, recorded: Mapping[str, str]
+) -> tuple[Sources, dict[str, str]]:
+    """Find the videos for the index in a folder, given the paths that it has recorded by name.
+
+    Returns:
+        The videos, and their paths by name as the record stores them.
+    """
+    given = [inputs] if isinstance(inputs, str | os.PathLike) else [*inputs]
+    listings = [find_motion_sources(each) for each in given] or [find_sources(given)]
+    resolve_folder = cache(Path.resolve)
+
+    def resolve(path: Path) -> Path:
+        return path.resolve() if path.name == ".." or path.is_symlink() else resolve_folder(path.parent) / path.name
+
+    full_paths = dict.fromkeys(resolve(source.paths[0]) for listing in listings for source in listing.items)
+
+    # A new video is named with a hash of its folder, since file names can repeat.
+    known = {Path(located(stored, folder)): name for name, stored in recorded.items()}
+    items = []
+    paths_by_name = {}
+    for path in full_paths:
+        stored = recorded[known[path]] if path in known else stored_path(path, folder)
+        name = known.get(path) or f"{hashed_name(stored.rpartition('/')[0] or stored)}/{path.name}"
+        items.append(Source((path,), name, "video"))
+        paths_by_name[name] = stored
+
+    left_out = sum((Counter(listing.left_out.files) for listing in listings), Counter[str]())
+    comments = sum(listing.left_out.comments for listing in listings)
+    return Sources(tuple(items), LeftOut(left_out, comments)), paths_by_name
+
+
+def _write_table(
+    path: Path,
+    outputs: Mapping[str, Path],
+    state: dict[str, str],
+    *,
+    videos: Mapping[str, str],
+    about: Mapping[str, Any],
+) -> None:
+    """Write the table of an index; a `WriteTable`, given the paths of the videos by name and `MomentIndex.about`.
+
+    Motion and appearance are projected on their principal axes. Motion is whitened, since the few axes that most
+    motions share would dominate the similarity.
+    """
+    from safetensors.torch import save_file
+
+    parts = [*outputs.values()]
+    seconds, strengths = ([*_columns(parts, name)] for name in ("seconds", "strength"))
+    count = sum(map(len, seconds))
+    halves, whitening = (1, CLIP_WHITENING) if "descriptor" in about["request"] else (2, WHITENING)
+    variances, motion_axes = _principal(_moments(parts, "motion")[1], halves * count, 2 * MOTION_AXES // halves)
+    floor = (whitening * variances[-1]).clamp_min(1e-12)
+    motion_axes = (motion_axes * (variances + floor).rsqrt()).float()
+    centre, products = _moments(parts, "looks")
+    if count == 1:
+        centre = torch.zeros_like(centre)  # else nothing of it would be left
+    looks_axes = _principal(products - centre.outer(centre), count, LOOKS_AXES)[1].float()
+    centre = centre.float()
+    motion = [
+        project_motion(rows, motion_axes) * (strength >= STILL)[:, None]
+        for rows, strength in zip(_columns(parts, "motion"), strengths, strict=True)
+    ]
+    table = {
+        "video": torch.arange(len(parts)).repeat_interleave(torch.tensor([len(part) for part in seconds])),
+        "seconds": torch.cat(seconds),
+        "strength": torch.cat(strengths),
+        "motion": torch.cat(motion),
+        "looks": torch.cat([project_appearance(rows, centre, looks_axes) for rows in _columns(parts, "looks")]),
+        "motion_axes": motion_axes.contiguous(),
+        "looks_axes": looks_axes.contiguous(),
+        "looks_centre": centre,
+    }
+    if halves * count < len(motion_axes):
+        table["motion_rest"] = floor.rsqrt().float()
+    if count < len(looks_axes):
+        table["looks_rest"] = torch.tensor(1.0)
+    metadata = {"videos": [videos[name] for name in outputs], **about}
+    save_file(
+        table,
+        path,
+        {CHECKSUM: json.dumps(BLANK), **state} | {name: json.dumps(value) for name, value in metadata.items()},
+    )
+
+
+def _columns(parts: Iterable[Path], name: str) -> Iterator[Tensor]:
+    """Read one array of each video in turn: together they may not fit into memory."""
+    from safetensors import safe_open
+
+    for part in parts:
+        with safe_open(part, framework="pt") as file:
+            yield file.get_tensor(name)
+
+
+def _moments(parts: Iterable[Path], name: str) -> tuple[Tensor, Tensor]:
+    """Return the mean (D,) and the mean outer product (D, D) of an array's vectors, in float64."""
+    count = 0
+    total = torch.zeros(())
+    products = torch.zeros(())
+    for rows in _columns(parts, name):
+        vectors = rows.float().flatten(0, -2)
+        count += len(vectors)
+        total = total + vectors.sum(dim=0).double()
+        products = products + (vectors.T @ vectors).double()
+    return total / count, products / count
+
+
+def _principal(products: Tensor, count: int, most: int) -> tuple[Tensor, Tensor]:
+    """Return the variances (C,) along principal axes (D, C), the strongest last; of few vectors, all that they span."""
+    variances, axes = torch.linalg.eigh(products)
+    kept = slice(-most if count > len(products) else -count, None)
+    return variances[kept].clamp_min(0), axes[:, kept]

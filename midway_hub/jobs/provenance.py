@@ -1,0 +1,28 @@
+"""What results were made from: digests of networks, and the metadata of files.
+
+A *request* is everything that a result depends on, as plain data. It is stored with the result, so that a later run
+can tell whether it would produce the same.
+"""
+
+import hashlib
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from midway_hub._utils.reuse import without_identity
+from midway_hub.media.clip import Reading
+
+
+def reading_request(reading: Reading) -> dict[str, Any]:
+    """Return the reading options of a request. Those that earlier releases lack are recorded only if they are set."""
+    optional = {"stretch": reading.stretch, "start": reading.start, "end": reading.end}
+    return {"every": reading.every, **{name: value for name, value in optional.items() if value}}
+
+
+def as_metadata(request: Mapping[str, Any], **more: Any) -> dict[str, str]:
+    """Turn a request, its fingerprint and further facts into a file's metadata; what is not text becomes JSON."""
+    fingerprint = hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()
+    facts = {**without_identity(request), **more, "fingerprint": fingerprint, "request": dict(request)}
+    texts = {name: fact if isinstance(fact, str) else json.dumps(fact) for name, fact in facts.items()}
+    # Paths may contain bytes that are not UTF-8.
+    return {name: text.encode(errors="backslashreplace").decode() for name, text in texts.items()}

@@ -1,0 +1,269 @@
+"""Receipts: what a job has written for each source, from which input and with which request.
+
+A file counts as unchanged while its size and times are. Otherwise its checksum decides. `receipt_store` keeps them.
+In a folder without a record, the outputs carry their own checksums, and a receipt only saves verifying them again.
+"""
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from midway_hub._utils.backups import Backup
+from midway_hub._utils.files import IS_WINDOWS, relative_name, some_of
+from midway_hub.jobs.receipt_store import Entry, ReceiptData, ReceiptStore, hashed_name
+from midway_hub.jobs.truncation import is_readable
+from midway_hub.media.checksums import file_crc, verify_checksum
+from midway_hub.media.finding import files_in
+from midway_hub.media.identity import files_identity, is_sample_proof
+
+KEPT_ENTRIES = 2  # that a receipt has in memory while it is not in use
+DISCARDED = Entry(size=-1, times="", checksum=0, variant="")  # of a file that is about to be replaced
+
+
+class Receipt:
+    """The receipt of one source. Only writing outputs needs write access.
+
+    Args:
+        store: The receipts of the job's output folder.
+        name: The source's name in it.
+        inputs: The source's files; a folder stands for its images.
+        selection: Which outputs are asked for, such as the formats. A later run may ask for more.
+
+    Attributes:
+        trusts_unlisted: Whether a readable file that the receipt lacks is known to be of this request and input. The
+            job sets it, from the folder's record.
+        exists: Whether the source has a receipt, of whichever request and input.
+        has_same_input: Whether the receipt is of an input with the same contents.
+    """
+
+    def __init__(self, store: ReceiptStore, name: str, inputs: Sequence[Path], selection: str = "") -> None:
+        self.trusts_unlisted = False
+        self.inputs = [file for path in inputs for file in (files_in(path) if path.is_dir() else [path])]
+        self._store = store
+        self._name = name
+        self._selection = selection
+        self._stamp = _stamp(self.inputs)
+        self._outdated: dict[str, Entry] = {}  # files that it listed before it discarded them
+        self._is_changed = False  # since the store last got it
+        self._is_journaled = False  # whether its journal has every change
+        self._is_verified = False  # whether `is_finished` has held since the last change
+
+        data = self._data
+        self.exists = bool(data.request)
+        self._has_request = data.request == store.request
+        self.has_same_input = bool(self._stamp) and data.stamp == self._stamp
+        if not self.has_same_input and store.record and data.contents and data.contents == self.contents:
+            self.has_same_input = True
+            if self._has_request:
+                self._change({"stamp": self._stamp})  # so that it is read only once
+        self.put_away()
+
+    # Reading
+
+    @property
+    def may_be_copy(self) -> bool:
+        """Whether an input with other times counts as the same, given that its `files_identity` is."""
+        return self.has_same_input if self.exists else all(map(is_sample_proof, self.inputs))
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the receipt is of this request and this input."""
+        return self._has_request and self.has_same_input
+
+    @property
+    def summary(self) -> Mapping[str, Any]:
+        """What was passed to `finish`."""
+        return self._data.summary
+
+    def is_finished(self) -> bool:
+        """Return whether all outputs were written, and are as they were then."""
+        if self.is_current and not self._is_verified:
+            self._is_verified = self._data.finished == self._selection and all(map(self._is_intact, self._data.outputs))
+            self.put_away()
+        return self.is_current and self._is_verified
+
+    def lists(self, path: Path) -> bool:
+        """Return whether a file was written for this request and input, whatever has become of it."""
+        return self.is_current and self._key(path) in self._data.files
+
+    def has(self, path: Path, variant: str = "") -> bool:
+        """Return whether a file can stay, as it is intact or edited. One that is not listed is read.
+
+        `variant` is as for `add`.
+        """
+        if self.lists(path):
+            key = self._key(path)
+            can_stay = self._data.files[key].variant == variant and (self._is_intact(key) or self._is_edited(key))
+        elif not self.trusts_unlisted or self._replaces_outputs:
+            return False
+        elif can_stay := is_readable(path):
+            self._change(self._line_of({path: variant}) | {"adopted": True})
+        return can_stay
+
+    def edited(self) -> list[Path]:
+        """Return the outputs that were changed on purpose."""
+        return [self._store.folder / key for key in self._data.files if self.is_current and self._is_edited(key)]
+
+    def is_edited(self, path: Path) -> bool:
+        """Return whether a file is one of `edited`."""
+        return self.lists(path) and self._is_edited(self._key(path))
+
+    def foreign(self, paths: Iterable[Path]) -> list[Path]:
+        """Return those readable files that are no copies of a finished source's outputs, and that it does not list."""
+        if not self.is_current or self._data.finished is None:
+            return []
+        own = {entry.checksum for entry in self._data.files.values()}
+        return [path for path in paths if not self.lists(path) and is_readable(path) and file_crc(path) not in own]
+
+    # Writing
+
+    def start_over(self) -> None:
+        """Disregard all outputs so far, and any other files in their places."""
+        self._has_request = False
+        self.exists = True
+
+    def discard(self, paths: Iterable[Path] = ()) -> None:
+        """Note that files are about to be written, so that a killed run leaves none that look valid or edited."""
+        listed = {self._key(path): DISCARDED for path in paths if self.lists(path)}
+        if not self._data.adopted:
+            self._outdated |= {key: self._data.files[key] for key in (listed if self.is_current else self._data.files)}
+        if listed or (self._store.record and self.exists and not (self.is_current and self._data.finished is None)):
+            self._write({"files": listed, "finished": None})
+
+    @contextmanager
+    def writing(self, files: Mapping[Path, str], backup: Backup) -> Iterator[None]:
+        """Discard some files, and add them after the block. Those that may have been edited go to the backup."""
+        with backup:
+            for path in files:
+                if not backup.overwrite and path.is_file() and not self._is_as_written(path):
+                    backup.move(path)
+            self.discard(files)
+            yield
+        self.add(files)
+
+    def accept(self, path: Path) -> None:
+        """Finish with one file that the caller has verified."""
+        self._change(self._line_of({path: ""}))
+        self.finish([path])
+
+    def add(self, files: Mapping[Path, str]) -> None:
+        """Record files that are safe on the disk, each with its *variant*: what only this file depends on."""
+        self._write(self._line_of(files))
+
+    def finish(self, files: Iterable[Path], **summary: Any) -> None:
+        """Record that these files, which it lists, are all outputs of the source."""
+        line = {"finished": self._selection, "outputs": [*map(self._key, files)], "summary": summary}
+        (self._write if self._is_journaled else self._change)(line)
+        self.put_away()
+
+    def put_away(self) -> None:
+        """Hand any changes to the store, and free a long list of files until it is needed again."""
+        self._outdated.clear()
+        if self._is_changed:
+            self._store.put(self._name, self._data)
+            self._is_changed = False
+        if "_data" in vars(self) and len(self._data.files) > KEPT_ENTRIES:
+            del self._data
+
+    # Helpers
+
+    @cached_property
+    def _data(self) -> ReceiptData:
+        return self._store.get(self._name)
+
+    @property
+    def _replaces_outputs(self) -> bool:
+        """Whether there may be files of another request or input."""
+        return self._data.replaces if self.is_current else self.exists
+
+    @cached_property
+    def contents(self) -> str | None:
+        """A hash of the whole input; None if that cannot be read, or has changed since this job first saw it."""
+        with suppress(OSError):
+            checksums = [(file.name, file.stat().st_size, file_crc(file)) for file in self.inputs]
+            if _stamp(self.inputs) == self._stamp:
+                return hashed_name(repr(checksums))
+        return None
+
+    def _line_of(self, files: Mapping[Path, str]) -> dict[str, Any]:
+        entries = {}
+        for path, variant in files.items():
+            status = path.stat()
+            checksum = file_crc(path) if self._store.record else 0
+            entries[self._key(path)] = Entry(status.st_size, _times(status), checksum, variant)
+        return {"files": entries, "finished": None}
+
+    def _change(self, line: Mapping[str, Any]) -> None:
+        """Apply a line in memory. A receipt of another request or input is replaced."""
+        if not self.is_current:
+            self._data = ReceiptData(self._store.request, self._stamp, self.contents, replaces=self.exists)
+            self.exists = self._has_request = self.has_same_input = True
+        self._data.update(line)
+        self._is_changed = True
+        self._is_journaled = self._is_verified = False
+
+    def _write(self, line: Mapping[str, Any]) -> None:
+        can_append = self._is_journaled and self.is_current
+        self._change(line)
+        self._store.write_journal(self._name, self._data, line if can_append else None)
+        self._is_journaled = True
+
+    def _is_intact(self, key: str) -> bool:
+        entry = self._data.files.get(key, DISCARDED)
+        path = self._store.folder / key
+        try:
+            status = path.stat()
+            if status.st_size != entry.size:
+                return False
+            if _times(status) == entry.times:
+                return True
+            if not self._store.record or file_crc(path) != entry.checksum:
+                return False
+        except OSError:
+            return False
+        self._change({"files": {key: entry._replace(times=_times(status))}})
+        return True
+
+    def _is_as_written(self, path: Path) -> bool:
+        """Return whether a file is provably unchanged, whichever request it was written for."""
+        if not self._store.record:
+            return verify_checksum(path) == "intact"
+        key = self._key(path)
+        entry = self._outdated.get(key) or self._data.files.get(key, DISCARDED)
+        return not self._data.adopted and entry.size == path.stat().st_size and entry.checksum == file_crc(path)
+
+    def _is_edited(self, key: str) -> bool:
+        """Unlike a damaged file, an edited one is valid at another size, or passes the checksums of a PNG."""
+        entry = self._data.files[key]
+        path = self._store.folder / key
+        if entry == DISCARDED or not path.is_file():
+            return False
+        is_changed = not self._is_intact(key) if path.suffix == ".png" else path.stat().st_size != entry.size
+        return is_changed and is_readable(path)
+
+    def _key(self, path: Path) -> str:
+        return relative_name(path, self._store.folder)
+
+
+def describe_edits(files: Sequence[Path]) -> str:
+    """Say why files that somebody has edited are not written again."""
+    return (
+        f"{some_of([*map(str, files)])}: edited, or not written by this command; move it elsewhere, or replace it with "
+        "--overwrite (overwrite=True)"
+    )
+
+
+def _times(status: os.stat_result) -> str:
+    return f"{status.st_mtime_ns} {status.st_ctime_ns}"  # programs can restore the first, but not the second
+
+
+def _stamp(files: Sequence[Path]) -> str:
+    """Return a hash that changes whenever the files may have; empty if one is missing."""
+    try:
+        stamps = [(file.name, (status := file.stat()).st_size, _times(status)) for file in files]
+    except OSError:
+        return ""
+    return hashed_name(repr(stamps) + (files_identity(files) if IS_WINDOWS else ""))  # whose ctime is the creation

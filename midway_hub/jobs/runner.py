@@ -1,0 +1,345 @@
+"""The runner of jobs over many sources: it skips what is finished, reports failures and shares work between processes.
+
+Features, motion, embeddings, flow and labels are each a `Job`; `run_job` runs all of them.
+"""
+
+import logging
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import closing, nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal, Protocol, TypeVar
+
+from midway_hub._utils import progress as reporting
+from midway_hub._utils.files import DiskFullError, no_empty_folder, some_of
+from midway_hub._utils.launch import current_launch
+from midway_hub._utils.memory import is_out_of_memory
+from midway_hub.inference.feature_files import StorageError
+from midway_hub.jobs.receipt_store import ReceiptStore
+from midway_hub.jobs.receipts import Receipt
+from midway_hub.jobs.sharing import Shares, launched_ranks, may_be_alone, ranks_to_do, remove_markers
+from midway_hub.media.outputs import output_folder, resumable_folder
+from midway_hub.media.sources import LeftOut, Source
+from midway_hub.media.video import VideoError
+
+logger = logging.getLogger("midway_hub")
+
+State = Literal["working", "done", "skipped", "failed"]
+
+# -- results -----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Progress:
+    """How far a job is; passed to `progress` when a source is opened, while it is processed, and when it ends."""
+
+    source: Source  # the current source
+    file: int  # its number among this process's sources, from 1
+    files: int  # how many sources this process works on
+    done: int  # frames (for motion and flow: pairs) of this source that are done
+    total: int  # frames (pairs) of this source; 0 while unknown
+    state: State  # "working", or how the source ended
+
+
+@dataclass(frozen=True)
+class Written:
+    """A source whose output is complete."""
+
+    source: Source
+    output: Path  # the file, or the folder of numbered files
+    count: int  # frames (for motion and flow: pairs) that this run wrote; 0 if the output existed
+    note: str = ""  # what the user should know, such as where a video is cut off; usually empty
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A source that has no complete output, and why."""
+
+    source: Source
+    reason: str
+
+
+@dataclass
+class Extraction:
+    """What one process did."""
+
+    done: list[Written] = field(default_factory=list)  # sources processed by this run
+    skipped: list[Written] = field(default_factory=list)  # sources whose outputs were finished before
+    failed: list[Failure] = field(default_factory=list)  # sources that could not be processed
+    left_out: LeftOut = field(default_factory=LeftOut)  # what the inputs contain and was not taken
+    share: str = ""  # which part of the sources this process worked on, such as "share 1 of 2"; empty: all
+    shares: Shares | None = None  # if other processes of torchrun or srun work on the job too
+    table: Path | None = None  # for jobs that end in one table; None until all processes have finished
+
+    @property
+    def ignored(self) -> int:
+        """Files in folders that were skipped because of their extension."""
+        return sum(self.left_out.files.values())
+
+
+# -- jobs --------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Task:
+    """One source and its output: the unit that is skipped, fails, or goes to one process."""
+
+    source: Source
+    output: Path
+    receipt: Receipt | None  # None for a file that the user names, which is always written
+    is_edited: bool = field(default=False, kw_only=True)  # whether the job has found an edit, which stays
+
+
+class Report(Protocol):
+    """Reports how many frames or pairs of the current source are done."""
+
+    def __call__(self, *, done: int = 0, total: int = 0) -> None: ...
+
+
+@dataclass(frozen=True)
+class Outputs:
+    """All files of a source.
+
+    Attributes:
+        files: Each with its variant, as for `Receipt.add`.
+        count: Frames (for motion and flow: pairs) that they contain; 0 if the job does not report that.
+        note: As in `Written`.
+    """
+
+    files: Mapping[Path, str]
+    count: int = 0
+    note: str = ""
+
+    def finish(self, receipt: Receipt) -> None:
+        """Record that the source is finished with these files."""
+        receipt.finish(self.files, count=self.count, note=self.note)
+
+
+Outcome = Callable[[Report], Written]
+"""Writes the missing files of one task and finishes its receipt, or raises that task's error.
+
+Files appear atomically, since a process may die.
+"""
+
+TaskT = TypeVar("TaskT", bound=Task)
+
+
+class Job(Protocol[TaskT]):
+    """Work on many sources that `run_job` can run."""
+
+    @property
+    def folder(self) -> Path:
+        """The folder that contains the outputs; it exists when `plan` is called."""
+
+    @property
+    def overwrite(self) -> bool:
+        """Whether outputs may be replaced that were edited, or made in another way."""
+
+    @property
+    def request(self) -> Mapping[str, Any]:
+        """What all outputs depend on besides their sources, as JSON values."""
+
+    @property
+    def receipts(self) -> ReceiptStore:
+        """The receipts of the folder."""
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The names of all tasks, whose order is the same in every process."""
+
+    def plan(self, share: slice) -> Sequence[TaskT]:
+        """Return a slice of all tasks. Only its sources may be opened.
+
+        Raises:
+            OutputExistsError: Existing outputs were made with other options or from other files.
+        """
+
+    def outputs(self, task: TaskT) -> Outputs:
+        """List the files of a task, whether they exist or not. It may open the source."""
+
+    def process(self, tasks: Sequence[TaskT]) -> Generator[Outcome]:
+        """Yield an outcome for each unfinished task, in order. Sources may be opened ahead, to fill a batch."""
+
+
+def run_job(
+    job: Job[TaskT],
+    *,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Callable[[Progress], None] | None = None,
+) -> Extraction:
+    """Run this process's share of a job: every `world_size`-th task.
+
+    Unless `rank` or `world_size` is given, a task of srun also does the shares of those that do not run this job.
+
+    Args:
+        job: What to do.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
+        progress: Called as the work proceeds.
+
+    Returns:
+        What this process did. A source that cannot be processed is in `failed`, and the others continue.
+
+    Raises:
+        OutputExistsError: From `Job.plan`, before any work.
+        StorageError, DiskFullError: Outputs cannot be stored, which ends the run.
+    """
+    is_srun = may_be_alone(rank, world_size)
+    rank, world_size = this_process(rank, world_size)
+    result = Extraction()
+
+    # With several processes, an empty folder may be one that another is about to write to.
+    with no_empty_folder(job.folder) if world_size == 1 else nullcontext():
+        resumable_folder(job.folder)
+        ranks: Iterable[int] = [rank]
+        work = repr([job.request, job.names, job.overwrite]) if world_size > 1 else ""
+        if len(launched := launched_ranks(rank, world_size, len(job.names))) > 1:
+            result.shares = Shares(job.folder, work, launched)
+        if is_srun and world_size > 1:
+            ranks = ranks_to_do(job.folder, work, rank, shares=min(world_size, len(job.names)))
+        elif not is_srun:
+            remove_markers(job.folder)
+        done = []
+        for each in ranks:
+            if result.shares:
+                result.shares.begin(each)
+            _run_tasks(job, job.plan(slice(each, None, world_size)), result, progress)
+            job.receipts.fold(is_shared=min(world_size, len(job.names)) > 1)
+            done.append(str(each + 1))
+
+    if len(done) < world_size:
+        result.share = f"share {', '.join(done)} of {world_size}"
+    return result
+
+
+def is_finished(job: Job[TaskT], task: TaskT) -> bool:
+    """Return whether all outputs of a task are there, intact or edited, and made from its input by the job's request.
+
+    Its receipt says so. Files without one, as earlier releases wrote them, are read once and then get one.
+    """
+    receipt = task.receipt
+    if receipt is None:
+        return False
+    if receipt.is_finished():
+        return True
+    if edited := [task.output] if task.is_edited else receipt.edited():
+        if job.overwrite:
+            receipt.discard(edited)
+        else:
+            logger.warning("keeping %s: edited, or not written by this command", some_of([*map(str, edited)]))
+    if task.is_edited:
+        return True
+
+    with suppress(VideoError, OSError, ValueError):  # processing the task reports it
+        outputs = job.outputs(task) if task.output.exists() else None
+        if outputs and all(receipt.has(path, variant) for path, variant in outputs.files.items()):
+            outputs.finish(receipt)
+            return True
+    receipt.put_away()
+    return False
+
+
+def _run_tasks(
+    job: Job[TaskT], tasks: Sequence[TaskT], result: Extraction, progress: Callable[[Progress], None] | None
+) -> None:
+    """Process the tasks that are not finished, and add all of them to the result."""
+    unfinished = {position: task for position, task in enumerate(tasks) if not is_finished(job, task)}
+    if unfinished:
+        output_folder(job.folder)
+
+    with closing(job.process([*unfinished.values()])) as outcomes:
+        for position, task in enumerate(tasks):
+            start = Progress(task.source, file=position + 1, files=len(tasks), done=0, total=0, state="working")
+            report = partial(_report, progress, start)
+            if position not in unfinished:
+                result.skipped.append(Written(task.source, task.output, count=0))
+                report(state="skipped")
+                continue
+
+            write = next(outcomes)
+            try:
+                written = write(report)
+            except Exception as error:
+                reason = _failure_reason(error)
+                if reason is None:
+                    raise
+                logger.debug("%s failed", task.source, exc_info=True)
+                result.failed.append(Failure(task.source, reason))
+                report(state="failed")
+            else:
+                result.done.append(written)
+                report(state="done", done=written.count, total=written.count)
+            if task.receipt is not None:
+                task.receipt.put_away()
+
+
+def _report(
+    progress: Callable[[Progress], None] | None,
+    start: Progress,
+    *,
+    done: int = 0,
+    total: int = 0,
+    state: State = "working",
+) -> None:
+    if progress is not None:
+        progress(replace(start, done=done, total=total, state=state))
+
+
+def _failure_reason(error: Exception) -> str | None:
+    """Describe an error that concerns one source; None for one that ends the run."""
+    if isinstance(error, StorageError | DiskFullError):
+        return None
+    if is_out_of_memory(error):
+        return "out of memory; use a smaller size or batch"
+    if isinstance(error, VideoError | OSError | ValueError):
+        return str(error) or type(error).__name__
+    return None
+
+
+def as_steps(progress: reporting.Progress) -> Callable[[Progress], None]:
+    """Adapt a callback of (step, done, total) to a job: every clip is a step, and so are the files as a whole."""
+
+    def update(event: Progress) -> None:
+        if event.state == "working":
+            progress(event.source.name, event.done, event.total)
+        elif event.files > 1 or event.source.kind != "video":
+            progress("files", event.file, event.files)
+
+    return update
+
+
+# -- processes ---------------------------------------------------------------------------------------------------------
+
+
+def this_process(rank: int | None = None, world_size: int | None = None) -> tuple[int, int]:
+    """Return this process's number and the number of processes.
+
+    A warning says when the environment splits the work, because clusters set these variables for single processes too.
+
+    Args:
+        rank: Default: that of torchrun or srun, the environment's RANK, or 0.
+        world_size: Default: that of torchrun or srun, the environment's WORLD_SIZE, or 1.
+
+    Raises:
+        ValueError: The rank is not one of the processes.
+    """
+    launch = current_launch()
+    if rank is None:
+        rank = 0 if world_size == 1 and launch.launcher == "srun" else launch.rank
+    processes = launch.world_size if world_size is None else world_size
+    if processes < 1 or not 0 <= rank < processes:
+        raise ValueError(
+            f"rank must be between 0 and world_size - 1, got rank {rank} of world_size {processes} (by default "
+            "from srun, or the environment variables RANK and WORLD_SIZE)"
+        )
+    if world_size is None and processes > 1:
+        logger.warning(
+            "share %d of %d: %s splits the work, and this process leaves the rest to others; set WORLD_SIZE=1 and "
+            "RANK=0 to do all of it here",
+            rank + 1,
+            processes,
+            "srun" if launch.launcher == "srun" else f"the environment variable WORLD_SIZE={processes}",
+        )
+    return rank, processes

@@ -1,0 +1,299 @@
+"""The segmentation of many images and videos, one file each, in a folder that a later run can resume."""
+
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from itertools import groupby
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from midway_hub._utils.backups import Backup
+from midway_hub._utils.files import as_json, relative_name
+from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.reuse import IDENTITY
+from midway_hub.inference.drawing.labels import DEFAULT_LOOK, Classes, LabelStyle
+from midway_hub.inference.inputs import open_source
+from midway_hub.inference.keyframes import keyframe_interval
+from midway_hub.inference.labels import SegmentOptions, caps_size
+from midway_hub.inference.results import SegmentationResult
+from midway_hub.inference.segmentation import picture_to_segment, predict_clips
+from midway_hub.inference.stored_models import name_to_store
+from midway_hub.inference.writers import write_label_image, write_label_video
+from midway_hub.jobs.pipeline import batched_outcomes
+from midway_hub.jobs.provenance import reading_request
+from midway_hub.jobs.receipt_store import ReceiptStore
+from midway_hub.jobs.receipts import Receipt, describe_edits
+from midway_hub.jobs.records import LOOK, claim_sources, read_record
+from midway_hub.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
+from midway_hub.jobs.sharing import Shares
+from midway_hub.media.clip import Clip, Frame, Reading
+from midway_hub.media.outputs import resumable_folder
+from midway_hub.media.sources import Source
+from midway_hub.models.identity import head_request, network_identity, network_request
+from midway_hub.models.network import MidwayNetwork
+
+RECORD = "classes.json"
+SUFFIXES = {"image": ".png", "video": ".mp4"}
+
+
+@dataclass
+class LabelFolder:
+    """What one process did in an output folder.
+
+    Attributes:
+        out: The folder of overlays.
+        labels: The folder of label maps, if any.
+        done: Names of the sources that this run wrote.
+        skipped: Names of the sources that were finished before.
+        failed: Why a source has no output, by its name.
+        notes: Remarks on single sources, such as where a video is cut off.
+        share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
+        shares: As in `Extraction`.
+    """
+
+    out: Path
+    labels: Path | None
+    done: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
+    failed: dict[str, str] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    share: str = ""
+    shares: Shares | None = None
+
+    def facts(self) -> dict[str, Any]:
+        """Return what to tell the user, as plain data."""
+        return {
+            "out": str(self.out),
+            **({"share": self.share} if self.share else {}),
+            "labels": None if self.labels is None else str(self.labels),
+            "files": len(self.done),
+            "finished_before": len(self.skipped),
+            "failed": self.failed,
+            **({"note": "; ".join(self.notes)} if self.notes else {}),
+        }
+
+
+def run_segmentation_job(
+    net: MidwayNetwork,
+    sources: Sequence[Source],
+    out: str | Path,
+    options: SegmentOptions,
+    reading: Reading,
+    *,
+    labels_out: str | Path | None = None,
+    look: LabelStyle = DEFAULT_LOOK,
+    overwrite: bool = False,
+    rank: int | None = None,
+    world_size: int | None = None,
+    progress: Progress = no_progress,
+) -> LabelFolder:
+    """Write the classes of every image as OUT/NAME.png and of every video as OUT/NAME.mp4.
+
+    Intact files are kept, so the same call resumes an interrupted run. Several processes share the
+    sources. `classes.json` records how the files were made.
+
+    Args:
+        net: A network with a segmentation head.
+        sources: The `items` of `find_sources`.
+        out: The output folder.
+        options: How frames are segmented. By default, `keyframes` is as the folder was created.
+        reading: Which frames of each video are read, and how.
+        labels_out: A folder for label maps: NAME.png for an image, NAME/000000.png for a video.
+        look: How the classes are drawn.
+        overwrite: Replace all files, whatever exists.
+        rank: Number of this process, from 0; default: from torchrun or srun.
+        world_size: Number of processes; default: from torchrun or srun.
+        progress: Called with the name of a video, its frames that are done, and their total; and likewise with "files".
+
+    Returns:
+        What this process did. If a source fails, the others continue.
+
+    Raises:
+        ValueError: Two sources have one name, or an output would overwrite an input.
+        OutputExistsError: The folder contains files that were made with other options or from other inputs.
+        MissingHeadError: The network has no segmentation head.
+    """
+    net.require_head("segmentation")
+    net.segmentation_head.config.class_set(options.classes)  # before the folder records them
+    keyframes = options.keyframes
+    if keyframes is None and not overwrite and (begun := read_record(Path(out), RECORD)):
+        keyframes = begun.get("keyframes", 1)
+    job = LabelJob(
+        net=net,
+        sources=sources,
+        folder=Path(out),
+        maps=None if labels_out is None else Path(labels_out),
+        options=replace(options, keyframes=keyframe_interval(net, keyframes, every=reading.every)),
+        reading=reading,
+        look=look,
+        overwrite=overwrite,
+    )
+    ran = run_job(job, rank=rank, world_size=world_size, progress=as_steps(progress))
+    return LabelFolder(
+        out=job.folder,
+        labels=job.maps,
+        done=[written.source.name for written in ran.done],
+        skipped=[written.source.name for written in ran.skipped],
+        failed={failure.source.name: failure.reason for failure in ran.failed},
+        notes=[f"{written.source}: {written.note}" for written in ran.done if written.note],
+        share=ran.share,
+        shares=ran.shares,
+    )
+
+
+@dataclass(frozen=True)
+class LabelTask(Task):
+    """An image or a video; `output` is its overlay."""
+
+    receipt: Receipt
+    labels: Path | None  # an image's label map, or the folder of a video's
+
+
+@dataclass(frozen=True)
+class LabelJob:
+    """The `Job` of `run_segmentation_job`, which describes the fields."""
+
+    net: MidwayNetwork
+    sources: Sequence[Source]
+    folder: Path
+    maps: Path | None
+    options: SegmentOptions
+    reading: Reading
+    look: LabelStyle
+    overwrite: bool
+
+    @cached_property
+    def request(self) -> dict[str, Any]:
+        size = self.options.size
+        request = {
+            **network_request(self.net),
+            **head_request(self.net, "segmentation"),
+            **reading_request(self.reading),
+            LOOK: [self.look.opacity, self.look.legend, self.look.beside],
+            "size": None if size == "original" and not caps_size(self.net) else size,
+            "slide": self.options.slide,
+            IDENTITY: {"network": network_identity(self.net)},
+        }
+        if self.options.keyframes != 1:  # earlier releases have no such key
+            request["keyframes"] = self.options.keyframes
+        if self.options.classes is not None:
+            request["classes"] = self.options.classes
+        return as_json(request)
+
+    @cached_property
+    def receipts(self) -> ReceiptStore:
+        return ReceiptStore(self.folder, self.request, RECORD)
+
+    @property
+    def names(self) -> list[str]:
+        return [source.name for source in self.sources]
+
+    def plan(self, share: slice) -> list[LabelTask]:
+        selection = "" if self.maps is None else relative_name(self.maps, self.folder)
+        tasks = []
+        receipts = {}
+        for file, source in [*self._sources_by_file().items()][share]:
+            receipts[source.name] = Receipt(self.receipts, file, source.paths, selection)
+            labels = self.maps and self.maps / (
+                file if source.kind == "image" else file.removesuffix(SUFFIXES["video"])
+            )
+            tasks.append(LabelTask(source, self.folder / file, receipts[source.name], labels))
+        if not tasks:
+            return []
+        if pending := [task for task in tasks if self.overwrite or not receipts[task.source.name].is_finished()]:
+            self._refuse_overwriting_inputs(pending, self.sources if self.overwrite else self.sources[share])
+
+        overlays = {task.source.name: task.output for task in pending}
+        new = claim_sources(
+            self.folder,
+            RECORD,
+            receipts,
+            self.request,
+            overwrite=self.overwrite,
+            model=name_to_store(self.net),
+            others=[name for name in self.names if name not in receipts],
+            unprocessed=[task.source.name for task in pending if not task.output.exists()],
+            existing=lambda name: [overlays[name]] if overlays[name].is_file() else [],
+        )
+        if self.maps is not None:
+            resumable_folder(self.maps)
+
+        # Label maps from before the first run for a source are not its results, even if that is interrupted.
+        for task in pending:
+            if task.source.name in new and task.labels and task.labels.exists() and not task.receipt.is_current:
+                task.receipt.start_over()
+                task.receipt.discard()
+        return tasks
+
+    def outputs(self, task: LabelTask) -> Outputs:
+        if task.labels is None or task.source.kind == "image":
+            return self._outputs(task, ())
+        with open_source(task.source, self.reading) as clip:
+            return self._outputs(task, clip.numbers)
+
+    def _outputs(self, task: LabelTask, numbers: Sequence[int]) -> Outputs:
+        """List the files for some frames; a ValueError refuses a new folder of label maps that contains others."""
+        maps = [] if task.labels is None else [task.labels]
+        if task.labels is not None and task.source.kind == "video":
+            maps = [task.labels / f"{number:0{Classes.digits}d}.png" for number in numbers]
+        if foreign := task.receipt.foreign(maps):
+            raise ValueError(describe_edits(foreign))
+        return Outputs(dict.fromkeys([task.output, *maps], ""))
+
+    def process(self, tasks: Sequence[LabelTask]) -> Generator[Outcome]:
+        for kind, group in groupby(tasks, lambda task: task.source.kind):
+            options = replace(self.options, keyframes=1) if kind == "image" else self.options
+            yield from batched_outcomes(
+                [*group],
+                open_task=lambda task: open_source(task.source, self.reading),
+                read=partial(_read, self.net, options=options),
+                compute=partial(predict_clips, self.net, options=options),
+                write=self._write,
+            )
+
+    def _write(self, task: LabelTask, clip: Clip, results: Iterator[SegmentationResult], report: Report) -> Written:
+        for path in filter(None, (task.output, task.labels)):
+            path.parent.mkdir(parents=True, exist_ok=True)
+        outputs = self._outputs(task, clip.numbers)
+        keep = set(filter(task.receipt.has, outputs.files))
+
+        def progress(step: str, done: int, total: int) -> None:
+            report(done=done, total=total)
+
+        missing = {path: "" for path in outputs.files if path not in keep}
+        with task.receipt.writing(missing, Backup(self.folder, overwrite=self.overwrite)):
+            backup = Backup(self.folder, overwrite=True)  # the receipt has moved what may have been edited
+            common: dict[str, Any] = {"labels_out": task.labels, "keep": keep, "backup": backup}
+            if task.source.kind == "image":
+                write_label_image(results, clip.files, task.output, self.look, **common)
+                written = Written(task.source, task.output, count=1)
+            else:
+                facts = write_label_video(results, clip, task.output, self.look, progress=progress, **common)
+                written = Written(task.source, task.output, facts["frames"], clip.note)
+        outputs.finish(task.receipt)
+        return written
+
+    def _sources_by_file(self) -> dict[str, Source]:
+        """Name the outputs; a ValueError refuses two of one name."""
+        if self.maps is not None and self.maps.resolve() == self.folder.resolve():
+            raise ValueError(f"overlays and label maps have the same names; use different folders, got {self.maps}")
+        taken: dict[str, Source] = {}
+        for source in self.sources:
+            stem = PurePosixPath(source.name).with_suffix("").as_posix()
+            file = f"{stem}{SUFFIXES[source.kind]}"
+            first = taken.setdefault(file, source)
+            if first is not source:
+                raise ValueError(f"{first} and {source} would both be written to {file}; rename one of them")
+        return taken
+
+    def _refuse_overwriting_inputs(self, tasks: Sequence[LabelTask], sources: Sequence[Source]) -> None:
+        inputs = {path.resolve() for source in sources for path in source.paths}
+        for task in tasks:
+            file = task.output.relative_to(self.folder)
+            for folder in filter(None, (self.folder, self.maps)):
+                if (folder / file).resolve() in inputs:
+                    raise ValueError(f"the output would overwrite the input {folder / file}; choose another folder")
+
+
+def _read(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[Frame]:
+    return iter(picture_to_segment(net, clip, options))

@@ -1,0 +1,26 @@
+"""Batches of frames: the one step between a stream of frames and a device, for every task.
+
+    decode ahead -> a batch of uint8 frames -> one copy to the device -> the task -> one result per frame
+
+A task is a chain of lazy stages. `Batcher.map` runs a stage on batches of frames, and `Batcher.map_pairs` on batches of
+pairs. `Batcher.map_clips` feeds the frames of many clips to such a chain, so that batches span them.
+"""
+
+from midway_hub.models.batching.batcher import Batcher, check_batch
+from midway_hub.models.batching.clips import Marked, mark_first
+from midway_hub.models.batching.pairs import CONSECUTIVE, Pairing
+from midway_hub.models.batching.rows import Row, gather
+from midway_hub.models.batching.transfer import download, upload
+
+__all__ = [
+    "CONSECUTIVE",
+    "Batcher",
+    "Marked",
+    "Pairing",
+    "Row",
+    "check_batch",
+    "download",
+    "gather",
+    "mark_first",
+    "upload",
+]

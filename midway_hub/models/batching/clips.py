@@ -1,0 +1,174 @@
+"""The frames of many clips as one stream, whose results and errors go back to their clips."""
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import AbstractContextManager, closing, nullcontext
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import TypeVar
+
+from midway_hub.media.clip import Frame
+from midway_hub.models.batching.workers import ahead
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+Marked = tuple[bool, T]
+"""Whether a frame is the first of its clip, and the frame or what has been computed of it."""
+
+
+def mark_first(frames: Iterable[T]) -> Iterator[Marked[T]]:
+    """Mark the frames of one clip."""
+    return ((position == 0, frame) for position, frame in enumerate(frames))
+
+
+def results_by_clip(
+    compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]],
+    clips: Iterable[Iterable[Frame]],
+    frames_ahead: Callable[[Frame], int] | None,
+    frames_kept: Callable[[Frame], int],
+    shrink: Callable[[Exception], bool],
+) -> Generator[Iterator[tuple[Frame, R]]]:
+    """Do the work of `Batcher.map_clips`; the last three arguments are as for `_ClipStream`."""
+    stream = _ClipStream(clips, frames_ahead, frames_kept, shrink)
+    with closing(stream.outcomes(compute)) as outcomes:
+        for number, first in enumerate(outcomes):
+            own = _through_end(chain([first], outcomes))
+            yield _results_of_clip(own)
+            stream.abandoned = number
+            deque(own, maxlen=0)
+
+
+@dataclass(frozen=True)
+class _End:
+    """Follows the last frame of a clip."""
+
+    error: Exception | None
+
+
+class _ClipStream:
+    """The frames of many clips as one stream.
+
+    Args:
+        clips: As for `Batcher.map_clips`.
+        frames_ahead: Given a frame, how many a thread decodes in advance; None: there is no such thread.
+        frames_kept: Given a frame, how many results its clip may have returned and still start again.
+        shrink: Given an error, returns whether memory has run out and a new start would need less.
+
+    Attributes:
+        abandoned: The clips up to this number are not read any further.
+    """
+
+    def __init__(
+        self,
+        clips: Iterable[Iterable[Frame]],
+        frames_ahead: Callable[[Frame], int] | None,
+        frames_kept: Callable[[Frame], int],
+        shrink: Callable[[Exception], bool],
+    ) -> None:
+        self.abandoned = -1
+        self._frames_kept = frames_kept
+        self._shrink = shrink
+        self._returned: list[Marked[Frame]] | None = []  # of the oldest clip; None once they are too many to keep
+        self._pending: deque[Marked[Frame] | _End] = deque()  # read, and not yet handed back
+        self._ended = 0  # clips that have been handed back
+        self._events = self._read(clips)
+        if frames_ahead is not None:
+            self._events = ahead(self._events, lambda event: 1 if isinstance(event, _End) else frames_ahead(event[1]))
+
+    def outcomes(self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]]) -> Generator[tuple[Frame, R] | _End]:
+        """Yield every frame with its result, and the end of every clip."""
+        with closing(self._events):
+            while True:
+                # Clips without frames do not wait for a batch
+                while not self._pending and (event := next(self._events, None)) is not None:
+                    self._pending.append(event)
+                    yield from self._ends()
+
+                try:
+                    yield from self._attempt(compute)
+                except Exception as error:
+                    yield from self._ends()
+                    if not self._pending:  # no clip is to blame
+                        raise
+                    if self._shrink(error) and self._returned is not None:
+                        continue
+                    self._drop_clip()
+                    yield _End(error)
+                else:
+                    yield from self._ends()
+                    return
+
+    def _attempt(self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]]) -> Iterator[tuple[Frame, R] | _End]:
+        """Compute from the first frame of the oldest clip, and yield the results that have not been returned yet."""
+        assert self._returned is not None
+        with _closed_after(compute(self._feed(deque([*self._returned, *self._pending])))) as results:
+            for result in islice(results, len(self._returned), None):
+                yield from self._ends()
+                marked = self._pending.popleft()
+                assert not isinstance(marked, _End)
+                if self._returned is not None and len(self._returned) < self._frames_kept(marked[1]):
+                    self._returned.append(marked)
+                else:
+                    self._returned = None
+                yield marked[1], result
+                yield from self._ends()
+
+    def _read(self, clips: Iterable[Iterable[Frame]]) -> Generator[Marked[Frame] | _End]:
+        for number, frames in enumerate(clips):
+            failure = None
+            try:
+                with _closed_after(frames):
+                    for marked in mark_first(frames):
+                        yield marked
+                        if number <= self.abandoned:
+                            break
+            except Exception as error:
+                failure = error
+            yield _End(failure)
+
+    def _feed(self, repeated: deque[Marked[Frame] | _End]) -> Iterator[Marked[Frame]]:
+        """Yield the frames that a failed task had read already, and then the others."""
+        yield from (event for event in repeated if not isinstance(event, _End))
+        repeated.clear()
+        for event in self._events:
+            self._pending.append(event)
+            if not isinstance(event, _End):
+                yield event
+
+    def _ends(self) -> Iterator[_End]:
+        while self._pending and isinstance(end := self._pending[0], _End):
+            self._pending.popleft()
+            self._ended += 1
+            self._returned = []
+            yield end
+
+    def _drop_clip(self) -> None:
+        """Skip the rest of the oldest clip."""
+        self.abandoned = self._ended
+        self._ended += 1
+        self._returned = []
+        while self._pending:
+            if isinstance(self._pending.popleft(), _End):
+                return
+        deque(_through_end(self._events), maxlen=0)
+
+
+def _closed_after(items: Iterable[T]) -> AbstractContextManager[Iterable[T]]:
+    """Close a generator at the end of the context, so that its files and threads do not wait for the collector."""
+    return closing(items) if isinstance(items, Generator) else nullcontext(items)
+
+
+def _through_end(events: Iterable[T]) -> Iterator[T]:
+    for event in events:
+        yield event
+        if isinstance(event, _End):
+            return
+
+
+def _results_of_clip(outcomes: Iterable[tuple[Frame, R] | _End]) -> Iterator[tuple[Frame, R]]:
+    for outcome in outcomes:
+        if not isinstance(outcome, _End):
+            yield outcome
+        elif outcome.error is not None:
+            raise outcome.error

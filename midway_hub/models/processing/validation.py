@@ -1,0 +1,170 @@
+"""Validation of the tensors that go into a network, and of the results that come out."""
+
+import math
+import traceback
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from midway_hub._utils.warnings import warn_user
+from midway_hub.media.arrays import FLOATS, bounds
+from midway_hub.models.processing.normalisation import Normalisation
+
+USUAL = 8.0
+"""Frames normalised with ImageNet's statistics lie within 3 of 0; random normal test inputs within 8."""
+
+PROCESSOR_HINT = "MidwayImageProcessor converts images to such tensors"
+FUNCTIONS_HINT = (
+    "For paths, PIL images and arrays, call midway_hub.flow, segment, track, embed or motion with model=net, such as "
+    'midway_hub.flow("a.png", "b.png", model=net); or convert them with net.image_processor, a MidwayImageProcessor'
+)
+
+
+def check_dense_tensor(tensor: Tensor, name: str) -> None:
+    """Refuse tensors that do not hold their values one by one: nested, sparse or quantised ones, and meta tensors."""
+    if tensor.is_nested:
+        seen, advice = "a nested tensor", "stack frames of one size, or pass them one by one"
+    elif tensor.device.type == "meta":
+        seen, advice = "a meta tensor, which has a shape but no values", "create it on the network's device"
+    elif tensor.is_quantized:
+        seen, advice = f"a quantised tensor of {tensor.dtype}", "pass its dequantize()"
+    elif tensor.layout != torch.strided:
+        seen, advice = f"a tensor with layout {tensor.layout}", "pass its to_dense()"
+    else:
+        return
+    raise ValueError(f"{name} must be a dense tensor, got {seen}; {advice}")
+
+
+def lengths(vectors: Tensor) -> Tensor:
+    """Return the lengths (B, ...) of vectors (B, 2, ...), such as flow; torch's own norm over that axis takes a hundred
+    times as long on a CPU."""
+    return torch.hypot(vectors[:, 0], vectors[:, 1])
+
+
+def is_recorded(*tensors: Tensor) -> bool:
+    """Whether values cannot be looked at, since what is computed is being traced, compiled or transformed."""
+    recording = torch.compiler.is_compiling() or torch.jit.is_tracing()
+    return recording or any(map(torch._C._functorch.is_functorch_wrapped_tensor, tensors))
+
+
+def sizes_are_free() -> bool:
+    """Whether sizes are being recorded as unknowns, which no branch may look at: in `torch.jit.trace` and export."""
+    exporting = getattr(torch.compiler, "is_exporting", torch.compiler.is_compiling)  # before torch 2.7 there is none
+    return torch.jit.is_tracing() or exporting()
+
+
+def need_finite(values: Tensor | np.ndarray, name: str, *, where: str = "") -> None:
+    """Refuse results that hold NaN or infinity, before a file, a picture or a number is made of them.
+
+    Where all is well it costs one reduction, so it is called once per batch, and not by what training runs. Nothing is
+    refused while values cannot be looked at, as in `torch.compile`. The error calls them `name`, and may say `where`.
+    """
+    if isinstance(values, Tensor):
+        if not values.numel() or is_recorded(values) or all(map(math.isfinite, bounds(values))):
+            return
+        broken, total = int((~torch.isfinite(values)).sum()), values.numel()
+    else:
+        broken, total = int((~np.isfinite(values)).sum()), values.size
+        if not broken:
+            return
+    raise ValueError(
+        f"{name} contains {broken} values that are NaN or infinite{where or f', out of {total}'}. float16 can "
+        "overflow, so try float32; if it happens in float32, check the weights with `midway-hub verify`"
+    )
+
+
+# Frames that users hand to a network
+def check_frames(
+    frames: object,
+    *,
+    name: str,
+    axes: Sequence[int],
+    channels: int,
+    multiple: int,
+    device: torch.device,
+    normalisation: Callable[[], Normalisation],
+) -> None:
+    """Refuse anything but normalised float frames of a size that the patch grid covers, where the network is.
+
+    While `torch.jit.trace` records, nothing is looked at: sizes and values are those of its example alone. `axes` are 4
+    for images (B, C, H, W), 5 for clips (B, T, C, H, W); `multiple` is the patch size; `normalisation` says how frames
+    are normalised for the network.
+    """
+    if not isinstance(frames, Tensor):
+        raise TypeError(f"{name} must be a normalised tensor, got {type(frames).__name__}. {FUNCTIONS_HINT}")
+    if torch.jit.is_tracing():
+        return
+    check_dense_tensor(frames, name)
+    shape = tuple(frames.shape)
+    layouts = " or ".join({4: f"(B, {channels}, H, W)", 5: f"(B, T, {channels}, H, W)"}[count] for count in axes)
+    if frames.ndim not in axes or shape[-3] != channels:
+        raise ValueError(f"{name} must have shape {layouts}, got {shape}; {PROCESSOR_HINT}")
+    if 0 in shape:
+        raise ValueError(f"{name} is empty: shape {shape}; pass at least one frame of at least {multiple}×{multiple}")
+    if frames.dtype not in FLOATS:
+        raise ValueError(f"{name} must be normalised floats of 16 to 64 bits, got {frames.dtype}; {PROCESSOR_HINT}")
+    check_size(shape[-2], shape[-1], name=name, multiple=multiple)
+    if frames.device != device:
+        raise ValueError(f"{name} is on {frames.device}, the network on {device}; move one: frames.to({str(device)!r})")
+    check_values(frames, name, normalisation)
+
+
+def check_weights(weights: Tensor) -> None:
+    """Refuse to compute with a network whose weights have no values, or are of a type that nothing computes with."""
+    if weights.device.type == "meta":
+        raise ValueError(
+            "the network is on the meta device, where weights have no values; load it with from_pretrained(), or give "
+            "it memory with net.to_empty(device=...) and weights with load_state_dict()"
+        )
+    if weights.dtype not in FLOATS:
+        raise ValueError(f"the network is in {weights.dtype}, which is not supported for inference; call net.float()")
+
+
+def check_pair(source: Tensor, target: Tensor) -> None:
+    """Refuse a source and a target frame that differ in shape, dtype or device."""
+    for what in ("shape", "dtype", "device"):
+        first, second = getattr(source, what), getattr(target, what)
+        if first != second:
+            first, second = (tuple(each) if what == "shape" else each for each in (first, second))
+            raise ValueError(f"source and target must agree in {what}, got {first} and {second}")
+
+
+def check_size(height: int, width: int, *, name: str, multiple: int) -> None:
+    """Refuse frames of a height or width that is not a multiple of the patch size."""
+    if height % multiple or width % multiple:
+        below = [max(multiple, side // multiple * multiple) for side in (height, width)]
+        above = [-(-side // multiple) * multiple for side in (height, width)]
+        nearest = " or ".join(f"{rows}×{columns}" for rows, columns in (below, above))
+        raise ValueError(
+            f"{name} of {height}×{width} pixels: both sides must be multiples of {multiple}; the nearest legal sizes "
+            f"are {nearest}. MidwayImageProcessor pads any frame, and its undo() crops results back"
+        )
+
+
+def check_values(frames: Tensor, name: str, normalisation: Callable[[], Normalisation]) -> None:
+    """Refuse values that no normalised frame has, in one reduction; `check_frames` describes the arguments."""
+    if is_recorded(frames):
+        return
+    low, high = bounds(frames)
+    if not (math.isfinite(low) and math.isfinite(high)):
+        count = int((~torch.isfinite(frames)).sum())
+        raise ValueError(f"{name} contains {count} values that are NaN or infinite, out of {frames.numel()}")
+    if 0 <= low < high <= 1 and any(normalisation().mean) and not _is_called_by_task():
+        warn_user(
+            f"All values of {name} lie in [0, 1], so it is probably not normalised. If so, pass "
+            "net.image_processor.normalisation(frames)."
+        )
+    largest = max(-low, high)
+    if largest > USUAL and largest > 2 * (usual := normalisation().largest):  # interpolation overshoots by less
+        raise ValueError(
+            f"{name} must be normalised, but has values from {low:.3g} to {high:.3g}; frames that are normalised for "
+            f"this network lie within {usual:.3g} of 0. {PROCESSOR_HINT}"
+        )
+
+
+def _is_called_by_task() -> bool:
+    """Return whether this package has prepared the frames itself. A grey frame lies in [0, 1] when normalised too."""
+    modules = (frame.f_globals.get("__name__", "").split(".") for frame, _ in traceback.walk_stack(None))
+    return any(parts[0] == "midway_hub" and parts[1:2] not in (["models"], ["processing"]) for parts in modules)

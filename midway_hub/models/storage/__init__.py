@@ -1,0 +1,10 @@
+"""Between a network and its files: what `from_pretrained`, `save_pretrained` and `push_to_hub` call.
+
+resolving, composition    a name or path becomes a checked local folder
+loading, saving           that folder becomes a network, and back; `untrained` builds one without weights
+load_report               where the weights came from
+states, weight_checks     what files store; refusing weights that do not fit
+parts, own_classes        heads as files of their own; `id2label` and `num_labels`
+convert, authors          the authors' `.pth` files
+cards, markdown, upload   model cards, and uploading a folder to the Hub
+"""

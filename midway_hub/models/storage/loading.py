@@ -1,0 +1,341 @@
+"""Load a network: `resolve` gives a folder, transformers reads it, and the encoder and further heads are added.
+
+The arguments of transformers work as they do there, or are refused by name.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import time
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from midway_hub import registry
+from midway_hub._utils.files import IS_WINDOWS, some_of
+from midway_hub._utils.version import UPGRADE_ADVICE
+from midway_hub.hub.credits import origins_of
+from midway_hub.hub.errors import NOT_DOWNLOADED
+from midway_hub.hub.sources import Resolved
+from midway_hub.hub.weight_files import Shape, shapes_of
+from midway_hub.models.config import LABEL_KEYWORDS, MidwayConfig, checked_precision
+from midway_hub.models.devices import checked_device, choose_device
+from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.encoders.frozen import AnyEncoder
+from midway_hub.models.encoders.importing import empty_encoder, imported, includes_encoder, is_importable
+from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.global_state import quiet_loading
+from midway_hub.models.precision import best_precision, explain_precision
+from midway_hub.models.storage.load_report import LoadReport
+from midway_hub.models.storage.own_classes import requested_classes, set_classes
+from midway_hub.models.storage.parts import attach_heads, map_tensors, require_heads, stored_processor
+from midway_hub.models.storage.resolving import resolve, resolve_part
+from midway_hub.models.storage.states import below, weight_samples
+from midway_hub.models.storage.weight_checks import StoredWeights, WeightsMismatchError
+from midway_hub.registry import HeadSource
+
+logger = logging.getLogger("midway_hub")
+
+ALIGNMENT = 64  # bytes that the start of a tensor's memory is a multiple of, as torch's own allocator has it
+
+ACCESS_KEYWORDS = ("cache_dir", "local_files_only", "token", "force_download")  # those of `Repository`
+
+UNSUPPORTED = {
+    "state_dict": "build the network from its configuration, and call load_state_dict",
+    "gguf_file": "checkpoints are stored as safetensors",
+}
+"""Arguments of transformers that no checkpoint supports, with the advice for each."""
+
+NEED_STORED_WEIGHTS = (
+    "config",
+    "subfolder",
+    "variant",
+    "key_mapping",
+    "quantization_config",
+    "distributed_config",
+    "device_mesh",
+    "fusion_config",
+    "max_memory",
+    "offload_folder",
+)
+"""Arguments that do not apply to an external encoder alone, which its own library loads."""
+
+LOADER_KEYWORDS = (
+    *("adapter_kwargs", "attn_implementation", "ignore_mismatched_sizes", "low_cpu_mem_usage", "trust_remote_code"),
+    *("cache_dir", "device_map", "force_download", "local_files_only", "token", "weights_only"),
+)
+"""Arguments of transformers' loaders that are harmless where a network is built without its files."""
+
+
+def load_model(
+    model_class: Any,
+    read_folder: Callable[..., Any],
+    name_or_path: str | Path,
+    *model_args: Any,
+    heads: Any,
+    revision: str | None,
+    dtype: str,
+    device: torch.device | str | None,
+    strict: bool,
+    **kwargs: Any,
+) -> tuple[Any, dict[str, Any]]:
+    """Load a model, and return it with transformers' loading information.
+
+    Args:
+        model_class: A subclass of `MidwayPreTrainedModel`, whose `from_pretrained` describes the other arguments.
+        read_folder: Transformers' own `from_pretrained` of that class.
+        dtype: The result of `requested_precision`.
+    """
+    started = time.perf_counter()
+
+    # Check the arguments before anything is downloaded.
+    check_keywords(kwargs)
+    head_list = head_sources(heads)
+    class_names = requested_classes(kwargs)
+    access = {name: kwargs.pop(name) for name in ACCESS_KEYWORDS if name in kwargs}
+    device = None if device is None else checked_device(device)
+    target_device = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
+    if dtype == "int8" and target_device.type != "cpu":
+        raise ValueError(f"int8 runs only on the CPU, not on {target_device}; use dtype best, or device cpu")
+    weight_dtype = best_precision(target_device) if dtype == "best" else "float32" if dtype == "int8" else dtype
+
+    # Find the files, and read them.
+    if registry.is_encoder(name_or_path):
+        mapped_device = device_of_map(kwargs.pop("device_map", None))
+        device = device or mapped_device
+        source = f"{name_or_path}@{revision}" if revision else str(name_or_path)
+        model, files = _load_encoder_alone(model_class, source, weight_dtype, access, kwargs)
+        info: dict[str, Any] = {
+            "missing_keys": set(),
+            "unexpected_keys": set(),
+            "mismatched_keys": set(),
+            "error_msgs": [],
+        }
+    else:
+        selection = {name: kwargs.pop(name, None) for name in ("subfolder", "variant")}
+        files = resolve(name_or_path, revision=revision, **selection, **access)
+        model, info = _load_files(read_folder, files, access, *model_args, strict=strict, dtype=weight_dtype, **kwargs)
+    model.load_report = LoadReport(
+        **{name: value for name, value in vars(files).items() if name != "source"},
+        dtype=model.dtype,
+        precision=model.precision,
+        missing=tuple(sorted(info["missing_keys"])),
+        unexpected=tuple(sorted(info["unexpected_keys"])),
+    )
+
+    # Attach heads while the weights that they are compared with are on the CPU.
+    for head in head_list:
+        attach_heads(model, head, resolve_part(head.name, **access))
+    if device is not None:
+        model.to(device)
+    if dtype == "int8":
+        _quantise(model)
+
+    model._loaded_samples = weight_samples(model.named_children())
+    if access.get("cache_dir") is not None or access.get("local_files_only"):
+        model._download_options = {name: access.get(name) for name in ("cache_dir", "local_files_only")}
+    if class_names is not None:
+        set_classes(require_heads(model), class_names)
+    precision = explain_precision(target_device) if dtype == "best" else model.precision
+    model.load_report = replace(model.load_report, precision=precision, seconds=time.perf_counter() - started)
+    return model, info
+
+
+def _load_files(
+    read_folder: Callable[..., Any],
+    files: Resolved,
+    access: Mapping[str, Any],
+    *model_args: Any,
+    strict: bool,
+    dtype: torch.dtype | str,
+    ignore_mismatched_sizes: bool = False,
+    **kwargs: Any,
+) -> tuple[Any, dict[str, Any]]:
+    """Load a checkpoint's folder with transformers, which never sees an external encoder."""
+    config, kwargs = _read_config(files.directory, kwargs)
+    processor = stored_processor(files.directory, config)
+    shapes = shapes_of(files.directory, files.variant)
+    encoder = _load_encoder_of(config, files, shapes, access)  # first, so that a missing download fails at once
+
+    for pattern, replacement in (kwargs.get("key_mapping") or {}).items():
+        shapes = {re.sub(pattern, replacement, key, count=1): shape for key, shape in shapes.items()}
+    with quiet_loading(), StoredWeights(shapes, files.source, strict, ignore_mismatched_sizes).expected(config):
+        model, info = read_folder(
+            str(files.directory),
+            *model_args,
+            config=config,
+            dtype=dtype,
+            variant=files.variant,
+            use_safetensors=True,
+            output_loading_info=True,
+            ignore_mismatched_sizes=True,
+            **kwargs,
+        )
+    if mismatched := sorted(key for key, *_ in info["mismatched_keys"]):
+        logger.warning("newly initialised, because their stored shapes differ: %s", some_of(mismatched))
+    for kind in ("missing_keys", "unexpected_keys") if encoder is not None else ():
+        info[kind] = {key for key in info[kind] if not key.startswith("student.")}
+
+    align(model)
+    model._weights_loaded(encoder)
+    model._choose_attention()
+    model.image_processor = processor
+    model.origins = origins_of(files)
+    return model, info
+
+
+def _read_config(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayConfig, dict[str, Any]]:
+    """Read the configuration as transformers would, and return it with the keywords that are not values of it."""
+    config = kwargs.pop("config", None)
+    if not isinstance(config, MidwayConfig):
+        source = directory if config is None else config
+        try:
+            config, kwargs = MidwayConfig.from_pretrained(source, return_unused_kwargs=True, **kwargs)
+        except (AttributeError, TypeError, ValueError, RecursionError) as error:  # ours, or transformers' own
+            raise ValueError(
+                f"the configuration in {source} is invalid: {error}. {UPGRADE_ADVICE} Otherwise correct config.json, "
+                "or download it again"
+            ) from error
+    config.check_numbers()
+    return config, {name: value for name, value in kwargs.items() if name not in LABEL_KEYWORDS}
+
+
+def _load_encoder_of(
+    config: MidwayConfig, files: Resolved, shapes: Mapping[str, Shape], access: Mapping[str, Any]
+) -> AnyEncoder | None:
+    """Load the external encoder that a configuration names, with the checkpoint's weights for it if there are any."""
+    if config.encoder is None:
+        return None
+    source = FrozenEncoderConfig.of(config.encoder)
+    encoder: AnyEncoder
+    if includes_encoder(config, shapes):
+        with torch.inference_mode(False):
+            encoder = empty_encoder(source).to_empty(device="cpu").float()
+    else:
+        try:
+            encoder = imported(load_external(source, **access))
+        except NOT_DOWNLOADED as error:
+            if is_importable(config) and files.kind != "registry name":
+                error.args = (f"{error} A folder from save_pretrained(..., include_encoder=True) needs no download.",)
+            raise
+
+    if any(key.startswith("student.") for key in shapes):
+        try:
+            encoder.load_state_dict(below(map_tensors(files), "student."))
+        except RuntimeError as error:
+            raise WeightsMismatchError(
+                f"the encoder's weights from {files.source} do not fit {encoder.config}. Merge adapters before "
+                f"saving, and load with the version of {encoder.config.library} that saved them. {error}"
+            ) from error
+    return encoder
+
+
+def _load_encoder_alone(
+    model_class: Any, source: str, dtype: torch.dtype | str, access: Mapping[str, Any], kwargs: Mapping[str, Any]
+) -> tuple[Any, Resolved]:
+    """Make a network of another library's encoder, which has no files of its own."""
+    for name in NEED_STORED_WEIGHTS:
+        if kwargs.get(name):
+            raise ValueError(f"{name} does not apply to the external encoder {source}; omit it")
+    check_config_keywords([name for name in kwargs if name not in NEED_STORED_WEIGHTS], source)
+
+    model = model_class._of_encoder(source, kwargs, access).eval()
+    if dtype != "auto":
+        model.to(getattr(torch, dtype) if isinstance(dtype, str) else dtype)
+    encoder = FrozenEncoderConfig.of(model.config.encoder)
+    commit = encoder.revision if encoder.trained else None
+    sha256 = {"encoder": str(encoder.sha256)}
+    return model, Resolved(kind="encoder", name=str(encoder), directory=Path(), commit=commit, sha256=sha256)
+
+
+def _quantise(model: Any) -> None:
+    for encoder in (part for part in model.children() if isinstance(part, AnyEncoder)):
+        if not isinstance(encoder, MidwayEncoder) or encoder.rope:
+            source = model.config.encoder["source"] if model.config.encoder else "one with rotary positions"
+            raise ValueError(
+                f"int8 is available for Midway encoders, DINO ViT-S/16 and DINOv2-small, got {source}; use float32"
+            )
+        encoder.quantise()
+
+
+@torch.no_grad()
+def align(model: nn.Module) -> None:
+    """Move weights that start anywhere in memory, as safetensors maps a file, to where torch's allocator puts tensors.
+
+    The bits stay. Kernels for vectors take the ends of a row that starts askew one by one and round them differently,
+    so that the same weights would give other results when loaded than when made.
+
+    On Windows all are moved, because a mapped file could not be saved over.
+    """
+    for tensor in (*model.parameters(), *model.buffers()):
+        if tensor.device.type == "cpu" and (IS_WINDOWS or tensor.data_ptr() % ALIGNMENT):
+            tensor.data = tensor.data.clone()
+
+
+# Arguments
+
+
+def check_keywords(kwargs: dict[str, Any]) -> None:
+    """Refuse the arguments of transformers that cannot work, and remove those that have no effect."""
+    for name, advice in UNSUPPORTED.items():
+        if kwargs.pop(name, None) is not None:
+            raise ValueError(f"from_pretrained does not support {name}; {advice}")
+    if kwargs.pop("use_safetensors", None) is False:
+        raise ValueError("use_safetensors=False is not supported; convert pickled weights with `midway-hub convert`")
+    if kwargs.pop("proxies", None):
+        warnings.warn("proxies is ignored, as it is by huggingface_hub; set HTTPS_PROXY instead", stacklevel=4)
+
+
+def check_config_keywords(names: Iterable[str], subject: str) -> None:
+    """Refuse keywords that are no values of `MidwayConfig`, which would store them without any effect."""
+    defaults = MidwayConfig()
+    for name in names:
+        if not (hasattr(defaults, name) or name in LOADER_KEYWORDS or name.startswith("_")):
+            raise TypeError(f"{subject} takes no argument {name!r}; see MidwayConfig for the values that can be set")
+
+
+def device_of_map(device_map: Any) -> torch.device | None:
+    """Return the one device that a `device_map` stands for, since an external encoder is not split."""
+    if isinstance(device_map, Mapping):
+        if list(device_map) != [""]:
+            raise ValueError(f"an external encoder cannot be split by device_map={device_map}; name one device")
+        device_map = device_map[""]
+    if device_map in ("auto", "balanced", "balanced_low_0", "sequential"):
+        return choose_device()
+    if device_map is None:
+        return None
+    return checked_device(f"cuda:{device_map}" if isinstance(device_map, int) else device_map)
+
+
+def head_sources(heads: Any) -> list[HeadSource]:
+    """Read the `heads` argument of `from_pretrained`; a single head needs no list."""
+    if heads == []:
+        raise ValueError(
+            "heads=[] would keep the checkpoint's heads, since `heads` names those to add. Omit it, and remove a head "
+            'with net.remove_head("flow") or net.remove_head("segmentation")'
+        )
+    heads = [heads] if isinstance(heads, str | os.PathLike | HeadSource) else heads or ()
+    if not isinstance(heads, Sequence):
+        raise TypeError(f"heads must be a list of names, folders or HeadSource, got {type(heads).__name__}")
+    return [head if isinstance(head, HeadSource) else HeadSource(head) for head in heads]
+
+
+def requested_precision(dtype: torch.dtype | str | None, torch_dtype: torch.dtype | str | None) -> str:
+    """The precision that either of two names asks for: one of torch's, "auto", "best" or "int8"."""
+    words = {"auto": "auto", "stored": "auto", "best": "best", "int8": "int8", "torch.int8": "int8"}
+    asked = {
+        words.get(str(value)) or checked_precision(value, name=name)
+        for name, value in (("dtype", dtype), ("torch_dtype", torch_dtype))
+        if value is not None
+    }
+    if len(asked) > 1:
+        raise ValueError(f"dtype={dtype} conflicts with its older alias torch_dtype={torch_dtype}; pass only dtype")
+    return asked.pop() if asked else "float32"

@@ -1,0 +1,94 @@
+"""Your own classes in the way of transformers: `num_labels`, `id2label` and `label2id` of `from_pretrained`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from midway_hub._utils.files import shown
+from midway_hub.media.labels import IGNORE
+from midway_hub.models.config import LABEL_KEYWORDS, MidwayConfig
+from midway_hub.models.heads.base import build_head
+from midway_hub.models.heads.class_sets import distinct_colour
+from midway_hub.models.heads.guided import small_head_config
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
+
+logger = logging.getLogger("midway_hub")
+
+
+def requested_classes(keywords: Mapping[str, Any]) -> tuple[str, ...] | None:
+    """Return the class names that the keywords of `from_pretrained` ask for; None if they ask for none.
+
+    `num_labels` alone gives the names `LABEL_0`, `LABEL_1`, ..., as in transformers.
+
+    Raises:
+        ValueError: The keywords contradict each other, the ids do not count from 0, or a name is repeated.
+    """
+    count, id2label, label2id = (keywords.get(name) for name in LABEL_KEYWORDS)
+    if count is None and id2label is None and label2id is None:
+        return _edited_classes(keywords.get("config"))
+    if count is not None and (type(count) is not int or not 2 <= count <= IGNORE):
+        raise ValueError(f"num_labels must be from 2 to {IGNORE}, with the background as a class; got {shown(count)}")
+
+    names = None if id2label is None else _names("id2label", id2label)
+    if label2id is not None:
+        inverse = _names("label2id", label2id)
+        if names not in (None, inverse):
+            raise ValueError(f"label2id must be the inverse of id2label, got {shown(label2id)} and {shown(id2label)}")
+        names = inverse
+    if names is None:
+        return _placeholders(count or 0)
+    if count not in (None, len(names)):
+        raise ValueError(f"num_labels is {count}, but {len(names)} classes are named: {shown(names)}")
+    return names
+
+
+def set_classes(net: MidwayNetwork, names: tuple[str, ...]) -> None:
+    """Make a network segment some classes. A head with that many outputs keeps its weights; otherwise one is built."""
+    if net.has_segmentation_head:
+        config = net.segmentation_head.config
+        present = config.class_set().names
+        if names in (present, _placeholders(len(present))):
+            net._reconfigure_segmentation(config)  # `config.id2label` may have been overwritten
+            return
+        if len(names) == len(present) and not config.fine_classes and config.selection is None:
+            net._reconfigure_segmentation(replace(config, classes=names))
+            return
+
+    palette = tuple(map(distinct_colour, range(len(names))))
+    config = small_head_config(names, palette, depth=net.config.depth)
+    net.set_head(build_head("segmentation", config, net.config.feature_info))
+    if net.load_report is not None:
+        others = {task: source for task, source in net.load_report.heads.items() if task != "segmentation"}
+        net.load_report = replace(net.load_report, heads=others)
+    logger.warning("the segmentation head for %d classes is newly initialised; train it before you use it", len(names))
+
+
+def _edited_classes(config: Any) -> tuple[str, ...] | None:
+    """Return the `id2label` of a configuration, if it was set to other names than those of its head."""
+    if not isinstance(config, MidwayConfig) or config.segmentation_head is None:
+        return None
+    present = config.head_configs["segmentation"].class_set().names
+    return None if config.id2label == dict(enumerate(present)) else _names("id2label", config.id2label)
+
+
+def _names(keyword: str, mapping: Any) -> tuple[str, ...]:
+    """Return the names of `id2label` or `label2id` in the order of their ids, which may be strings, as in JSON."""
+    pairs = list(mapping.items()) if isinstance(mapping, Mapping) else []
+    by_id = {str(key): value for key, value in pairs} if keyword == "id2label" else {str(i): n for n, i in pairs}
+    names = tuple(by_id.get(str(index)) for index in range(len(pairs)))
+    distinct = {name for name in names if isinstance(name, str)}
+    if not 2 <= len(distinct) == len(names) <= IGNORE:
+        raise ValueError(
+            f"{keyword} must pair the ids 0, 1, 2, ... with 2 to {IGNORE} distinct names, got {shown(mapping)}. Pixels "
+            f"with the label {IGNORE} are ignored, and need no name"
+        )
+    return tuple(map(str, names))
+
+
+def _placeholders(count: int) -> tuple[str, ...]:
+    return tuple(f"LABEL_{index}" for index in range(count))

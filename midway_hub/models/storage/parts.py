@@ -1,0 +1,347 @@
+"""Heads as parts: saved, loaded and attached without the network that they were trained on.
+
+A saved head is a folder with `model.safetensors`, whose keys are those of a whole checkpoint, and a `config.json` with
+
+- `flow_head` or `segmentation_head`: the head's configuration;
+- `head_normalisation`: the mean and standard deviation of the frames that it was trained on;
+- `reads`: the hashes of the encoder, dynamics and decoder whose features it reads; empty for a pixel-only head;
+- `model`: the checkpoint that runs it unless another is named.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+
+from midway_hub._utils.files import some_of, whole_file, write_json
+from midway_hub._utils.shared_paths import without_folders
+from midway_hub._utils.version import UPGRADE_ADVICE
+from midway_hub.hub.credits import merged, origins_of, write_credits
+from midway_hub.hub.errors import CorruptWeightsError
+from midway_hub.hub.sources import Resolved
+from midway_hub.hub.weight_files import (
+    CONFIG,
+    HEAD_TYPE,
+    INDEX,
+    PREPROCESSOR,
+    WEIGHTS,
+    read_object,
+    stored_type,
+    weight_files,
+)
+from midway_hub.migrations.records import RESIZING, upgrade_reads
+from midway_hub.models.auxiliary import auxiliary_of
+from midway_hub.models.config import MidwayConfig
+from midway_hub.models.encoders.importing import includes_encoder
+from midway_hub.models.heads.base import Head, build_head, head_config
+from midway_hub.models.processing import MidwayImageProcessor, Normalisation, read_processor
+from midway_hub.models.storage.states import below, stored_form, weight_samples
+from midway_hub.registry import HEAD_TASKS, HeadSource
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
+
+HASHED_IN = (torch.float16, torch.bfloat16)
+"""Weights are hashed after rounding to each of these, so that a network is recognised in any precision."""
+
+# The configuration that decides what a module computes, beside its weights.
+_ENCODER_SETTINGS = ("num_heads", "positions")
+_DYNAMICS_SETTINGS = ("levels", "predictor", "refinement", "midway_heads", "backward_heads", "predictor_heads")
+
+
+class IncompatibleHeadError(ValueError):
+    """A head reads the features of other weights than the network's."""
+
+
+@dataclass(frozen=True)
+class Trunk:
+    """What a head can read of a network, whether that is in memory or in files."""
+
+    config: MidwayConfig
+    tensors: Mapping[str, Tensor]
+    normalisation: Normalisation
+
+    @classmethod
+    def of_network(cls, net: MidwayNetwork) -> Trunk:
+        return cls(*stored_form(net), net.image_processor.normalisation)
+
+    @classmethod
+    def of_checkpoint(cls, files: Resolved, *, without_heads: Iterable[str] = ()) -> Trunk:
+        """Open a checkpoint without building its network. The code of the heads of some tasks need not be there."""
+        values, _ = MidwayConfig.get_config_dict(files.directory)
+        config = MidwayConfig.from_dict(values | {f"{task}_head": None for task in without_heads})
+        tensors = map_tensors(files)
+        if includes_encoder(config, tensors):  # the configuration already identifies these weights
+            tensors = {key: tensor for key, tensor in tensors.items() if not key.startswith("student.")}
+        return cls(config, tensors, stored_processor(files.directory, config).normalisation)
+
+    def head_normalisation(self, task: str) -> Normalisation:
+        """Return the normalisation that the network's head was trained with."""
+        own = (self.config.head_normalisation or {}).get(task)
+        return self.normalisation if own is None else Normalisation.of_transformers(own)
+
+    def hashes(self, task: str, requires: Iterable[str]) -> dict[str, list[str]]:
+        """Hash the modules that a head reads.
+
+        Encoders are hashed by their role, not by their name: a head that was trained on a frozen copy of the teacher
+        fits the network that the copy was taken from.
+
+        Args:
+            task: The head's task. Only a flow head reads the encoder of source frames.
+            requires: What its configuration says that it reads.
+
+        Returns:
+            For each module, one sha256 per precision of `HASHED_IN`; empty for a pixel-only head. A built-in encoder
+            also has its setting `position_resizing`.
+        """
+        requires = set(requires)
+        if not requires:
+            return {}
+
+        config = self.config
+        if config.encoder is None:
+            encoder_settings = [getattr(config, name) for name in _ENCODER_SETTINGS]
+        else:
+            encoder_settings = [config.encoder["sha256"] or config.encoder["source"]]
+        encoder_settings.append(self.normalisation.to_dict())
+
+        hashes = {"encoder": self._hash("student." if config.has_one_encoder else "teacher.", encoder_settings)}
+        if task == "flow":
+            hashes["source encoder"] = (
+                hashes["encoder"] if config.has_one_encoder else self._hash("student.", encoder_settings)
+            )
+        if config.encoder is None and config.positions == "learned":
+            hashes[RESIZING] = [config.position_resizing]
+        if "dynamics" in requires:
+            hashes["dynamics"] = self._hash("dynamics.", [getattr(config, name) for name in _DYNAMICS_SETTINGS])
+        if "decoder" in requires:
+            hashes["decoder"] = self._hash("pair_decoder.", [config.pair_decoder])
+        return hashes
+
+    def _hash(self, prefix: str, settings: Sequence[Any]) -> list[str]:
+        digests = [hashlib.sha256(json.dumps(settings, sort_keys=True).encode()) for _ in HASHED_IN]
+        for name, tensor in sorted(below(self.tensors, prefix).items()):
+            values = tensor.detach().cpu().flatten()
+            for digest, dtype in zip(digests, HASHED_IN, strict=True):
+                digest.update(f"{name} {tuple(tensor.shape)}".encode())
+                digest.update(values.to(dtype).view(torch.uint8).numpy().tobytes())
+        return [digest.hexdigest() for digest in digests]
+
+
+@dataclass(frozen=True)
+class StoredHead:
+    """A head as it was read from files."""
+
+    source: HeadSource
+    task: str
+    config: Mapping[str, Any]  # as stored, without the source's settings
+    weights: Mapping[str, Tensor]
+    normalisation: Normalisation  # of the frames that it was trained on
+    reads: Mapping[str, Sequence[str]]  # as from `Trunk.hashes`
+
+    @property
+    def name(self) -> str:
+        return f"the {self.task} head of {self.source.name}"
+
+
+def check_head_folder(directory: Path) -> None:
+    """Raise a FileExistsError if saving a head in a folder would overwrite another model."""
+    taken = [name for name in (CONFIG, WEIGHTS, INDEX) if (directory / name).exists()]
+    if taken and stored_type(directory) != HEAD_TYPE:
+        raise FileExistsError(f"{directory / taken[0]} belongs to another model; save the head in a separate folder.")
+
+
+def write_head(net: Any, task: str, directory: Path) -> None:
+    """Write one head of a network into a folder; see `MidwayNetwork.save_head`."""
+    if task not in require_heads(net).heads:
+        raise ValueError(
+            f"this network has no head for task {task!r}; available heads: {', '.join(net.heads) or 'none'}"
+        )
+    check_head_folder(directory)
+    head = net.heads[task]
+    trunk = Trunk.of_network(net)
+    report = net.load_report
+    config = {
+        "model_type": HEAD_TYPE,
+        # A head is shared, and a path would mean nothing on another machine.
+        "model": auxiliary_of(net).full_model if report is None or report.is_local else without_folders(report.name),
+        f"{task}_head": head.config.to_dict(),
+        "head_normalisation": {task: trunk.head_normalisation(task).to_dict()},
+        "reads": trunk.hashes(task, head.config.requires),
+    }
+    weights = {f"{task}_head.{key}": value.cpu().contiguous() for key, value in head.state_dict().items()}
+
+    directory.mkdir(parents=True, exist_ok=True)
+    with whole_file(directory / WEIGHTS) as partial:
+        save_file(weights, partial, metadata={"format": "pt"})
+        write_json(directory / CONFIG, config)
+    write_credits(directory, net.origins)
+
+
+def _read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
+    """Read the heads that a source asks for, from a saved head or from a whole checkpoint.
+
+    Raises:
+        ValueError: There is no such head.
+        CorruptWeightsError: The configuration of a saved head is incomplete.
+    """
+    config = read_object(files.directory / CONFIG)
+    tasks = source.tasks([task for task in HEAD_TASKS if config.get(f"{task}_head") is not None])
+    for task in tasks:
+        try:
+            head_config(task, config[f"{task}_head"])
+        except ValueError as error:
+            error.args = (f"The {task} head of {source.name} is invalid: {error}. {UPGRADE_ADVICE}",)
+            raise
+    if config["model_type"] == HEAD_TYPE:
+        return [_read_saved_head(source, task, config, files) for task in tasks]
+
+    trunk = Trunk.of_checkpoint(files)
+    return [
+        StoredHead(
+            source=source,
+            task=task,
+            config=config[f"{task}_head"],
+            weights=below(trunk.tensors, f"{task}_head."),
+            normalisation=trunk.head_normalisation(task),
+            reads=trunk.hashes(task, head_config(task, config[f"{task}_head"]).requires),
+        )
+        for task in tasks
+    ]
+
+
+def _read_saved_head(source: HeadSource, task: str, config: Mapping[str, Any], files: Resolved) -> StoredHead:
+    try:
+        normalisation = MidwayImageProcessor(**config["head_normalisation"][task]).normalisation
+        reads = {module: list(hashes) for module, hashes in config["reads"].items()}
+        stored = dict(config[f"{task}_head"])
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise CorruptWeightsError(
+            f"{files.directory / CONFIG} does not describe a saved head ({type(error).__name__}: {error}). "
+            "Write it again with save_head()."
+        ) from error
+    return StoredHead(
+        source=source,
+        task=task,
+        config=stored,
+        weights=below(map_tensors(files), f"{task}_head."),
+        normalisation=normalisation,
+        reads=reads,
+    )
+
+
+def require_heads(model: Any) -> MidwayNetwork:
+    """Return a model, unless it is of a class that has no heads."""
+    if not hasattr(model, "set_head"):
+        raise ValueError(f"{type(model).__name__} does not support heads; load the checkpoint with MidwayNetwork")
+    return model
+
+
+def attach_heads(model: Any, source: HeadSource, files: Resolved) -> None:
+    """Attach the heads that a source asks for, all of them or none, and record where they came from.
+
+    Raises:
+        IncompatibleHeadError: A head was trained on other features.
+        ValueError: There is no such head, or its settings or weights do not fit its configuration.
+    """
+    net = require_heads(model)
+    trunk = Trunk.of_network(net)
+    for stored, head in [(stored, _build(stored, trunk)) for stored in _read_heads(source, files)]:
+        net.set_head(head)
+        _record_normalisation(net.config, stored, trunk)
+        net._loaded_samples = {**net._loaded_samples, **weight_samples([(f"{stored.task}_head", head)])}
+        if net.load_report is not None:
+            net.load_report = net.load_report.with_head(stored.task, files, source.settings)
+    net.origins = merged(net.origins, origins_of(files))
+
+
+def composed_config(base: Resolved, heads: Sequence[tuple[HeadSource, Resolved]]) -> MidwayConfig:
+    """Return the configuration that `attach_heads` would give a checkpoint, without building its network."""
+    stored_heads = [stored for source, files in heads for stored in _read_heads(source, files)]
+    trunk = Trunk.of_checkpoint(base, without_heads=[stored.task for stored in stored_heads])
+    config = trunk.config
+    for stored in stored_heads:
+        config = config.with_head(stored.task, _build(stored, trunk).config)
+        _record_normalisation(config, stored, trunk)
+    return config
+
+
+def _record_normalisation(config: MidwayConfig, stored: StoredHead, trunk: Trunk) -> None:
+    if stored.normalisation != trunk.normalisation:
+        config.head_normalisation = {**(config.head_normalisation or {}), stored.task: stored.normalisation.to_dict()}
+
+
+def mismatches(hashes: Mapping[str, list[str]], recorded: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
+    """Return the entries of `Trunk.hashes` that differ from those that a head or a classifier has recorded."""
+    recorded = upgrade_reads(recorded, hashes)
+    return {name: hashes[name] for name in hashes if set(hashes[name]).isdisjoint(recorded.get(name, ()))}
+
+
+def _check_features(stored: StoredHead, trunk: Trunk) -> None:
+    """Refuse a head that reads features of other weights than the trunk's."""
+    requires = head_config(stored.task, stored.config).requires
+    for module, hashes in mismatches(trunk.hashes(stored.task, requires), stored.reads).items():
+        recorded = stored.reads.get(module) or ["not recorded"]
+        if module == RESIZING:
+            raise IncompatibleHeadError(
+                f"Cannot attach {stored.name}: it was trained with {RESIZING}={recorded[0]!r}, but this network has "
+                f"{hashes[0]!r}. Load the network with the head's value."
+            )
+        if module == "source encoder" and not trunk.config.has_one_encoder:
+            advice = (
+                'If it was trained with one encoder for both frames, attach it to net.with_shared_encoder("teacher").'
+            )
+        else:
+            advice = "Attach it to the network that it was trained on, or train a head on this one."
+        raise IncompatibleHeadError(
+            f"Cannot attach {stored.name}: it was trained on the features of another {module} (sha256 "
+            f"{str(recorded[0])[:12]}; this network's is {hashes[0][:12]}). {advice}"
+        )
+
+
+def _build(stored: StoredHead, trunk: Trunk) -> Head:
+    """Check that a head fits a trunk, build it with the source's settings, and load its weights."""
+    _check_features(stored, trunk)
+    network = trunk.config
+    settings = stored.source.settings
+    with torch.random.fork_rng(devices=()):  # the drawn weights are replaced; the caller's random state stays
+        head = build_head(stored.task, {**stored.config, **settings}, network.feature_info)
+
+    if settings:
+        with torch.device("meta"):
+            original = build_head(stored.task, stored.config, network.feature_info)
+        if (head.layers, head.config.requires) != (original.layers, original.config.requires):
+            raise ValueError(f"The settings {dict(settings)} change which features {stored.name} reads.")
+
+    expected = {key: tuple(value.shape) for key, value in head.state_dict().items()}
+    actual = {key: tuple(value.shape) for key, value in stored.weights.items()}
+    if wrong := sorted(key for key in expected.keys() | actual.keys() if expected.get(key) != actual.get(key)):
+        cause = f"the settings {dict(settings)}" if settings else "its configuration"
+        raise ValueError(
+            f"The weights of {stored.name} do not match {cause}; keys that are missing, unexpected or have the wrong "
+            f"shape: {some_of(wrong)}."
+        )
+    head.load_state_dict(stored.weights)
+    return head
+
+
+def map_tensors(files: Resolved) -> dict[str, Tensor]:
+    """Map a folder's tensors into memory; only those that are used are read."""
+    return {
+        key: tensor for path in weight_files(files.directory, files.variant) for key, tensor in load_file(path).items()
+    }
+
+
+def stored_processor(folder: Path | None, config: MidwayConfig) -> MidwayImageProcessor:
+    """Return the processor in a folder. Without one, an external encoder's normalisation applies, or ImageNet's."""
+    file = folder / PREPROCESSOR if folder is not None and (folder / PREPROCESSOR).is_file() else None
+    normalisation = Normalisation.of_transformers(config.encoder) if config.encoder else Normalisation()
+    return read_processor(file, patch_size=config.patch_size, normalisation=normalisation)

@@ -1,0 +1,92 @@
+"""Save a network: transformers writes the weights and the configuration, and they replace an earlier save at once."""
+
+import copy
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from midway_hub.hub.credits import encoder_origin, merged, write_credits
+from midway_hub.hub.weight_files import PREPROCESSOR, relative_source, replacing_checkpoint, weight_names
+from midway_hub.models.config import MidwayConfig
+from midway_hub.models.encoders.frozen import AnyEncoder
+from midway_hub.models.encoders.importing import is_importable
+from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.global_state import without_bars
+from midway_hub.models.storage.states import below, stored_form
+
+
+def save_model(
+    model: Any,
+    write_folder: Callable[..., None],
+    directory: Path,
+    *,
+    is_main_process: bool,
+    state_dict: dict[str, Tensor] | None,
+    variant: str | None,
+    include_encoder: bool,
+    **kwargs: Any,
+) -> None:
+    """Save a model in a folder.
+
+    Args:
+        model: A `MidwayPreTrainedModel`, whose `save_pretrained` describes the other arguments.
+        write_folder: Transformers' own `save_pretrained` of that model.
+    """
+    _check_classifiers(model)
+    config, tensors = stored_form(model, state_dict)
+    if include_encoder and config.encoder is not None:
+        if not is_importable(config):
+            raise ValueError(
+                f"include_encoder supports DINOv2-small and DINO ViT-S/16, not {config.encoder['source']}. Save "
+                "without it, and copy the Hugging Face cache (HF_HOME) to the other machine as well"
+            )
+        state = {**model.state_dict(), **(state_dict or {})}
+        tensors |= {key: tensor for key, tensor in state.items() if key.startswith("student.")}
+    if model.config.encoder is not None:
+        kwargs.setdefault("save_original_format", False)  # else transformers renames the keys of its own models
+
+    # With a distributed checkpoint, every process writes its own part of one folder.
+    in_place = not is_main_process or kwargs.get("distributed_checkpoint")
+    with nullcontext(directory) if in_place else replacing_checkpoint(directory, variant) as folder, without_bars():
+        write_folder(folder, is_main_process=is_main_process, state_dict=dict(tensors), variant=variant, **kwargs)
+        if not is_main_process:
+            return
+        if not tensors:  # transformers writes no file for a published encoder alone
+            save_file({}, folder / weight_names(variant)[0], metadata={"format": "pt"})
+        if model.config.encoder is not None:
+            _stored_config(config, model.config, directory).save_pretrained(folder)
+
+    if model._image_processor is not None or not (directory / PREPROCESSOR).is_file():
+        model.image_processor.save_pretrained(directory)
+
+    # Credit the publisher of the encoder, if the files have weights that derive from it.
+    source = config.encoder_source
+    if config.encoder is not None:
+        source = config.encoder["source"] if below(tensors, "student.") else None
+    write_credits(directory, merged(model.origins, [encoder_origin(source)] if source else []))
+
+
+def _stored_config(config: MidwayConfig, saved: MidwayConfig, directory: Path) -> MidwayConfig:
+    """Return `config` with what transformers has recorded in `saved`, and without the absolute path of an encoder."""
+    config = copy.deepcopy(config)
+    config.update({"dtype": saved.dtype, "architectures": saved.architectures})
+    if config.encoder is not None:
+        config.encoder["source"] = relative_source(config.encoder["source"], directory)
+    return config
+
+
+def _check_classifiers(model: Any) -> None:
+    """Refuse an encoder's `head` that loading could not rebuild from the shapes of its weights."""
+    if getattr(model, "_hf_peft_config_loaded", False):  # only the adapter is saved
+        return
+    for name, part in model.named_children():
+        head = getattr(part, "head", None) if isinstance(part, AnyEncoder) else None
+        if head is not None and head.state_dict() and not (isinstance(part, MidwayEncoder) and type(head) is nn.Linear):
+            raise ValueError(
+                f"from_pretrained could not rebuild {name}.head, a {type(head).__name__}, so nothing was saved. Keep "
+                "your classifier beside the network, or save both with torch.save(net.state_dict(), FILE)"
+            )

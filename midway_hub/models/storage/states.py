@@ -1,0 +1,112 @@
+"""What files store of a network's state dict, and how a stored state is completed when it is loaded.
+
+`state_dict()` always has every weight. Files leave out an encoder whose weights are the publisher's.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from midway_hub._utils.warnings import warn_user
+from midway_hub.models.config import MidwayConfig
+from midway_hub.models.encoders.importing import known_source, load_published, with_builtin_encoder
+from midway_hub.models.encoders.published import PRECISIONS, WRAPPED, PublishedMixin
+from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.layers.sampling import sample_weights
+
+SAMPLED = 16  # values of each tensor that are kept at loading, to tell whether it has been trained since
+
+
+def without_published_weights(module: nn.Module, state: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
+    """Return a module's state dict, or `state`, without the encoders that still have their publisher's weights."""
+    kept = dict(module.state_dict() if state is None else state)
+    for name, part in module.named_modules():
+        if isinstance(part, PublishedMixin) and part.published is not None:
+            prefix = f"{name}." if name else ""
+            if part.published.matches(below(kept, prefix)):
+                kept = {key: value for key, value in kept.items() if not key.startswith(prefix)}
+    return kept
+
+
+def stored_form(net: Any, state: Mapping[str, Tensor] | None = None) -> tuple[MidwayConfig, dict[str, Tensor]]:
+    """Return the configuration and the tensors that `save_pretrained` writes for a network, or for its `state`.
+
+    A finetuned DINO ViT-S/16 or DINOv2-small becomes the checkpoint's own encoder, and needs no download. Hashes of a
+    network are taken of this form, so that they do not change when it is saved and loaded.
+    """
+    config = net.config
+    state = without_published_weights(net, state)
+    if config.encoder is None or not below(state, "student."):
+        return config, state
+    if isinstance(net.student, MidwayEncoder):
+        config = copy.deepcopy(config)
+        config.encoder = net.student.config.to_dict()  # which has the hash, even if the configuration has only a name
+        return with_builtin_encoder(config), state
+    stored_prefix = f"student.{WRAPPED}module."
+    return config, {key.replace("student.module.", stored_prefix, 1): value for key, value in state.items()}
+
+
+def complete_encoders(net: Any, state: dict[str, Tensor], prefix: str) -> None:
+    """Adapt a state dict of another stage of finetuning to a network's encoders, in place."""
+    student = below(state, f"{prefix}student.")
+    teacher = below(state, f"{prefix}teacher.")
+    config = net.config
+
+    if teacher and net.kept_teacher:
+        for key in [key for key in state if key.startswith((f"{prefix}student.", f"{prefix}teacher."))]:
+            del state[key]
+        state.update({f"{prefix}student.{key}": value for key, value in teacher.items()})
+    elif not config.has_one_encoder:
+        if not teacher and (_has_other_parts(net, state, prefix) or any("lora_" in key for key in student)):
+            state.update({f"{prefix}teacher.{key}": value for key, value in student.items()})
+    elif len({key.partition(".")[0] for key in below(state, prefix)}) > 1:
+        # The state of a network's only head looks whole too. There, only `strict=True` says that it is.
+        state.update(omitted_encoder(net, state, prefix))
+
+
+def omitted_encoder(net: Any, state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    """Return the publisher's weights, if a state has all of a network but its encoder; otherwise nothing."""
+    has_encoder = any(key.startswith((f"{prefix}student.", f"{prefix}teacher.")) for key in state)
+    if has_encoder or not net.config.has_one_encoder or not _has_other_parts(net, state, prefix):
+        return {}
+
+    weights = {}
+    if net.student.published is not None:
+        weights = net.student.published_state(warn=True)
+    elif net.config.dynamics and (source := known_source(net.config.encoder_source)):
+        warn_user(f"The state dict has no encoder, so the weights of {source.source} are restored.")
+        weights = load_published(source).state_dict()
+    return {f"{prefix}student.{key}": value for key, value in weights.items()}
+
+
+def _has_other_parts(net: nn.Module, state: Mapping[str, Tensor], prefix: str) -> bool:
+    """Return whether a state has every parameter of a network besides its encoders."""
+    return all(
+        prefix + key in state for key, _ in net.named_parameters() if not key.startswith(("student.", "teacher."))
+    )
+
+
+def below(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    """Return the tensors whose keys start with a prefix, without it."""
+    return {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
+
+
+def weight_samples(parts: Iterable[tuple[str, nn.Module]]) -> dict[str, Tensor]:
+    """Return a few values of the weights of each named module."""
+    return {name: sample_weights(part, SAMPLED) for name, part in parts}
+
+
+def differs_from_samples(net: Any, samples: Mapping[str, Tensor]) -> bool:
+    """Return whether a network's weights differ from their `weight_samples` by more than their precision."""
+    for name, part in net.named_children():
+        loaded = samples.get("teacher" if name == "student" and getattr(net, "kept_teacher", False) else name)
+        if loaded is not None:
+            sample = sample_weights(part, SAMPLED)
+            if not any(torch.equal(sample, loaded.to(dtype).float()) for dtype in PRECISIONS):
+                return True
+    return False
