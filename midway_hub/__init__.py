@@ -20,23 +20,19 @@ if TYPE_CHECKING:
     from midway_hub.inference.actions.functions import classify, embed_clip
     from midway_hub.inference.actions.result import ClassificationResult
     from midway_hub.inference.feature_files import load_features
-    from midway_hub.inference.functions import (
-        embed,
-        features,
-        flow,
-        motion,
-        perturb,
-        propagate,
-        segment,
-        segment_motion,
-        track,
-    )
+    from midway_hub.inference.feature_functions import embed, features, motion
+    from midway_hub.inference.flow import flow
+    from midway_hub.inference.masks import propagate
     from midway_hub.inference.motion_files import load_motion
+    from midway_hub.inference.moving import segment_motion
     from midway_hub.inference.patch_results import CorrespondenceResult, FeatureResult
+    from midway_hub.inference.perturbation import perturb
     from midway_hub.inference.results import ArrayResult, FlowResult, SegmentationResult, TrackResult
     from midway_hub.inference.saved_results import load_result
+    from midway_hub.inference.segmentation import segment
     from midway_hub.inference.streaming import MotionStream
     from midway_hub.inference.trackers import ObjectTracker, PointTracker
+    from midway_hub.inference.tracking import track
     from midway_hub.media.clip import FrameOrigin
     from midway_hub.media.samples import sample_clip
     from midway_hub.media.video import open_video
@@ -56,7 +52,13 @@ _NAMES = {
     "inference.actions.result": "ClassificationResult",
     "models.config": "MidwayConfig",
     "inference.feature_files": "load_features",
-    "inference.functions": "embed features flow motion perturb propagate segment segment_motion track",
+    "inference.feature_functions": "embed features motion",
+    "inference.flow": "flow",
+    "inference.masks": "propagate",
+    "inference.moving": "segment_motion",
+    "inference.perturbation": "perturb",
+    "inference.segmentation": "segment",
+    "inference.tracking": "track",
     "inference.motion_files": "load_motion",
     "inference.patch_results": "CorrespondenceResult FeatureResult",
     "inference.results": "ArrayResult FlowResult SegmentationResult TrackResult",

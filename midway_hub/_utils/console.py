@@ -19,7 +19,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from copy import copy
 from dataclasses import fields, is_dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, get_args, get_type_hints
+from typing import Annotated, Any, get_args, get_type_hints
 
 import typer
 from rich import box
@@ -36,11 +36,8 @@ from typer.core import TyperCommand
 
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub._utils.plugins import explained, load_plugins
-from midway_hub._utils.progress import Pace, duration, speed, told, watched_downloads
+from midway_hub._utils.progress import JobProgress, Pace, duration, speed, told, watched_downloads
 from midway_hub._utils.urls import redact_urls
-
-if TYPE_CHECKING:
-    from midway_hub.jobs import runner
 
 OUT, ERR = Console(), Console(stderr=True)
 MAX_COLUMNS = 100_000
@@ -322,13 +319,13 @@ def step_bars(*, enabled: bool = True) -> Iterator[Callable[..., None]]:
 
 
 @contextmanager
-def extraction_bars(*, enabled: bool = True) -> Iterator[Callable[[runner.Progress], None]]:
+def job_bars(*, enabled: bool = True) -> Iterator[Callable[[JobProgress], None]]:
     """Show how many files are done, and the progress of the current one, as `step_bars` does."""
     with _bars(enabled) as bars, step_bars(enabled=enabled and bars is None) as tell:
         tasks = [bars.add_task("files", total=None), bars.add_task("", total=None)] if bars else []
 
-        def update(event: runner.Progress) -> None:
-            name, files = Path(event.source.name).name, event.file - (event.state == "working")
+        def update(event: JobProgress) -> None:
+            name, files = Path(event.name).name, event.file - (event.state == "working")
             if bars:
                 _advance(bars, tasks[0], "files", files, event.files)
                 _advance(bars, tasks[1], name, event.done, event.total)

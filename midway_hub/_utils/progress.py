@@ -5,6 +5,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Literal
 
 MB = 10**6
 FIRST, LONGEST = 2.0, 60.0
@@ -13,6 +15,18 @@ MAX_BATCH = 64  # a longer burst of results is taken for a steady stream
 
 Progress = Callable[[str, int, int], None]
 """Called with the name of a step, how much of it is done, and its total (0: unknown)."""
+
+
+@dataclass(frozen=True)
+class JobProgress:
+    """How far a job over many files is, when a source is opened, while it is processed, and when it ends."""
+
+    name: str  # of the current source
+    file: int  # its number among this process's sources, from 1
+    files: int  # how many sources this process works on
+    done: int = 0  # frames (for motion and flow: pairs) of this source that are done
+    total: int = 0  # frames (pairs) of this source; 0 while unknown
+    state: Literal["working", "done", "skipped", "failed"] = "working"
 
 
 def no_progress(what: str, done: int, total: int) -> None:

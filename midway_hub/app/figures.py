@@ -4,7 +4,6 @@ import functools
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from itertools import chain, tee
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -22,7 +21,8 @@ from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, VideoClip
 from midway_hub.inference.drawing.flow import ColourScale, FlowStyle, common_length
 from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
-from midway_hub.inference.pictures import FeatureLook
+from midway_hub.inference.feature_pictures import FeatureLook
+from midway_hub.inference.writers import tracked_frame
 from midway_hub.media.drawing import mark_box, mark_ring, overlay_heat
 from midway_hub.media.flow import draw_arrows
 from midway_hub.media.labels import are_of_worlds
@@ -38,7 +38,6 @@ from midway_hub.models.outputs import Motion
 from midway_hub.registry import DEFAULT_CHECKPOINT, offline_flow_models
 from midway_hub.tracking.patch_tracker import PatchPlaces
 from midway_hub.tracking.point_options import TrackOptions
-from midway_hub.tracking.points import track_points
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
 
 Place = tuple[float, float]  # a point as fractions of a frame's width and height, from the top left
@@ -219,31 +218,27 @@ def track_film(
     Returns:
         The tracks in pixels and frame numbers of the original clip, and a sentence on them.
     """
-    method = TrackOptions(method=method).for_network(net).method
-    frames = map(reduced, clip.frames(numbers))
-    first = next(frames)
-    tracked, shown = tee(chain([first], frames))
+    frames = [reduced(frame) for frame in clip.frames(numbers)]
+    queries = to_pixels(points, frames[0].size)
     steps: list[TrackedFrame] = []
 
     def images() -> Iterable[np.ndarray]:
-        progress("track", 0, len(numbers))
-        following = track_points(net, tracked, to_pixels(points, first.size), method=method)
-        for step, frame in zip(following, shown, strict=False):
-            steps.append(step)
-            progress("track", len(steps), len(numbers))
-            yield np.asarray(DEFAULT_LOOK.picture(np.asarray(frame), steps))
+        for result in mh.track(frames, queries, model=net, method=method, stream=True, progress=progress):
+            steps.append(tracked_frame(result))
+            yield np.asarray(DEFAULT_LOOK.picture(result.frame, steps))
 
     write_film(out, images(), clip, numbers)
 
     small = Tracks.collect(steps)
-    scale = np.divide(clip.own_size, first.size, dtype=np.float32)
+    scale = np.divide(clip.own_size, frames[0].size, dtype=np.float32)
     tracks = replace(
         small,
         positions=(small.positions + 0.5) * scale - 0.5,
         frames=np.array(numbers),
         about={"seconds": [round(clip.times[number], 6) for number in numbers]},
     )
-    by = {"flow": "optical flow", "similarity": "feature similarity", "dynamics": "the dynamics"}[str(method)]
+    used = TrackOptions(method=method).for_network(net).method
+    by = {"flow": "optical flow", "similarity": "feature similarity", "dynamics": "the dynamics"}[str(used)]
     visible = (~tracks.lost[-1]).sum()
     return tracks, f"Tracked by {by} over {len(numbers)} frames. Points visible at the end: {visible} of {len(points)}."
 

@@ -46,7 +46,10 @@ def perturb(
       midway-hub perturb a.jpg b.jpg --at 120,80
       midway-hub perturb clip.mp4 --pair 0,5 --at 120,80 --at 40,60
     """
-    from midway_hub.inference.pictures import read_pair, write_perturbation
+    from midway_hub.inference.inputs import read_one_pair
+    from midway_hub.inference.perturbation import write_perturbation
+    from midway_hub.inference.sizes import of_one_clip
+    from midway_hub.media.clip import Reading, size_of
     from midway_hub.media.outputs import check_places
 
     points = [_two_numbers(text, float, "--at must be X,Y in pixels, such as 120,80") for text in at]
@@ -63,8 +66,9 @@ def perturb(
         raise ValueError(f"--level must be an encoder block such as 2, or all; got {level!r}")
     files = opt.fetched(inputs)
     check_places(files, [out])
-    images = read_pair(files, pair=numbers, reader=reader, stretch=stretch)
-    side = opt.short_side(size, default=min(DEFAULT_SIDE, *images[0].size))
+    target = files[1] if numbers is None else None
+    images = [*of_one_clip(read_one_pair(files[0], target, numbers, Reading(reader=reader, stretch=stretch)))]
+    side = opt.short_side(size, default=min(DEFAULT_SIDE, *size_of(images[0].pixels)))
     name, net = runtime.model_for(model)
     with console.step_bars() as bars:
         options: dict[str, Any] = {"names": names, "draws": draws, "exact": exact, "size": side, "progress": bars}
@@ -124,9 +128,9 @@ def pca(
       midway-hub pca dog.jpg cat.jpg
       midway-hub pca clip.mp4 --every 5 --attention
     """
-    from midway_hub.inference.pictures import write_image_features, write_video_features
+    from midway_hub.inference.feature_pictures import write_image_features, write_video_features
     from midway_hub.media.finding import files_in
-    from midway_hub.media.sources import find_sources
+    from midway_hub.media.sources import find_clips
     from midway_hub.media.video.writer import VIDEO_ENDINGS
 
     if out is None:
@@ -137,7 +141,7 @@ def pca(
     if len(paths) == 1 and out is not None and out.suffix.lower() in VIDEO_ENDINGS and files_in(Path(paths[0])):
         clip = Path(paths[0])  # a folder of frames; with an image as output, it is a collection of images
     else:
-        found = find_sources(paths).items
+        found = find_clips(paths).items
         kinds = {item.kind for item in found}
         if kinds == {"image"}:
             images = [item.paths[0] for item in found]
@@ -179,7 +183,7 @@ def trajectories(
     Examples:
       midway-hub trajectories clip.mp4
     """
-    from midway_hub.inference.pictures import write_trajectories
+    from midway_hub.inference.trajectories import write_trajectories
 
     side = opt.short_side(size, default=DEFAULT_SIDE)
     model, net = runtime.model_for(model)

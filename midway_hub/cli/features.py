@@ -8,6 +8,7 @@ from typer import Argument, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures, show
+from midway_hub.media.sources import CLIPS, FILES
 from midway_hub.registry import DEFAULT_SIDE
 
 Output = Annotated[Path, opt.out_option("Output folder. For a single input, also a .npy or .npz file.")]
@@ -59,7 +60,7 @@ def embed(
       midway-hub embed photos/ -o photos.csv --skip-broken
       midway-hub embed videos/ -o embeddings.parquet
     """
-    from midway_hub.inference import functions
+    from midway_hub.inference import feature_functions
     from midway_hub.inference.feature_files import check_own_columns
     from midway_hub.inference.results import ArrayResult
     from midway_hub.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings, model_of_table
@@ -72,7 +73,7 @@ def embed(
         check_table(out)
         stored = None if model or overwrite else model_of_table(out, files, clips=False)
         name, net = runtime.model_for(model, stored)
-        with console.extraction_bars() as progress:
+        with console.job_bars() as progress:
             result = extract_embeddings(
                 net,
                 files,
@@ -95,7 +96,9 @@ def embed(
     name, net = runtime.model_for(model)
     with console.step_bars() as bars:
         options = {"size": opt.size_value(size), "batch": batch, "skip_broken": skip_broken, **vars(frames)}
-        embeddings = functions.embed(files[0] if len(files) == 1 else files, model=net, progress=bars, **options)
+        embeddings = feature_functions.embed(
+            files[0] if len(files) == 1 else files, model=net, progress=bars, **options
+        )
     embeddings.save(out)
     show({"model": name, "out": str(out), "shape": embeddings.shape}, as_json=as_json)
 
@@ -156,7 +159,7 @@ def embed_clip(
     files = opt.fetched(inputs)
     stored = None if model or overwrite else model_of_table(out, files, clips=True)
     name, net = runtime.model_for(model, stored)
-    with console.extraction_bars() as progress:
+    with console.job_bars() as progress:
         result = extract_clip_embeddings(
             net,
             files,
@@ -227,10 +230,10 @@ def features(
     from midway_hub.inference.feature_files import check_own_columns, save_table, table_path
     from midway_hub.inference.features import feature_processor
     from midway_hub.inference.stored_models import model_of_files
-    from midway_hub.jobs.arrays import model_of_folder
     from midway_hub.jobs.features import extract_features
+    from midway_hub.jobs.file_job import model_of_folder
     from midway_hub.jobs.lerobot import extract_lerobot
-    from midway_hub.media.sources import find_motion_sources, find_sources
+    from midway_hub.media.sources import find_clips
 
     # Check the options before anything is loaded.
     plain = (layers, keep, output_format, network, table) == ("", "last,cls", "grid", "teacher", None)
@@ -259,11 +262,11 @@ def features(
         if format == "lerobot":
             stored = model_of_files(out.glob("data/*/*.parquet"))
         else:
-            stored = model_of_folder(out, find_motion_sources(inputs) if motion else find_sources(inputs), format)
+            stored = model_of_folder(out, find_clips(inputs, CLIPS if motion else FILES), format)
     name, net = runtime.model_for(model, stored)
     processor = feature_processor(net, opt.size_value(size), stored)
 
-    with console.extraction_bars() as progress:
+    with console.job_bars() as progress:
         common: dict[str, Any] = {"processor": processor, "batch": batch, "overwrite": overwrite, "progress": progress}
         common |= opt.share_of(shard)
         if format == "lerobot":
@@ -316,14 +319,14 @@ def motion(
       midway-hub motion a.png b.png -o motion.npz
     """
     from midway_hub.inference.features import feature_processor
-    from midway_hub.jobs.arrays import model_of_folder
     from midway_hub.jobs.features import extract_motion
-    from midway_hub.media.sources import find_motion_sources
+    from midway_hub.jobs.file_job import model_of_folder
+    from midway_hub.media.sources import find_clips
 
     inputs = opt.fetched(inputs)
-    stored = model_of_folder(out, find_motion_sources(inputs), format) if out.is_dir() and not overwrite else None
+    stored = model_of_folder(out, find_clips(inputs, CLIPS), format) if out.is_dir() and not overwrite else None
     name, net = runtime.model_for(model, stored)
-    with console.extraction_bars() as progress:
+    with console.job_bars() as progress:
         result = extract_motion(
             net,
             inputs,
@@ -355,7 +358,7 @@ def _report(result: Any, out: Path, *, model: str, unit: str, as_json: bool, is_
                 ],
                 "skipped": [str(item.output) for item in result.skipped],
                 "failed": [{"source": item.source.name, "reason": item.reason} for item in result.failed],
-                "ignored_files": result.ignored,
+                "ignored_files": sum(result.left_out.files.values()),
                 "ignored_extensions": dict(result.left_out.files),
                 "comment_lines": result.left_out.comments,
             }

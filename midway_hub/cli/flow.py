@@ -9,7 +9,7 @@ from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
-from midway_hub.cli.results import show
+from midway_hub.cli.results import show, show_job
 from midway_hub.registry import FLOW_MODEL
 
 COMPARISON_HEADER = ("estimator", "seconds per pair", "mean flow (px)", "distance to the first (px)")
@@ -131,20 +131,22 @@ def flow(
     from midway_hub.inference.loading import get_estimator
     from midway_hub.inference.stored_models import model_of_record
     from midway_hub.inference.writers import write_flow_pair, write_flow_video
+    from midway_hub.jobs.flow_sources import find_flow_sources
     from midway_hub.jobs.records import read_record
     from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix
-    from midway_hub.media.sources import RECORD, Source, find_flow_sources
+    from midway_hub.media.sources import RECORD
     from midway_hub.models.default_heads import name_with_default_heads
 
     # Decide what is read and written.
     if out is None:
         opt.check_last_input(inputs)
     sources = find_flow_sources(opt.fetched(inputs))
-    clip = sources[0].clip
-    several = len(sources) > 1 or len(sources[0].pairs) > 1
+    source = sources[0]
+    clip = source.kind == "video"
+    several = len(sources) > 1
     if out is None:
-        needs_folder = several or shard or format != "flo" or (bidirectional and clip is not None)
+        needs_folder = several or shard or format != "flo" or (bidirectional and clip)
         out = Path("flow" if needs_folder else "flow.mp4" if clip else "flow.png")
     to_folder = not output_suffix(out)
     if (kitti or preview) and (to_folder or clip):
@@ -201,16 +203,19 @@ def flow(
         if runtime.compiled and hasattr(estimator, "flow_head") and not estimator.flow_head.layers:
             console.warning(f"--compile has no effect on the flow of {each}, which runs neither encoder nor dynamics")
 
-    source = Source(sources[0].paths, "", "video" if clip else "pair")
-    with console.step_bars() as bars:
-        if to_folder:
-            from midway_hub.jobs.flow import run_flow_job
+    used = {"model": name_with_default_heads(net, name)}
+    if to_folder:
+        from midway_hub.jobs.flow import run_flow_job
 
-            formats = [each.strip() for each in format.split(",")]
-            job: dict[str, Any] = {"formats": formats, "look": look, "overwrite": overwrite, "progress": bars}
-            folder = run_flow_job(net, sources, out, options, reading, **job, **opt.share_of(shard))
-            facts = folder.facts()
-        elif clip is None:
+        formats = [each.strip() for each in format.split(",")]
+        with console.job_bars() as progress:
+            job: dict[str, Any] = {"formats": formats, "look": look, "overwrite": overwrite, "progress": progress}
+            result = run_flow_job(net, sources, out, options, reading, **job, **opt.share_of(shard))
+        show_job(used, out, result, as_json=as_json)
+        return
+
+    with console.step_bars() as bars:
+        if not clip:
             pair = open_source(source, reading)
             if compare is None:
                 files: dict[str, Any] = {"bidirectional": bidirectional, "kitti": kitti, "preview": preview}
@@ -228,11 +233,7 @@ def flow(
                 facts = Comparison(nets, options).write_video(video, out, largest=max_flow, progress=bars)
 
     compared = None if as_json else facts.pop("compared", None)
-    show(
-        {"model": name_with_default_heads(net, name), **facts},
-        as_json=as_json,
-        shares=folder.shares if to_folder else None,
-    )
+    show({**used, **facts}, as_json=as_json)
     if compared:
         rows = [[estimator, *map(str, figures.values())] for estimator, figures in compared.items()]
         console.table("Comparison", COMPARISON_HEADER, rows)

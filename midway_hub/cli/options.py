@@ -388,7 +388,7 @@ def with_flow_head(estimator: Any) -> Any:
 
 def fetched(inputs: list[str]) -> list[str]:
     """Replace http(s) URLs by their cached downloads."""
-    from midway_hub.media.download import cached_download
+    from midway_hub.media.download_cache import cached_download
 
     with console.download_bars():
         return [str(cached_download(text)) if is_url(text) else text for text in inputs]

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import typer
@@ -9,6 +10,7 @@ import typer
 from midway_hub._utils import console
 
 if TYPE_CHECKING:
+    from midway_hub.jobs.runner import JobResult
     from midway_hub.jobs.sharing import Shares
 
 UNFINISHED = "the last shard to finish writes the table"
@@ -61,6 +63,13 @@ def show(facts: Mapping[str, Any], *, as_json: bool, shares: "Shares | None" = N
         for name, reason in failed.items():
             console.error(f"{name}: {reason}")
     exit_after_failures(len(failed), shares)
+
+
+def show_job(facts: Mapping[str, Any], out: Path, result: "JobResult", *, as_json: bool) -> None:
+    """Do as `show` for a job that wrote to a folder, after some facts of its command."""
+    failed = {failure.source.title: failure.reason for failure in result.failed}
+    share = {"share": result.share} if result.share else {}
+    show({**facts, "out": str(out), **share, **result.facts, "failed": failed}, as_json=as_json, shares=result.shares)
 
 
 def labelled(facts: Mapping[str, Any]) -> dict[str, Any]:

@@ -62,7 +62,7 @@ def index(
             stored = replace(stored, name=MomentIndex.open(out).about["model"])
     name, net = runtime.model_for(model, stored)
 
-    with console.extraction_bars() as progress:
+    with console.job_bars() as progress:
         result = build_index(
             net,
             files,

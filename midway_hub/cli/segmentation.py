@@ -10,7 +10,7 @@ from typer import Option
 from midway_hub._utils import console
 from midway_hub._utils.console import PROTOCOL_PANEL
 from midway_hub.cli import options as opt
-from midway_hub.cli.results import show
+from midway_hub.cli.results import show, show_job
 from midway_hub.registry import (
     DEFAULT_CHECKPOINT,
     FLOW_MODEL,
@@ -136,7 +136,7 @@ def segment(
     from midway_hub.inference.stored_models import model_of_head, model_of_record
     from midway_hub.jobs.segmentation import RECORD, run_segmentation_job
     from midway_hub.media.outputs import output_suffix
-    from midway_hub.media.sources import Source, find_sources
+    from midway_hub.media.sources import Source, find_clips
     from midway_hub.media.video.writer import VIDEO_ENDINGS
 
     check_head_options(head=head, examples=examples, save_head=save_head)
@@ -151,7 +151,7 @@ def segment(
     if out is None:
         opt.check_last_input(inputs)
     inputs = opt.fetched(inputs)
-    sources = find_sources(inputs).items
+    sources = find_clips(inputs).items
     if out is None:
         suffix = "" if len(sources) != 1 or shard else ".png" if sources[0].kind == "image" else ".mp4"
         out = Path(f"segmentation{suffix}")
@@ -188,15 +188,18 @@ def segment(
     if runtime.compiled:
         net.compile()
 
-    with console.step_bars() as bars:
-        output: dict[str, Any] = {"labels_out": labels, "look": look, "progress": bars}
-        if to_folder:
+    output: dict[str, Any] = {"labels_out": labels, "look": look}
+    if to_folder:
+        with console.job_bars() as progress:
             output |= opt.share_of(shard)
-            folder = run_segmentation_job(net, sources, out, options, reading, overwrite=overwrite, **output)
-            facts = folder.facts()
-        else:
-            facts = write_segmentation(net, sources[0], out, options, reading, outputs=outputs, **output)
-    show({**used, **facts}, as_json=as_json, shares=folder.shares if to_folder else None)
+            result = run_segmentation_job(
+                net, sources, out, options, reading, overwrite=overwrite, progress=progress, **output
+            )
+        show_job(used, out, result, as_json=as_json)
+        return
+    with console.step_bars() as bars:
+        facts = write_segmentation(net, sources[0], out, options, reading, outputs=outputs, progress=bars, **output)
+    show({**used, **facts}, as_json=as_json)
 
 
 def propagate(

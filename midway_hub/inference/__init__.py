@@ -1,6 +1,6 @@
 """One inference path for Python, the commands and the web app: clip -> `predict` -> stream of results -> writer.
 
-The top-level functions are in `functions`, and the jobs over many files in `jobs`.
+Each task has a module with its options, its top-level function and its `predict`.
 """
 
 from midway_hub.inference.feature_files import read_metadata

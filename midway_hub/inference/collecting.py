@@ -1,22 +1,42 @@
-"""Gathering per-frame results: with progress, and only if they fit in memory."""
+"""Delivering the results of a task's function: frame by frame with progress, or stacked if they fit in memory."""
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast, overload
 
 import numpy as np
 import psutil
 
 from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.progress import Lines, Progress, no_progress
+from midway_hub.inference.results import ArrayResult, Result
+from midway_hub.media.clip import Clip, FrameOrigin
 
 MEMORY_SHARE = 0.5  # of the machine's memory that one result may take
 CONTAINER_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
 GB = 10**9
 
 T = TypeVar("T")
+R = TypeVar("R", bound=Result)
+P = ParamSpec("P")
+Returned = TypeVar("Returned", covariant=True)
+
+
+class StreamingFunction(Protocol[P, Returned]):
+    """What a task's function is to a type checker: it returns a result, or with `stream=True` an iterator of them."""
+
+    @overload
+    def __call__(self, *args: Any, stream: Literal[True], **kwargs: Any) -> Iterator[Returned]: ...
+    @overload
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Returned: ...
+
+
+def streams(result: type[T]) -> Callable[[Callable[P, Any]], StreamingFunction[P, T]]:
+    """Declare a function as a `StreamingFunction`, without changing it. Overloads would repeat all of its options."""
+    return lambda function: cast(Any, function)
 
 
 @contextmanager
@@ -92,3 +112,43 @@ def total_memory() -> int:
         with suppress(OSError, ValueError):  # no container, or "max"
             limits.append(int(file.read_text(encoding="ascii")))
     return min(limits)
+
+
+def reported(results: Iterable[T], clip: Clip, task: str, progress: bool | Progress) -> Iterator[T]:
+    """Pass on the results of a clip with progress, and close it after the last."""
+    with clip:
+        yield from with_progress(results, task, clip.count, progress)
+
+
+def with_model_name(results: Iterable[R], model: str) -> Iterator[R]:
+    """Pass results on, with the name of their model."""
+    return (replace(result, model=model) for result in results)
+
+
+def collect_results(results: Iterable[R], clip: Clip, *, single: bool = False, budget: MemoryBudget | None = None) -> R:
+    """Return one result for a whole clip; that of a `single` image or pair has no time axis."""
+    if single:
+        (result,) = results
+        return result
+    budget = budget or MemoryBudget()
+    stacks: dict[str, Stack] = {}
+    for result in results:
+        for name, array in result._arrays().items():
+            if name not in stacks:
+                stacks[name] = Stack(clip.count, budget)
+            stacks[name].append(array)
+    arrays = {name: stack.result() for name, stack in stacks.items()}
+    return replace(result, **arrays, _source=clip, _has_time_axis=True)
+
+
+def collect_rows(rows: Iterable[ArrayResult], clip: Clip, *, single: bool) -> ArrayResult:
+    """Do as `collect_results` for arrays."""
+    if single:
+        (row,) = rows
+        return row
+    stack = Stack(clip.count, MemoryBudget())
+    origins: list[FrameOrigin] = []
+    for row in rows:
+        stack.append(np.asarray(row))
+        origins += row.origins
+    return ArrayResult.of(stack.result(), origins, row.model, row._layout)

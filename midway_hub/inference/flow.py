@@ -1,5 +1,6 @@
 """Optical flow by a Midway checkpoint or another estimator."""
 
+import logging
 import math
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
@@ -13,15 +14,33 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.memory import TooLargeError
-from midway_hub.inference.collecting import GB, MEMORY_SHARE, total_memory
-from midway_hub.inference.inputs import open_clip
-from midway_hub.inference.loading import Estimator, FlowNetwork, is_network, model_name
+from midway_hub._utils.progress import Progress
+from midway_hub.inference.collecting import (
+    GB,
+    MEMORY_SHARE,
+    collect_results,
+    reported,
+    streams,
+    total_memory,
+    with_model_name,
+)
+from midway_hub.inference.inputs import is_one_pair, open_clip, open_pairs
+from midway_hub.inference.loading import (
+    Device,
+    Dtype,
+    Estimator,
+    FlowNetwork,
+    Model,
+    get_estimator,
+    is_network,
+    model_name,
+)
 from midway_hub.inference.reliability import unreliable_pairs
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.sizes import Size, check_size, of_one_clip, short_side
 from midway_hub.media.arrays import pixels_from_array
 from midway_hub.media.bars import cropped, find_bars, uncropped, without_bars
-from midway_hub.media.clip import Clip, Frame, as_pixels, check_integer, size_of
+from midway_hub.media.clip import Clip, Frame, Reading, as_pixels, check_integer, size_of
 from midway_hub.models.batching import Batcher, Marked, Row, check_batch, download, gather, upload
 from midway_hub.models.batching.workers import ahead, map_with_workers, with_workers
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames, check_options
@@ -107,6 +126,114 @@ class FlowEstimate:
 
 class FrameAfterGap(Frame):
     """A frame that forms no pair with the one before it."""
+
+
+@streams(FlowResult)
+def flow(
+    source: Any,
+    target: Any = None,
+    *,
+    model: Model | FlowPeer = None,
+    size: FlowSize = None,
+    iterations: int | None = None,
+    bidirectional: bool = False,
+    uncertainty: bool = False,
+    tile: Tile = "default",
+    overlap: float | None = None,
+    batch: int | None = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> FlowResult | Iterator[FlowResult]:
+    """Estimate the optical flow between two images, or between consecutive frames of a video.
+
+    All top-level functions take their `source`, and the arguments from `batch` on, as they are described here.
+
+    Args:
+        source: The first image, a batch of first images, or a clip. An image is a path, a URL, bytes, a file object, a
+            PIL image, an array (H, W, 3) or a tensor (3, H, W), uint8 or float in [0, 1]. A clip is a video (path, URL,
+            bytes, file object or open reader), a folder of frames, a pattern such as `"frames/*.png"`, a list or
+            iterator of images, an array (T, H, W, 3) or a tensor (T, 3, H, W).
+        target: The second image; for a batch, a list or stack of as many.
+        model: A checkpoint's name or path, a loaded `MidwayNetwork`, or a baseline such as `"dis"`. Default:
+            `midway_pico_flow_v3`. A model is loaded once and kept for later calls.
+        size: Short side of the network's input in pixels, `"half"` or `"original"`; default: what suits the model,
+            which for a DPT head depends on its training size. Results are always in pixels of the input.
+        iterations: Refinement iterations; more are slower and more precise. Default: the checkpoint's.
+        bidirectional: Also estimate the backward flow and the occlusions.
+        uncertainty: Also return how uncertain the flow of each pixel is.
+        tile: Process frames in tiles of a (height, width), as for `MidwayNetwork.flow`.
+        overlap: Overlap of neighbouring tiles, as a fraction of their size.
+        batch: Frames per forward pass. Default: up to 8 on a CPU and 32 on a GPU, fewer large ones, and 1 for an
+            iterator with `stream=True`. It is halved if memory runs out, and changes results only by rounding.
+        device: Such as `"cpu"` or `"cuda:1"`; default: the fastest available.
+        dtype: `"float32"` (the default), `"bfloat16"`, `"float16"`, or `"best"` for the fastest of these on the
+            device. `"int8"` quantises the encoder on a CPU, and needs the extra `export`.
+        offline: Use cached models only.
+        every: Use every k-th frame of a clip.
+        start: Number of the first frame to use, from 0.
+        end: Number of the frame before which to stop.
+        reader: The video decoder, as for `open_video`.
+        stretch: Map the range of values that the frames use to the full scale, for thermal and microscopy footage.
+        bgr: Arrays and tensors have OpenCV's channel order.
+        skip_broken: Leave out the images of a folder or list that cannot be decoded, with a warning that names each.
+        stream: Return an iterator of one result per pair or frame, which needs constant memory.
+        progress: Report progress on stderr if the call takes more than a few seconds. Or a function to call after every
+            frame with the task's name, the frames that are done, and their total (0: unknown).
+
+    Returns:
+        A result whose `flow` is (H, W, 2) for two images, (B, H, W, 2) for a batch, and (T-1, H, W, 2) for a clip.
+
+    Raises:
+        MemoryError: The result is too large for memory (use `stream=True`), or the frames are (use `size=`).
+        OSError: A file or the model cannot be read or downloaded.
+        ValueError: There are fewer than two frames, their sizes differ, or an option is invalid.
+
+    Note:
+        Three grey frames look like one colour image, so give them a channel axis. For a tensor, this also holds for one
+        and for four frames. A clip with its channels first, (C, T, H, W), is refused. With three frames it cannot be
+        recognised.
+
+        torch's threads usually work on separate batches. They share one batch for iterators, above 1080p, on Windows,
+        and while forward hooks or torch modes are active. With forward hooks, the default batch is one frame.
+        Baselines, and heads that start from the previous flow, always take one pair at a time.
+
+    Examples:
+        >>> mh.flow("a.png", "b.png").flow.shape
+        (480, 640, 2)
+    """
+    options = FlowOptions(size, iterations, bidirectional, tile, overlap, batch, uncertainty)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
+    firsts, sequences = open_pairs(source, target, reading, task="flow", stream=stream)
+    net, name = get_estimator(model, device, dtype=dtype, offline=offline)
+    options.check(net)
+
+    if target is None:
+        pairs: Iterable[FlowResult] = predict(net, next(iter(sequences)), options)
+    else:
+        pairs = predict_pairs(net, sequences, options)
+    results = with_model_name(reported(pairs, firsts, "flow", progress), name)
+    if stream:
+        return results
+
+    result = collect_results(results, firsts, single=is_one_pair(source, target))
+    if isinstance(result.flow, list):
+        raise ValueError("the pairs differ in size, so their flow is not one array; pass stream=True")
+    if not result.reliable.all() and not callable(progress):  # a caller that reports progress reports this too
+        which = "this pair" if len(result) == 1 else f"{(~result.reliable).sum()} of {len(result)} pairs"
+        logging.getLogger("midway_hub").warning(
+            "The flow of %s is probably wrong (a cut, or very large motion); see result.reliable.", which
+        )
+    return result
 
 
 def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:

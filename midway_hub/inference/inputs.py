@@ -39,7 +39,7 @@ from midway_hub.media.clip import (
 from midway_hub.media.finding import files_in, kind_of
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.series import select_frames
-from midway_hub.media.sources import Source, find_sources, missing_file
+from midway_hub.media.sources import Source, find_clips, missing_file
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
 from midway_hub.media.video.depth import RANGE_SAMPLES, Range, default_range, evenly_spaced, to_unit_range, value_range
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
@@ -277,7 +277,7 @@ def read_frame(image: Any, number: int, *, bgr: bool = False) -> Frame:
 
 
 def open_source(source: Source, reading: Reading) -> Clip:
-    """Open what `find_sources` found. Frames are selected only in a video."""
+    """Open what `find_clips` found. Frames are selected only in a video."""
     if source.kind == "video":
         return VideoClip.open(source.paths[0], reading)
     return ImageClip(dict(enumerate(source.paths)), Reading(stretch=reading.stretch))
@@ -410,7 +410,7 @@ def _open_path(path: Path, reading: Reading, *, collection: bool) -> Clip:
             reading,
             collection=collection,
         )
-    sources = find_sources(path).items
+    sources = find_clips(path).items
     if len(sources) == 1 and sources[0].kind == "video":
         return VideoClip.open(sources[0].paths[0], reading)
     if kind_of(path) == "image":
@@ -503,7 +503,7 @@ def _file_content(source: Any) -> Any:
 
 def _local_path(source: str | os.PathLike[str]) -> Path:
     if isinstance(source, str) and is_url(source):
-        from midway_hub.media.download import cached_download
+        from midway_hub.media.download_cache import cached_download
 
         return cached_download(source)
     return Path(source).expanduser()

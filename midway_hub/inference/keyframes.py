@@ -87,25 +87,6 @@ def clip_keyframes(net: MidwayNetwork, clip: Clip, keyframes: int | None, defaul
     return keyframe_interval(net, keyframes, every=clip.every, default=default)
 
 
-def segment_frames(net: MidwayNetwork, frames: Iterable[Any], options: SegmentOptions) -> Iterator[Labelling]:
-    """Segment consecutive frames at constant memory. Labels come once their batch of keyframes has been read.
-
-    Args:
-        net: A network with a segmentation head. The flow comes from the fast head of its `Release`.
-        frames: Each anything that `load_frame` takes; of one size, unless every frame is a keyframe.
-        options: The encoder runs on every `keyframes`-th frame, on the last one, and on both sides of a cut or of
-            unreliable flow. Default: `keyframe_interval`'s choice.
-
-    Raises:
-        ValueError: At once, `keyframes` is invalid. While iterating, frames differ in size.
-        MissingHeadError: The network has no segmentation head.
-    """
-    batcher = Batcher.for_frames(frames, net.device, options.batch, [net])
-    segmenter = Segmenter(net, options, batcher)
-    clip = segmenter.checked(open_clip(iter(frames), stream=True))
-    return (labelling for _, labelling in batcher.map_clip(segmenter, clip))
-
-
 @dataclass(frozen=True)
 class _Step:
     """A frame at the size of the flow, and how it was reached."""
@@ -125,7 +106,17 @@ class _Keyframe:
 
 
 class Segmenter:
-    """The stages of segmentation, for `Batcher.map_clips`; `segment_frames` describes the arguments and the errors."""
+    """The stages of segmentation, for `Batcher.map_clips`. Labels come once their batch of keyframes has been read.
+
+    Args:
+        net: A network with a segmentation head. The flow comes from the fast head of its `Release`.
+        options: The encoder runs on every `keyframes`-th frame, on the last one, and on both sides of a cut or of
+            unreliable flow. Default: `keyframe_interval`'s choice.
+
+    Raises:
+        ValueError: At once, `keyframes` is invalid. While iterating, frames differ in size, unless all are keyframes.
+        MissingHeadError: The network has no segmentation head.
+    """
 
     def __init__(self, net: MidwayNetwork, options: SegmentOptions, batcher: Batcher) -> None:
         net.require_head("segmentation")

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import chain, islice
-from typing import Any, get_args
+from typing import Any, Literal, get_args
 
 import numpy as np
 import torch
@@ -14,16 +14,38 @@ from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub.inference.collecting import (
+    collect_results,
+    reported,
+    reporter,
+    streams,
+    with_model_name,
+)
 from midway_hub.inference.drawing.labels import Objects
+from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL, clip_keyframes, propagate_by_keyframes
-from midway_hub.inference.loading import model_name
+from midway_hub.inference.loading import (
+    Device,
+    Dtype,
+    Model,
+    model_for,
+    model_name,
+)
 from midway_hub.inference.prompts import Schedule, read_prompts, schedule_prompts
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.trackers import ObjectTracker
 from midway_hub.inference.tracking import query_positions
 from midway_hub.media.bars import NO_BARS, Bars, bars_of, uncropped, without_bars
-from midway_hub.media.clip import Clip, Frame, FrameSequence, Pixels, check_integer, with_frames
+from midway_hub.media.clip import (
+    Clip,
+    Frame,
+    FrameSequence,
+    Pixels,
+    Reading,
+    check_integer,
+    with_frames,
+)
 from midway_hub.media.edits import warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.auxiliary import auxiliary_of
@@ -33,9 +55,10 @@ from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.segmentation.labels.prompts import ObjectMask, Planes, read_stored_ids
 from midway_hub.tracking.object_detection import is_scattered
 from midway_hub.tracking.object_prompts import Prompt, checked_mask, in_picture, is_in_picture, load_sam
-from midway_hub.tracking.propagation import Encoder, FeatureSource, network_features
+from midway_hub.tracking.propagation import Encoder, network_features
 from midway_hub.tracking.propagation_protocols import (
     DEFAULT_PROTOCOL,
+    FeatureSource,
     FrameSize,
     PropagationProtocol,
     adjusted,
@@ -133,6 +156,116 @@ class PropagateOptions:
         patch = net.config.patch_size
         side = max((short_side(self.size) or min(clip.size)) // patch, 1) * patch
         return replace(adjusted(protocol, {"size": f"short:{side}"}), size=FrameSize("short", side, patch))
+
+
+@streams(SegmentationResult)
+def propagate(
+    source: Any,
+    mask: Any = None,
+    *,
+    box: Any = None,
+    points: Any = None,
+    prompts: Sequence[Prompt] | None = None,
+    query_frame: int | None = None,
+    backward: bool = False,
+    model: Model = None,
+    size: Size = None,
+    binary_masks: bool = False,
+    mask_planes: Literal["colours", "objects"] | None = None,
+    tracker: bool = False,
+    keyframes: int | None = None,
+    protocol: str | None = None,
+    features: FeatureSource | None = None,
+    layer: int | None = None,
+    batch: int | None = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> SegmentationResult | Iterator[SegmentationResult]:
+    """Follow objects through a video, from boxes, clicks or masks. Further arguments are those of `flow`.
+
+    An `ObjectTracker` follows them. SAM 2.1 turns boxes and clicks into masks, on their frames only. The options from
+    `keyframes` on select label propagation instead, which matches features everywhere. That also takes a first mask
+    that is a map of classes: one with more than 8 ids, without background, or in which every id is scattered.
+
+    Args:
+        source: A clip.
+        mask: Objects as ids, greys or colours on black: a file, a PIL image, an array, the result of one frame, or a
+            list or stack of one mask per object. Beside small ids, 255 marks pixels to ignore.
+        box: x0, y0, x1, y1 in pixels around an object, or (N, 4) around several.
+        points: x and y of a click on a further object, or (K, 2) of several clicks on it. Like `box` and `mask`, it
+            also takes the command's text, such as `"2=120,80@30"`, or a list of such texts.
+        prompts: Further prompts, each with its own frame and id. A later one for the same id corrects that object.
+        query_frame: The frame of the prompts that name none, numbered as in the whole video; default: `start`.
+        backward: Also follow every object from its first prompt back to the first frame.
+        model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
+        size: Short side of the frames for the encoder in pixels, or `"original"`; the tracker magnifies small objects
+            further. Default: about 290, and 480 for a protocol.
+        binary_masks: Read the mask as one object, white on black, even if it has soft edges.
+        mask_planes: Whether a `mask` of shape (3, H, W) or (4, H, W) has `"colours"` or one plane for each of its
+            `"objects"`. Default: as its values suggest, with a warning.
+        tracker: Use the tracker even for a mask that looks like a map of classes.
+        keyframes: Run the encoder on every N-th frame, at cuts and while an object changes quickly, and carry the masks
+            to the other frames by optical flow. 1 is the published protocol. Default: 4 for a video or a folder of
+            frames, but 1 for a list, an array and for a tiny encoder.
+        protocol: The settings of label propagation: `"dino"`, which the other options imply, or `"cropmae"`.
+            If it is named, the values of an 8-bit label map are the ids, exactly as stored.
+        features: What is matched: `"teacher"` (the default), `"student"`, or `"backward"` (refined by the dynamics).
+        layer: Encoder block from 0, or level of backward features; default: -1, the last.
+
+    Returns:
+        A result whose `labels` (T, H, W) are the ids, with `boxes`, `areas` and `visible` of every object.
+
+    Raises:
+        OSError: SAM 2.1 is needed, and cannot be downloaded.
+        ValueError: There is no prompt, or one is malformed or does not fit the clip; and as `flow`.
+
+    Note:
+        A mask's pixel values are its object ids, and a black-and-white mask is object 1. A second such mask therefore
+        corrects object 1. To add a new object in frame 30, give it an id: `"2=cat.png@30"`.
+
+        An array or tensor of shape (3, H, W) or (4, H, W) can be an image in colour, or a stack of masks. Booleans are
+        always a stack. Other arrays are read as colours if they contain values other than 0 and 1, if their planes
+        overlap, or if one of three planes is empty. Four planes that overlap are a stack if the last cannot be an alpha
+        channel.
+
+    Examples:
+        >>> mh.propagate("clip.mp4", box=(40, 30, 180, 160)).mask("object 1").shape
+        (250, 272, 640)
+    """
+    options = PropagateOptions(
+        mask=mask,
+        binary_masks=binary_masks,
+        mask_planes=mask_planes,
+        tracker=tracker,
+        protocol=protocol,
+        features=features,
+        layer=layer,
+        size=size,
+        keyframes=keyframes,
+        box=box,
+        points=points,
+        prompts=prompts,
+        query_frame=query_frame,
+        backward=backward,
+        offline=offline,
+        batch=batch,
+    )
+    clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
+    net, name = model_for(model, device=device, dtype=dtype, offline=offline)
+    with reporter(progress) as report:
+        objects = predict_propagated(net, clip, options, report)
+    results = with_model_name(reported(objects, clip, "propagate", progress), name)
+    return results if stream else collect_results(results, clip)
 
 
 def _is_class_map(mask: ObjectMask) -> bool:

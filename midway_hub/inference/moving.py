@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, islice, pairwise
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -21,18 +21,32 @@ from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.weight_files import is_segmenter, segmenter_folder
+from midway_hub.inference.collecting import (
+    collect_results,
+    reported,
+    reporter,
+    streams,
+)
 from midway_hub.inference.drawing.explained_flow import plot_explained
 from midway_hub.inference.drawing.labels import MOVING, LabelStyle
 from midway_hub.inference.flow import FlowOptions, predict_pairs
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import carry_between, keyframe_interval, smooth_along_flow
-from midway_hub.inference.loading import Device, Dtype, Estimator, Model, is_network, model_for
+from midway_hub.inference.loading import (
+    Device,
+    Dtype,
+    Estimator,
+    Model,
+    get_estimator,
+    is_network,
+    model_for,
+)
 from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.inference.model_cache import warn_caller
 from midway_hub.inference.moving_masks import MotionSegmentation, MovingOptions
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.segmenter_clips import SegmenterClip
-from midway_hub.inference.sizes import check_size, short_side
+from midway_hub.inference.sizes import Size, check_size, short_side
 from midway_hub.inference.writers import (
     OVERLAY,
     Facts,
@@ -41,13 +55,14 @@ from midway_hub.inference.writers import (
     write_label_video,
 )
 from midway_hub.media.bars import uncropped, without_bars
-from midway_hub.media.clip import Clip, Frame
+from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.edits import first_full_frame
 from midway_hub.media.outputs import check_places, numbered_files, save_picture
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.batching import Batcher
 from midway_hub.models.batching.workers import with_workers
 from midway_hub.models.devices import choose_device
+from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.explained_flow import shares_explained_by
@@ -70,6 +85,67 @@ MIN_SECTION = 24
 SECTION_PIXELS = 10**8  # that the frames of a longer section may have together
 MOVING_MASKS = "masks"
 EXPLAINED_PLOT = "explained.png"
+
+
+@streams(SegmentationResult)
+def segment_motion(
+    source: Any,
+    *,
+    model: Model = None,
+    size: Size = None,
+    keyframes: int | None = None,
+    method: str | None = None,
+    flow: Model | FlowPeer = None,
+    batch: int | None = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> SegmentationResult | Iterator[SegmentationResult]:
+    """Segment the moving objects in a video, without a prompt. Further arguments are those of `flow`.
+
+    With a fixed camera, it subtracts the background. Otherwise it learns from optical flow what the moving objects look
+    like. With DINOv2-small, a refiner that was trained on labelled images then completes their masks. It reads up to
+    300 frames ahead, also with `stream=True`; 100 of an iterator.
+
+    Args:
+        source: A clip; a segmenter reads an iterator to its end.
+        model: A checkpoint, an encoder or a loaded `MidwayNetwork`; default: as for `segment`. Or the folder of a
+            motion segmenter, which is experimental.
+        size: Short side of the network's input in pixels, or `"original"`; default: 238, and 128 for a segmenter.
+        keyframes: With a moving camera, run the encoder on at least every N-th frame, and carry the masks to the others
+            by optical flow; 1 runs it on every frame. Refined masks are always averaged over nearby keyframes.
+            Default: about every fourth frame of the video.
+        method: `"background"` subtraction for a fixed camera, or `"features"`; default: chosen for every section.
+        flow: The flow estimator, as `model` of `flow`; default: the fast flow head that goes with `model`.
+
+    Returns:
+        A result whose `labels` (T, H, W) are 1 for the class `moving`, and 0 for the background.
+
+    Raises:
+        NothingMovesError: The video has one frame, or a few identical ones. It is a ValueError; and as `flow`.
+
+    Examples:
+        >>> mh.segment_motion("clip.mp4").mask("moving").shape
+        (250, 272, 640)
+    """
+    options = MovingOptions(size, keyframes, method, batch)
+    reading = Reading(every, start, end, reader, stretch, bgr, skip_broken)
+    clip = open_clip(source, reading, stream=stream and not uses_segmenter(model))
+    net, name = get_motion_model(model, options, device, dtype=dtype, offline=offline)
+    estimator, _ = get_estimator(flow, device, offline=offline, default=auxiliary_of(net).flow_model)
+    with reporter(progress) as report:
+        fitted = fit_segmentation(net, estimator, clip, options, report)
+    results = reported(fitted.predict(name), clip, "segment_motion", progress)
+    return results if stream else collect_results(results, clip)
 
 
 def uses_segmenter(model: Model) -> bool:

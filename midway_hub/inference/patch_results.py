@@ -13,7 +13,8 @@ from PIL import Image, ImageDraw
 
 from midway_hub._utils.array_files import save_npy
 from midway_hub.analysis.pca import PcaBasis
-from midway_hub.inference.pictures import SAMPLES, Query, perturbation_picture
+from midway_hub.inference.feature_pictures import SAMPLES
+from midway_hub.inference.patch_queries import Query, perturbation_picture
 from midway_hub.inference.results import ArrayResult, Result
 from midway_hub.media.clip import Clip, Frame, as_pixels, size_of
 from midway_hub.media.drawing import MARK, mark_box, mark_ring

@@ -5,29 +5,138 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from midway_hub._utils.progress import Progress
+from midway_hub.inference.collecting import (
+    collect_results,
+    reported,
+    streams,
+    with_model_name,
+)
 from midway_hub.inference.drawing.labels import MOVING, Classes, LabelStyle
-from midway_hub.inference.inputs import open_source
+from midway_hub.inference.inputs import SingleImage, open_clip, open_source
 from midway_hub.inference.keyframes import Segmenter, clip_keyframes
-from midway_hub.inference.labels import Labelling, SegmentOptions
-from midway_hub.inference.loading import model_name
+from midway_hub.inference.labels import Labelling, SegmentOptions, Slide
+from midway_hub.inference.loading import (
+    Device,
+    Dtype,
+    Model,
+    check_head_options,
+    model_for,
+    model_name,
+    prepared_for,
+    with_head,
+)
 from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.inference.results import SegmentationResult
+from midway_hub.inference.sizes import Size
 from midway_hub.inference.soft_masks import uncertainty_of
+from midway_hub.inference.stored_models import model_of_head
 from midway_hub.inference.writers import Facts, write_label_image, write_label_video
 from midway_hub.media.bars import CroppedImages, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
-from midway_hub.media.sources import Source
+from midway_hub.media.sources import Source, StrPath
 from midway_hub.models.batching import Batcher
 from midway_hub.models.batching.workers import map_with_workers, with_workers
-from midway_hub.models.heads.class_sets import OTHER, ClassSet, ListedClasses
+from midway_hub.models.heads.class_sets import OTHER, ClassSelection, ClassSet, ListedClasses
 from midway_hub.models.network import MidwayNetwork
 
 
+@streams(SegmentationResult)
+def segment(
+    source: Any,
+    *,
+    model: Model = None,
+    classes: ClassSelection = None,
+    size: Size = None,
+    examples: StrPath | None = None,
+    save_head: StrPath | None = None,
+    head: StrPath | None = None,
+    keyframes: int | None = None,
+    slide: Slide = "default",
+    confidence: bool = False,
+    batch: int | None = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> SegmentationResult | Iterator[SegmentationResult]:
+    """Classify every pixel of an image, of several images or of a video. Further arguments are those of `flow`.
+
+    Args:
+        source: An image or a clip. The images of a list or a folder may differ in size; those of a folder are taken in
+            the natural order of their names.
+        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v3`.
+        classes: `"all"` for the 133 classes of COCO's panoptic task, or a list of classes and groups, after which comes
+            `"other"`; see `MidwayNetwork.segment`. Default: COCO-Stuff's 27 groups, or another head's own classes.
+            The stuff of `"all"` is in alphabetical order, so its ids differ from COCO's; `"coco_official"` has those.
+        size: Short side of the network's input in pixels, or `"original"`; default: at most 432 for the default model.
+            An input that is too large for the head is segmented in windows, if it has this size or is a panorama.
+        examples: A folder of labelled images or an annotation tool's export, as for `fit_examples`. A head for its
+            classes is fitted on the model's encoder, and used instead of the model's own.
+        save_head: A folder to save that head to.
+        head: A saved head to use instead of the model's own: a folder, a registry name or a Hub repository.
+        keyframes: Run the encoder on every N-th frame and at cuts, and carry its scores to the other frames by optical
+            flow; 1 runs it on every frame. Default: automatic for a video, and 1 for separate images.
+        slide: Side and stride of a sliding window in pixels, as for `MidwayNetwork.segment`.
+        confidence: Also return the probability of each pixel's class. With it, or with a list of `classes`, the edges
+            of cut-outs and COCO's scores follow the probabilities.
+
+    Returns:
+        A result whose `labels` are (H, W) for an image and (T, H, W) for a clip, with `names` by class number.
+
+    Raises:
+        MissingHeadError: The model has no segmentation head, and there are no `examples`.
+        ValueError: The examples or an option are invalid; and as `flow`.
+
+    Note:
+        A name such as `wall` or `food` is both a class and a group. In a list, it means the group. `person` and `sky`
+        are alone in their groups, and count as classes unless the rest of the list is groups.
+
+        A class that is listed beside its group is taken out of it. With `["dog", "animal"]`, `animal` means all other
+        animals.
+
+        A list works with any head. `"all"` gives the classes of your own head, and is an error for a head that has only
+        COCO-Stuff's 27 groups.
+
+    Examples:
+        >>> mh.segment("street.jpg").mask("vehicle").mean()
+        0.18
+        >>> mh.segment("street.jpg", classes=["road", "car", "animal"]).names
+        {0: 'road', 1: 'car', 2: 'animal', 3: 'other'}
+    """
+    options = SegmentOptions(size, slide, keyframes, confidence, batch, classes)
+    check_head_options(head=head, examples=examples, save_head=save_head)
+    clip = open_clip(
+        source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream, collection=True
+    )
+    stored = model_of_head(head, offline=offline) if model is None else None
+    net, name = model_for(model, stored, device=device, dtype=dtype, offline=offline)
+    is_ours = net is not model  # the caller may change their own network between calls
+    net = with_head(
+        net, head=head, examples=examples, save_head=save_head, offline=offline, verbose=bool(progress), keep=is_ours
+    )
+    net, name = prepared_for("segmentation", net, name, offline=offline if offline or is_ours else None)
+
+    # Listed classes can be cut out, which takes their probabilities.
+    labelled = predict(net, clip, replace(options, confidence=confidence or isinstance(options.classes, tuple)))
+    if not confidence:
+        labelled = (replace(result, confidence=None) for result in labelled)
+    results = with_model_name(reported(labelled, clip, "segment", progress), name)
+    return results if stream else collect_results(results, clip, single=isinstance(clip, SingleImage))
+
+
 def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
-    """Yield the segmentation of every frame; the errors are those of `segment_frames`."""
+    """Yield the segmentation of every frame; the errors are those of `Segmenter`."""
     options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
     clip = picture_to_segment(net, clip, options)
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
@@ -46,7 +155,7 @@ def picture_to_segment(net: MidwayNetwork, clip: Clip, options: SegmentOptions) 
 def predict_clips(
     net: MidwayNetwork, clips: Iterable[Iterable[Frame]], options: SegmentOptions
 ) -> Generator[Iterator[SegmentationResult]]:
-    """Do as `segment_frames` for many clips or images, with batches that span them; see `Batcher.map_clips`."""
+    """Do as `predict` for many clips or images, with batches that span them; see `Batcher.map_clips`."""
     batcher = Batcher(net.device, options.batch, networks=[net], read_ahead=True)
     segmenter = Segmenter(net, options, batcher)
     name = model_name(net)

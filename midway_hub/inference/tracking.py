@@ -9,19 +9,31 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub.inference.loading import model_name
+from midway_hub._utils.progress import Progress
+from midway_hub.inference.collecting import collect_results, reported, streams, with_model_name
+from midway_hub.inference.inputs import open_clip
+from midway_hub.inference.loading import (
+    Device,
+    Dtype,
+    Model,
+    get_model,
+    model_for,
+    model_name,
+    prepared_for,
+)
 from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.inference.results import TrackResult
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.bars import Bars, WithOpening, bars_of, uncropped, without_bars
-from midway_hub.media.clip import Clip, Frame, FrameSequence, with_frames
+from midway_hub.media.clip import Clip, Frame, FrameSequence, Reading, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.batching import Batcher, check_batch
 from midway_hub.models.batching.workers import with_workers
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.flow_tracking import flow_network
-from midway_hub.tracking.point_options import TrackOptions
+from midway_hub.tracking.point_options import Method, TrackOptions, WhenLost
 from midway_hub.tracking.point_wrappers import with_points_on_bars
 from midway_hub.tracking.points import checked_query_frames, track_points
 from midway_hub.tracking.tracks import TrackedFrame
@@ -52,6 +64,104 @@ class TrackingOptions:
 
     def __post_init__(self) -> None:
         check_batch(self.batch)
+
+
+@streams(TrackResult)
+def track(
+    source: Any,
+    points: Any = None,
+    *,
+    model: Model = None,
+    size: Size = None,
+    grid: int | None = None,
+    mask: Any = None,
+    query_frame: int | None = None,
+    backward: bool = False,
+    method: Method | None = None,
+    features: Model = None,
+    keyframes: int | None = None,
+    when_lost: WhenLost = TrackOptions.when_lost,
+    occlusion_threshold: float | None = None,
+    refine: bool = False,
+    level: int | None = None,
+    top_k: int = TrackOptions.top,
+    draws: int = TrackOptions.draws,
+    seed: int = TrackOptions.seed,
+    batch: int | None = None,
+    device: Device = None,
+    dtype: Dtype = None,
+    offline: bool = False,
+    every: int = 1,
+    start: int = 0,
+    end: int | None = None,
+    reader: str = "auto",
+    stretch: bool = False,
+    bgr: bool = False,
+    skip_broken: bool = False,
+    stream: bool = False,
+    progress: bool | Progress = True,
+) -> TrackResult | Iterator[TrackResult]:
+    """Track points through a video. Further arguments are those of `flow`.
+
+    Args:
+        source: A clip.
+        points: (N, 2) or (N, 1, 2), x and y in pixels; (N, 3), with the frame that each point is given in; a CSV file
+            or a data frame with the columns x, y and optionally frame; text such as `"120,80;300,95@30"`; a list of
+            files and texts; or what `grid` or `mask` take. Frames are numbered as in the whole video.
+        model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v3`; if its encoder
+            cannot be downloaded, `midway_pico_flow_v3` with a warning.
+        size: Short side in pixels that points are tracked at, or `"original"`; default: 224.
+        grid: Track a grid with this many points per row; default: 10, or about 64 points inside a mask.
+        mask: Track a grid inside this mask: any that `propagate` takes.
+        query_frame: The frame of the grid, the mask and the points that name none; default: `start`. If a video
+            opens with blank frames, the default grid starts after them.
+        backward: Also track from the query frames back to the first frame.
+        method: `"flow"`, `"dynamics"` (the paper's method) or `"similarity"`; default: flow, given a flow head.
+        features: A pretrained encoder that re-identifies points, such as `"dinov2_base"`; default: the model's own.
+        keyframes: Run the encoder on every N-th frame, at cuts and at queries, and carry its features to the other
+            frames by optical flow. Above 1, the default flow head replaces one that reads the encoder. Default: 8, but
+            1 if that would replace a head of your own.
+        when_lost: What to do with a lost point: `"search"`, `"stop"` or `"ignore"`.
+        occlusion_threshold: Forward-backward error, in patches, above which a point is occluded.
+        refine: Refine patch matches to sub-patch accuracy.
+        level: For dynamics: level of the heatmaps; default: the finest.
+        top_k: For dynamics: heatmap peaks to compare by feature similarity.
+        draws: For dynamics: random perturbations per heatmap.
+        seed: For dynamics: seed of the perturbations.
+
+    Returns:
+        A result with `tracks` (T, N, 2) in pixels of the input, and `visible` (T, N).
+
+    Raises:
+        ValueError: A point is outside the video, or an option does not apply to the method; and as `flow`.
+
+    Examples:
+        >>> mh.track("clip.mp4", [(120, 80), (300, 95)]).tracks.shape
+        (250, 2, 2)
+    """
+    tracker = TrackOptions(
+        method=method,
+        level=level,
+        top=top_k,
+        draws=draws,
+        seed=seed,
+        refine=refine,
+        when_lost=when_lost,
+        occluded_beyond=occlusion_threshold,
+        keyframes=keyframes,
+    )
+    clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
+    if clip.count == 1:
+        raise ValueError("track needs a video or several frames, got one image")
+    loading: dict[str, Any] = {"device": device, "dtype": dtype, "offline": offline, "precision_for": "flow"}
+    net, name = model_for(model, fallback=FLOW_MODEL, **loading)
+    if method == "flow":
+        net, name = prepared_for("flow", net, name)
+    encoder = None if features is None else get_model(features, **loading)[0]
+
+    options = TrackingOptions(points, grid, mask, query_frame, backward, size, tracker, encoder, batch)
+    results = with_model_name(reported(predict(net, clip, options), clip, "track", progress), name)
+    return results if stream else collect_results(results, clip)
 
 
 def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterator[TrackResult]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from midway_hub.media.clip import Clip, FrameOrigin, Pixels, Reading, VideoClip
 from midway_hub.media.finding import VIDEO_SUFFIXES, files_in
-from midway_hub.media.sources import find_motion_sources
+from midway_hub.media.sources import CLIPS, find_clips
 from midway_hub.media.video import VideoError
 
 logger = logging.getLogger("midway_hub")
@@ -68,7 +68,7 @@ def open_videos(folder: str | os.PathLike[str], reading: Reading) -> list[Clip]:
         VideoError: One cannot be read. With `reading.skip_broken`, a warning names it instead.
     """
     videos: list[Clip] = []
-    for source in find_motion_sources(Path(folder).expanduser()).items:
+    for source in find_clips(Path(folder).expanduser(), CLIPS).items:
         try:
             with NamedVideo.open(source.paths[0], reading) as video:
                 video.title = source.name.replace("/", "--")

@@ -1,9 +1,9 @@
 """The embeddings of many whole clips, as one Parquet table."""
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, Unpack, get_args
 
 import numpy as np
 
@@ -19,17 +19,17 @@ from midway_hub.inference.actions.embedding import (
 from midway_hub.inference.features import Rows
 from midway_hub.inference.inputs import open_frame_folder, open_source
 from midway_hub.inference.sizes import Size, short_side
-from midway_hub.jobs.arrays import Extractor, Frames, Settings
 from midway_hub.jobs.embeddings import VECTORS, run_embedding_job
-from midway_hub.jobs.runner import Extraction, Progress
+from midway_hub.jobs.extractors import Extractor, Frames, Settings
+from midway_hub.jobs.runner import JobResult, RunOptions
 from midway_hub.media.clip import ALL_FRAMES, Clip, Reading
-from midway_hub.media.sources import Source, StrPath, find_table_sources
+from midway_hub.media.sources import CLIPS, Inputs, Source, StrPath, find_clips
 from midway_hub.models.network import MidwayNetwork
 
 
 def extract_clip_embeddings(
     net: MidwayNetwork,
-    inputs: StrPath | Sequence[StrPath],
+    inputs: Inputs,
     output: StrPath,
     *,
     window: float | None = None,
@@ -38,10 +38,8 @@ def extract_clip_embeddings(
     reading: Reading = ALL_FRAMES,
     batch: int | None = None,
     overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Callable[[Progress], None] | None = None,
-) -> Extraction:
+    **running: Unpack[RunOptions],
+) -> JobResult:
     """Write the embedding of every clip, as `midway_hub.embed_clip` computes it, to one Parquet table.
 
     The table has a row for each clip or window, whose `frame` and `time` are those of its start. Everything else is as
@@ -59,16 +57,14 @@ def extract_clip_embeddings(
     if part not in get_args(Part):
         raise ValueError(f"part must be one of {', '.join(get_args(Part))}, got {part!r}")
     check_window(window)
-    sources = find_table_sources(inputs, clips=True)
+    sources = find_clips(inputs, CLIPS, for_table=True)
     return run_embedding_job(
         _ClipExtractor(ClipEncoder(net, size, batch), window, part),
         Settings(net, reading, batch, net.image_processor, "safetensors"),
         sources,
         Path(output),
         overwrite=overwrite,
-        rank=rank,
-        world_size=world_size,
-        progress=progress,
+        **running,
     )
 
 

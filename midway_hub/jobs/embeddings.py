@@ -1,11 +1,11 @@
 """The embeddings of many images and videos, as one Parquet table."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 
@@ -15,17 +15,20 @@ from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays, rea
 from midway_hub.inference.features import FeatureOptions, feature_processor
 from midway_hub.inference.sizes import Size
 from midway_hub.inference.stored_models import StoredModel, model_of_files
-from midway_hub.jobs.arrays import ArrayJob, Extractor, Settings, model_of_folder, output_of
+from midway_hub.jobs.arrays import ArrayJob
+from midway_hub.jobs.extractors import Extractor, Settings
 from midway_hub.jobs.features import FeatureExtractor
+from midway_hub.jobs.file_job import model_of_folder, output_of
 from midway_hub.jobs.merging import STATE, merge_outputs
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.records import OutputExistsError
-from midway_hub.jobs.runner import Extraction, Progress
+from midway_hub.jobs.runner import JobResult, RunOptions
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM
 from midway_hub.media.clip import ALL_FRAMES, Reading
-from midway_hub.media.sources import Source, Sources, StrPath, find_table_sources
+from midway_hub.media.sources import CLIPS, FILES, Inputs, Source, Sources, StrPath, find_clips
 from midway_hub.media.video.images import numbered_pictures
 from midway_hub.media.video.timing import IMAGE_TIMING
+from midway_hub.migrations.result_folders import table_keys
 from midway_hub.models.network import MidwayNetwork
 
 TABLE_SUFFIX = ".parquet"
@@ -37,17 +40,15 @@ ROW_GROUP_SOURCES = 1024  # per row group at most, since each costs memory howev
 
 def extract_embeddings(
     net: MidwayNetwork,
-    inputs: StrPath | Sequence[StrPath],
+    inputs: Inputs,
     output: StrPath,
     *,
     size: Size = None,
     reading: Reading = ALL_FRAMES,
     batch: int | None = None,
     overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Callable[[Progress], None] | None = None,
-) -> Extraction:
+    **running: Unpack[RunOptions],
+) -> JobResult:
     """Write the embedding of every image and frame, as `midway_hub.embed` computes it, to one Parquet table.
 
     The columns are `file` (its name below the input folder or list), `frame`, `time` in seconds, `vector` (D,)
@@ -67,7 +68,7 @@ def extract_embeddings(
     """
     stored = None if overwrite else model_of_table(Path(output), inputs, clips=False)
     settings = Settings(net, reading, batch, feature_processor(net, size, stored), "safetensors")
-    sources, frames = _select_images(find_table_sources(inputs, clips=False), reading)
+    sources, frames = _select_images(find_clips(inputs, for_table=True), reading)
     return run_embedding_job(
         FeatureExtractor(settings, FeatureOptions(keep=(VECTORS,))),
         settings,
@@ -75,9 +76,7 @@ def extract_embeddings(
         Path(output),
         frames=frames,
         overwrite=overwrite,
-        rank=rank,
-        world_size=world_size,
-        progress=progress,
+        **running,
     )
 
 
@@ -123,10 +122,14 @@ def check_table(path: Path) -> None:
     import pyarrow.parquet  # noqa: F401
 
 
-def model_of_table(table: Path, inputs: StrPath | Sequence[StrPath], *, clips: bool) -> StoredModel | None:
+def model_of_table(table: Path, inputs: Inputs, *, clips: bool) -> StoredModel | None:
     """Return the model that made a table's parts, or without any the table itself."""
     parts = table.with_suffix(PARTS_SUFFIX)
-    stored = model_of_folder(parts, find_table_sources(inputs, clips=clips), "safetensors") if parts.is_dir() else None
+    stored = (
+        model_of_folder(parts, find_clips(inputs, CLIPS if clips else FILES, for_table=True), "safetensors")
+        if parts.is_dir()
+        else None
+    )
     return stored or model_of_files([table])
 
 
@@ -138,11 +141,11 @@ def run_embedding_job(
     *,
     frames: Sequence[int] | None = None,
     overwrite: bool = False,
-    **options: Any,
-) -> Extraction:
+    **running: Unpack[RunOptions],
+) -> JobResult:
     """Store an extractor's `VECTORS`, `frame_indices` and `timestamps`, and merge them.
 
-    `frames` numbers the listed sources, if they are the images of one clip. The `options` are for `run_job`.
+    `frames` numbers the listed sources, if they are the images of one clip.
     """
     check_table(table)
     job = ArrayJob(extractor, settings, sources, table.with_suffix(PARTS_SUFFIX), overwrite=overwrite, root=table)
@@ -155,7 +158,7 @@ def run_embedding_job(
         raise OutputExistsError(
             f"{table} exists, and {reason}; choose another name, or replace it with --overwrite (overwrite=True)"
         )
-    result = job.run(**options)
+    result = job.run(**running)
 
     rows = sources.as_listed or sources.items
     write = partial(_write_table, sources=rows, frames=frames, metadata=as_metadata(job.request))
@@ -188,8 +191,7 @@ def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
     # A row can be rebuilt from its part, or from the same input with the same request
     is_same_request = not describe_mismatch(request, job.request)
     asked = {_names_of(source) for source in sources.items} if is_same_request else set()
-    asked_files = {(file, None) for file, _ in asked}  # the tables of earlier releases have no paths
-    known = asked | asked_files
+    known = table_keys(asked)
     others = [row.get("file", "") for row in inputs if (row.get("file"), row.get("path")) not in known]
     parts = {_names_of(source)[0]: source.name for source in sources.items}
     lost = [name for name in others if not output_of(parts.get(name, name), job.folder, "safetensors").exists()]

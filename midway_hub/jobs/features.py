@@ -1,10 +1,10 @@
 """Features and motion of images and videos, one output file for each."""
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 
@@ -20,10 +20,12 @@ from midway_hub.inference.features import (
 )
 from midway_hub.inference.inputs import open_source
 from midway_hub.inference.motion_files import PAIR_TIMES
-from midway_hub.jobs.arrays import Extractor, Frames, Settings, names_a_file, run
-from midway_hub.jobs.runner import Extraction, Progress
+from midway_hub.jobs.arrays import ArrayJob
+from midway_hub.jobs.extractors import Extractor, Frames, Settings
+from midway_hub.jobs.file_job import names_a_file
+from midway_hub.jobs.runner import JobResult, RunOptions
 from midway_hub.media.clip import Clip, Frame, Reading
-from midway_hub.media.sources import Source, StrPath, find_motion_sources, find_sources
+from midway_hub.media.sources import CLIPS, FILES, Inputs, Source, StrPath, find_clips
 from midway_hub.models.batching import Pairing
 from midway_hub.models.config import normalise_layers
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
@@ -34,7 +36,7 @@ KEEPABLE = ("last", "cls")
 
 def extract_features(
     net: MidwayNetwork,
-    inputs: StrPath | Sequence[StrPath],
+    inputs: Inputs,
     output: StrPath,
     *,
     layers: Sequence[int] = (),
@@ -52,10 +54,8 @@ def extract_features(
     reader: str = "auto",
     stretch: bool = False,
     overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Callable[[Progress], None] | None = None,
-) -> Extraction:
+    **running: Unpack[RunOptions],
+) -> JobResult:
     """Write the features of every image and video to its own file, `OUTPUT/clip.mp4.safetensors`.
 
     A file of T frames contains `last` (T, D, h, w), or (T, 1+N, D) as tokens; `cls` (T, D); `layer_{i}` shaped like
@@ -67,7 +67,7 @@ def extract_features(
 
     Args:
         net: The network, in eval mode, in the precision and on the device to compute with.
-        inputs: Images, videos, folders and `.txt` lists, as for `find_sources`.
+        inputs: Images, videos, folders and `.txt` lists, as for `find_clips`.
         output: A folder. For one source it may be a file, which is replaced: .safetensors, .npz, .parquet, or .npy,
             which contains only the first of `last`, `cls` and the layers that is stored.
         layers: Further blocks to store, from 0; negatives count from the last.
@@ -86,16 +86,14 @@ def extract_features(
         reader: The video reader, as for `open_video`.
         stretch: Map the range of values of each source to the full scale, as for `open_video`.
         overwrite: Replace outputs that were made with other settings, instead of raising an error.
-        rank: Number of this process, from 0; default: from torchrun or srun.
-        world_size: Number of processes; default: from torchrun or srun.
-        progress: Called as the work proceeds.
+        **running: As for `run_job`.
 
     Returns:
         What this process did. A source that cannot be read, or whose results are not finite, is in `failed` with the
         reason, and the others continue.
 
     Raises:
-        ValueError: An option is out of range, or as `find_sources`.
+        ValueError: An option is out of range, or as `find_clips`.
         OutputExistsError: Outputs exist that were made with other settings; raised before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
@@ -119,13 +117,13 @@ def extract_features(
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     options = FeatureOptions(tuple(name for name in KEEPABLE if name in keep), wanted, network, output_format)
     job = _Motion(settings, gap, options) if motion else FeatureExtractor(settings, options)
-    sources = find_motion_sources(inputs) if motion else find_sources(inputs)
-    return run(job, settings, sources, output, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress)
+    sources = find_clips(inputs, CLIPS if motion else FILES)
+    return ArrayJob(job, settings, sources, Path(output), overwrite=overwrite).run(**running)
 
 
 def extract_motion(
     net: MidwayNetwork,
-    inputs: StrPath | Sequence[StrPath],
+    inputs: Inputs,
     output: StrPath,
     *,
     gap: int | None = None,
@@ -138,10 +136,8 @@ def extract_motion(
     reader: str = "auto",
     stretch: bool = False,
     overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Callable[[Progress], None] | None = None,
-) -> Extraction:
+    **running: Unpack[RunOptions],
+) -> JobResult:
     """Write the motion latents of every clip, or of a pair of images, to its own file; `load_motion` reads them.
 
     A file of P pairs of frames contains `latents_level_{l}` (P, M, Dm) per level; `pairs` (P, 2)
@@ -150,7 +146,7 @@ def extract_motion(
 
     Args:
         net: A network with dynamics, in eval mode.
-        inputs: Clips, or folders and lists of them; or exactly two images of one size. See `find_motion_sources`.
+        inputs: Clips, or folders and lists of them; or exactly two images of one size. See `find_clips`.
         output: A folder. For one source it may be a file, which is replaced: .safetensors, .npz, .parquet, or .npy,
             which contains only the latents of the finest level.
         gap: Frames from the first of a pair to its second; default: `every`.
@@ -163,24 +159,22 @@ def extract_motion(
         reader: The video reader, as for `open_video`.
         stretch: Map the range of values of each source to the full scale, as for `open_video`.
         overwrite: Replace outputs that were made with other settings, instead of raising an error.
-        rank: Number of this process, from 0; default: from torchrun or srun.
-        world_size: Number of processes; default: from torchrun or srun.
-        progress: Called as the work proceeds.
+        **running: As for `run_job`.
 
     Returns:
         What this process did. A source that cannot be read, or whose results are not finite, is in `failed` with the
         reason, and the others continue.
 
     Raises:
-        ValueError: An option is out of range, the network has no dynamics, or as `find_motion_sources`.
+        ValueError: An option is out of range, the network has no dynamics, or as `find_clips`.
         OutputExistsError: Outputs exist that were made with other settings; raised before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
     reading = Reading(every, start, end, reader, stretch)
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     job = _Motion(settings, gap)
-    sources = find_motion_sources(inputs)
-    return run(job, settings, sources, output, overwrite=overwrite, rank=rank, world_size=world_size, progress=progress)
+    sources = find_clips(inputs, CLIPS)
+    return ArrayJob(job, settings, sources, Path(output), overwrite=overwrite).run(**running)
 
 
 @dataclass(frozen=True)

@@ -7,14 +7,13 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import groupby, islice
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, Unpack
 
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import as_json, read_json, some_of, write_json
-from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub.inference.drawing.flow import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
-from midway_hub.inference.flow import FlowEstimate, FlowOptions, FrameAfterGap, predict_clips
+from midway_hub.inference.flow import FlowOptions, FrameAfterGap, predict_clips
 from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.stored_models import name_to_store
@@ -24,15 +23,15 @@ from midway_hub.jobs.provenance import reading_request
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt, describe_edits
 from midway_hub.jobs.records import ADVICE, LOOK, OutputExistsError, claim_sources, read_record
-from midway_hub.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
-from midway_hub.jobs.sharing import Shares
+from midway_hub.jobs.runner import JobResult, Outcome, Outputs, Report, RunOptions, Task, Written, run_job
 from midway_hub.jobs.truncation import is_readable
 from midway_hub.media.bars import without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.finding import files_in
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
-from midway_hub.media.sources import RECORD, FlowSource, Source
+from midway_hub.media.sources import RECORD, Source
+from midway_hub.migrations.result_folders import BY_PAIR, whole_lists
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.identity import head_request, network_identity, network_request
 from midway_hub.models.network import MidwayNetwork
@@ -40,61 +39,15 @@ from midway_hub.models.network import MidwayNetwork
 COLOURS = "colours.json"  # the colour scale of a clip, by the frame from which it applies
 KITTI = "kitti"
 REVISION = 1  # of the method; it goes up when the same frames, weights and options give other flow
-BY_PAIR = "pairs"  # stands for the fingerprint of a list in a record that has one for each of its pairs
 FORMATS = (
     *dict.fromkeys(suffix[1:] for suffix in (*FLOW_SUFFIXES, *PICTURE_SUFFIXES) if suffix != ".jpeg"),
     KITTI,
 )
 
 
-@dataclass
-class FlowFolder:
-    """What one process did in an output folder.
-
-    Attributes:
-        out: The folder.
-        done: Pairs estimated by this run.
-        skipped: Pairs whose files existed and were intact.
-        failed: Why the files of a source are incomplete, by its name.
-        beyond: Pairs of this run whose flow is probably wrong.
-        reach: The maximum displacement that the network finds, in pixels of the last frames.
-        notes: Remarks on single sources, such as where a video is cut off.
-        share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
-        shares: As in `Extraction`.
-    """
-
-    out: Path
-    done: int = 0
-    skipped: int = 0
-    failed: dict[str, str] = field(default_factory=dict)
-    beyond: int = 0
-    reach: float | None = None
-    notes: list[str] = field(default_factory=list)
-    share: str = ""
-    shares: Shares | None = None
-
-    def count(self, estimate: FlowEstimate) -> None:
-        """Count a pair that was written."""
-        self.done += 1
-        self.beyond += estimate.out_of_reach
-        self.reach = estimate.reach
-
-    def facts(self) -> dict[str, Any]:
-        """Return what to tell the user, as plain data."""
-        return {
-            "out": str(self.out),
-            **({"share": self.share} if self.share else {}),
-            "pairs": self.done,
-            "finished_before": self.skipped,
-            "failed": self.failed,
-            "reach": None,
-            **Tally(self.done, self.beyond, self.reach).facts(*self.notes),
-        }
-
-
 def run_flow_job(
     net: MidwayNetwork | FlowPeer,
-    sources: Sequence[FlowSource],
+    sources: Sequence[Source],
     out: str | Path,
     options: FlowOptions,
     reading: Reading,
@@ -102,10 +55,8 @@ def run_flow_job(
     formats: Sequence[str] = ("flo",),
     look: FlowStyle = DEFAULT_LOOK,
     overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Progress = no_progress,
-) -> FlowFolder:
+    **running: Unpack[RunOptions],
+) -> JobResult:
     """Write the flow of every pair of frames to its own file: OUT/NAME/00000.flo, or for one source OUT/00000.flo.
 
     Files are named after the first frame of the pair: its number in a video, or its name in a folder of frames. Pairs
@@ -124,12 +75,10 @@ def run_flow_job(
         formats: Any of flo, pfm, flo5, npy, npz (arrays), kitti (16-bit .png), and png, jpg, webp (colour-coded).
         look: How colour-coded images are drawn.
         overwrite: Replace all files, whatever exists.
-        rank: Number of this process, from 0; default: from torchrun or srun.
-        world_size: Number of processes; default: from torchrun or srun.
-        progress: Called with the name of a clip, its pairs that are done, and their total; and likewise with "files".
+        **running: As for `run_job`.
 
     Returns:
-        What this process did. If a source fails, the others continue.
+        What this process did, whose `facts` count the pairs. If a source fails, the others continue.
 
     Raises:
         ValueError: A format is unknown, two have one extension, an option does not apply to `net`, or files would be
@@ -151,23 +100,17 @@ def run_flow_job(
         look=look,
         overwrite=overwrite,
         options=options,
-        result=FlowFolder(Path(out)),
     )
-    ran = run_job(job, rank=rank, world_size=world_size, progress=as_steps(progress))
-    skipped = {written.source for written in ran.skipped}
-    finished = {
-        source: summary
-        for name in job.names
-        if (source := job.source_of(name)) in skipped and (summary := job.receipts.get(name).summary)
+    result = run_job(job, **running)
+    finished = [(written.source, job.receipts.get(written.source.name).summary) for written in result.skipped]
+    notes = [f"{source}: {summary['note']}" for source, summary in finished if summary["note"]]
+    result.facts = {
+        "pairs": job.tally.pairs,
+        "finished_before": sum(job.kept) + sum(summary["count"] for _, summary in finished),
+        "reach": None,
+        **job.tally.facts(*job.notes, *notes),
     }
-    return replace(
-        job.result,
-        skipped=job.result.skipped + sum(finished[written.source]["count"] for written in ran.skipped),
-        notes=job.result.notes + [f"{source}: {each['note']}" for source, each in finished.items() if each["note"]],
-        failed={failure.source.name: failure.reason for failure in ran.failed},
-        share=ran.share,
-        shares=ran.shares,
-    )
+    return result
 
 
 def _suffixes(formats: Sequence[str]) -> dict[str, bool]:
@@ -190,8 +133,11 @@ class FlowTask(Task):
     """A clip, or one pair of a list; `output` is the folder of its files."""
 
     receipt: Receipt
-    origin: FlowSource  # the clip, or the whole list
-    pair_name: str | None = None  # the stem of a pair's files; None for a clip
+
+    @property
+    def pair_name(self) -> str | None:
+        """The stem of a pair's files; None for a clip."""
+        return PurePosixPath(self.source.name).name if self.source.kind == "pair" else None
 
 
 @dataclass(frozen=True)
@@ -215,14 +161,16 @@ class FlowJob:
     """The `Job` of `run_flow_job`, which describes the fields. A clip resumes at its first missing pair."""
 
     net: MidwayNetwork | FlowPeer
-    sources: Sequence[FlowSource]
+    sources: Sequence[Source]
     folder: Path
     suffixes: Mapping[str, bool]  # whether each extension is an array
     reading: Reading
     look: FlowStyle
     overwrite: bool
     options: FlowOptions
-    result: FlowFolder  # counts pairs as they are written, also those of a clip that fails later
+    tally: Tally = field(default_factory=Tally)  # of the pairs that were written, also for a clip that fails later
+    kept: list[int] = field(default_factory=list)  # how many pairs existed, of each clip that was resumed
+    notes: list[str] = field(default_factory=list)  # on single clips, such as where one is cut off
 
     @cached_property
     def request(self) -> dict[str, Any]:
@@ -248,20 +196,9 @@ class FlowJob:
         """Refuse to add flow to that of another revision."""
         if unfinished and self._revision != REVISION:
             raise OutputExistsError(
-                f"cannot add the flow of {some_of([task.source.name for task in unfinished])} to {self.folder}: its "
+                f"cannot add the flow of {some_of([task.source.title for task in unfinished])} to {self.folder}: its "
                 f"files are from another release, whose method gives other values; {ADVICE}"
             )
-
-    @cached_property
-    def _units(self) -> dict[str, tuple[FlowSource, int | None]]:
-        """Every clip, and every pair with its position in its list, by its name in the folder's record."""
-        units: dict[str, tuple[FlowSource, int | None]] = {}
-        for source in self.sources:
-            if source.clip is not None:
-                units[source.name] = (source, None)
-            for position in range(len(source.pairs)):
-                units[str(PurePosixPath(source.name, _pair_name(position)))] = (source, position)
-        return units
 
     @cached_property
     def receipts(self) -> ReceiptStore:
@@ -269,10 +206,10 @@ class FlowJob:
 
     @property
     def names(self) -> list[str]:
-        return [*self._units]
+        return [source.name for source in self.sources]
 
     def plan(self, share: slice) -> list[FlowTask]:
-        tasks = {name: self._task(name) for name in self.names[share]}
+        tasks = {source.name: self._task(source) for source in self.sources[share]}
         if not tasks:
             return []
         for task in tasks.values():
@@ -280,26 +217,25 @@ class FlowJob:
                 raise ValueError(f"the output would overwrite the input folder {task.output}; choose another folder")
         self._check_revision([task for task in tasks.values() if not task.output.exists()])  # before they are recorded
 
-        # Earlier releases recorded a list of pairs as a whole.
-        lists = {task.origin.name: task.origin for task in tasks.values() if task.pair_name}
+        # The record may identify a list of pairs as a whole.
+        lists = {name: self._lists[name] for name in map(_folder_of, self.sources[share]) if name in self._lists}
         recorded = read_record(self.folder, RECORD, "sources") if lists and not self.overwrite else {}
-        whole_lists = [name for name in lists if recorded.get(name, BY_PAIR) != BY_PAIR]
-        receipts = {name: Receipt(self.receipts, name, lists[name].files) for name in whole_lists}
+        receipts = {
+            name: Receipt(self.receipts, name, [path for pair in lists[name] for path in pair.paths])
+            for name in whole_lists(recorded, lists)
+        }
 
         claim_sources(
-            self.folder,
-            RECORD,
+            self,
             receipts | {name: task.receipt for name, task in tasks.items()},
             self.request | ({LOOK: self._look} if self._draws else {}),
-            overwrite=self.overwrite,
             model=name_to_store(self.net),
-            others=[name for name in self._units if name not in tasks],
             unprocessed=[name for name, task in tasks.items() if not task.output.exists()],
             existing=lambda name: self._existing(tasks[name], recorded),
             further=dict.fromkeys(lists, BY_PAIR),
         )
-        for name, source in lists.items():
-            self._prepare_folder(self.folder / name, [*map(_pair_name, range(len(source.pairs)))])
+        for name, pairs in lists.items():
+            self._prepare_folder(self.folder / name, [PurePosixPath(pair.name).name for pair in pairs])
         return [*tasks.values()]
 
     def _existing(self, task: FlowTask, recorded: Container[str]) -> Sequence[Path]:
@@ -307,23 +243,22 @@ class FlowJob:
         if task.pair_name is None:
             return files_in(task.output, [*self.suffixes])
         files = self._variants(task.output, task.pair_name)
-        return [] if task.origin.name in recorded else [*filter(Path.is_file, files)]
+        return [] if _folder_of(task.source) in recorded else [*filter(Path.is_file, files)]
 
-    def _task(self, name: str) -> FlowTask:
-        origin, position = self._units[name]
-        inputs = origin.files if position is None else origin.pairs[position]
+    @cached_property
+    def _lists(self) -> Mapping[str, list[Source]]:
+        """The pairs of each list, by its folder below the output."""
+        lists: dict[str, list[Source]] = {}
+        for source in self.sources:
+            if source.kind == "pair":
+                lists.setdefault(_folder_of(source), []).append(source)
+        return lists
+
+    def _task(self, source: Source) -> FlowTask:
         selection = repr([sorted(self.suffixes.items()), self._draws and self._look])
-        receipt = Receipt(self.receipts, name, inputs, selection)
-        pair_name = None if position is None else _pair_name(position)
-        return FlowTask(self.source_of(name), self.folder / origin.name, receipt, origin, pair_name)
-
-    def source_of(self, name: str) -> Source:
-        """Return the clip or the pair of one of `names`."""
-        origin, position = self._units[name]
-        if position is None:
-            return Source(origin.paths, name or origin.paths[0].resolve().name, "video")
-        first, second = origin.pairs[position]
-        return Source((first, second), f"{first} and {second}", "pair")
+        frames = sorted(files_in(source.paths[0])) if source.paths[0].is_dir() else None  # the order of their checksums
+        receipt = Receipt(self.receipts, source.name, source.paths if frames is None else frames, selection)
+        return FlowTask(source, self.folder / _folder_of(source), receipt)
 
     def outputs(self, task: FlowTask) -> Outputs:
         if task.pair_name is not None:
@@ -366,11 +301,11 @@ class FlowJob:
             return Written(task.source, task.output, count=1)
 
         if pairs.clip.note:
-            self.result.notes.append(f"{task.source}: {pairs.clip.note}")
+            self.notes.append(f"{task.source}: {pairs.clip.note}")
         total = len(pairs.names)
         count = sum(map(len, pairs.missing))
         done = total - count
-        self.result.skipped += done
+        self.kept.append(done)
         report(done=done, total=total)
 
         colours = task.output / COLOURS
@@ -421,7 +356,7 @@ class FlowJob:
             raise ValueError(describe_edits(edited))
         with task.receipt.writing(missing, Backup(self.folder, overwrite=self.overwrite)):
             write_flow_files(result, forward, list(backward), look=look, largest=largest, keep=files.keys() - missing)
-        self.result.count(FlowEstimate(result.flow, result.max_displacement, out_of_reach=not result.reliable))
+        self.tally.add(result)
 
     def _prepare_folder(self, folder: Path, names: Sequence[str]) -> None:
         """Create the folder for pairs of these names; a ValueError refuses clashes among them or with other files."""
@@ -449,8 +384,9 @@ class FlowJob:
         return all(task.receipt.has(path, variant) for path, variant in self._variants(task.output, name).items())
 
 
-def _pair_name(position: int) -> str:
-    return f"{position:05d}"
+def _folder_of(source: Source) -> str:
+    """Return the folder of a source's files below the output."""
+    return source.name.rpartition("/")[0] if source.kind == "pair" else source.name
 
 
 def _consecutive(numbers: Sequence[int]) -> Iterator[range]:

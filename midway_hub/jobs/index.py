@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import os
 from collections import Counter, deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Unpack
 
 import numpy as np
 import torch
@@ -17,20 +17,21 @@ from torch import Tensor
 
 from midway_hub._utils.files import no_empty_folder, read_json
 from midway_hub._utils.shared_paths import located, stored_path, with_relative_paths
-from midway_hub.inference.actions.descriptor import DESCRIPTOR, FrameFeatures, frame_features
+from midway_hub.inference.actions.descriptor import DESCRIPTOR, FrameDescriptor, frame_features
 from midway_hub.inference.features import Rows, model_inputs
 from midway_hub.inference.retrieval.descriptors import TOO_SHORT, WindowSettings, describe_window, index_processor
 from midway_hub.inference.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project_appearance, project_motion
 from midway_hub.inference.stored_models import name_to_store
-from midway_hub.jobs.arrays import ArrayJob, Extractor, Frames, Settings
+from midway_hub.jobs.arrays import ArrayJob
+from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.merging import merge_outputs
 from midway_hub.jobs.receipt_store import hashed_name
 from midway_hub.jobs.records import claim_folder, read_record
-from midway_hub.jobs.runner import Extraction, Progress
+from midway_hub.jobs.runner import JobResult, RunOptions
 from midway_hub.media.checksums import BLANK, CHECKSUM
 from midway_hub.media.clip import Frame, Reading
 from midway_hub.media.outputs import resumable_folder
-from midway_hub.media.sources import LeftOut, Source, Sources, StrPath, find_motion_sources, find_sources
+from midway_hub.media.sources import CLIPS, Inputs, LeftOut, Source, Sources, StrPath, find_clips
 from midway_hub.models.batching import Marked
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
@@ -45,7 +46,7 @@ CLIP_WHITENING = 0.5  # the same for `Described.clip`, whose parts are balanced 
 
 def build_index(
     net: MidwayNetwork,
-    inputs: StrPath | Sequence[StrPath],
+    inputs: Inputs,
     output: StrPath,
     *,
     windows: WindowSettings | None = None,
@@ -55,10 +56,8 @@ def build_index(
     reader: str = "auto",
     stretch: bool = False,
     overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Callable[[Progress], None] | None = None,
-) -> Extraction:
+    **running: Unpack[RunOptions],
+) -> JobResult:
     """Describe all windows of videos by motion and appearance, and write them to one table.
 
     Every video has its own file below `output`: the same call resumes after an interruption, and a call with other
@@ -71,8 +70,7 @@ def build_index(
         processor: Makes model input; default: `index_processor`.
         stretch: As for `open_video`; searches then stretch their query too.
         overwrite: Replace an index that was made with other options, instead of an `OutputExistsError`.
-        rank: Number of this process, from 0; default: from torchrun or srun.
-        world_size: Number of processes; default: from torchrun or srun.
+        **running: As for `run_job`.
     """
     windows = windows or WindowSettings()
     folder = Path(output)
@@ -92,7 +90,7 @@ def build_index(
             model=model or name_to_store(net),
         )
         parts = ArrayJob(job, settings, sources, folder / PARTS, overwrite=overwrite, root=folder)
-        result = parts.run(rank=rank, world_size=world_size, progress=progress)
+        result = parts.run(**running)
 
     # The table also has the videos of earlier calls, if they still exist.
     record = read_json(folder / RECORD, REMEDY, keys=("request", "sources"))
@@ -125,19 +123,19 @@ class WindowJob(Extractor):
             raise ValueError(TOO_SHORT.format(self.windows.apart))
         return len(self.windows.spans(len(frames)))
 
-    def compute(self, sources: Iterable[Iterable[Frame]]) -> Generator[Iterator[tuple[Frame, FrameFeatures]]]:
+    def compute(self, sources: Iterable[Iterable[Frame]]) -> Generator[Iterator[tuple[Frame, FrameDescriptor]]]:
         batcher = self.settings.batcher()
 
-        def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameFeatures]:
+        def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameDescriptor]:
             images = model_inputs(batcher, self.settings.processor, frames)
             return frame_features(self.settings.net, batcher, images, with_latents=True)
 
         return batcher.map_clips(encode, sources)
 
-    def rows(self, frames: Frames, results: Iterator[tuple[Frame, FrameFeatures]]) -> Iterator[Rows]:
+    def rows(self, frames: Frames, results: Iterator[tuple[Frame, FrameDescriptor]]) -> Iterator[Rows]:
         net = self.settings.net
         starts = {last: first for first, last in self.windows.spans(len(frames))}
-        recent: deque[FrameFeatures] = deque(maxlen=self.windows.pairs + 1)
+        recent: deque[FrameDescriptor] = deque(maxlen=self.windows.pairs + 1)
         for last, (_, frame) in enumerate(results):
             recent.append(frame)
             if last in starts:
@@ -150,16 +148,14 @@ class WindowJob(Extractor):
                 }
 
 
-def _find_videos(
-    inputs: StrPath | Sequence[StrPath], folder: Path, recorded: Mapping[str, str]
-) -> tuple[Sources, dict[str, str]]:
+def _find_videos(inputs: Inputs, folder: Path, recorded: Mapping[str, str]) -> tuple[Sources, dict[str, str]]:
     """Find the videos for the index in a folder, given the paths that it has recorded by name.
 
     Returns:
         The videos, and their paths by name as the record stores them.
     """
     given = [inputs] if isinstance(inputs, str | os.PathLike) else [*inputs]
-    listings = [find_motion_sources(each) for each in given] or [find_sources(given)]
+    listings = [find_clips(each, CLIPS) for each in given] or [find_clips(given, CLIPS)]
     resolve_folder = cache(Path.resolve)
 
     def resolve(path: Path) -> Path:

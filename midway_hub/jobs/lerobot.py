@@ -10,13 +10,13 @@ import json
 import os
 import shutil
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Unpack
 
 import numpy as np
 import torch
@@ -28,10 +28,11 @@ from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.features import feature_processor
 from midway_hub.inference.stored_models import object_at
 from midway_hub.inference.streaming import FramePairs
-from midway_hub.jobs.arrays import ArrayJob, ArrayTask, Settings, output_of, stored_request
+from midway_hub.jobs.extractors import Settings
+from midway_hub.jobs.file_job import FileJob, FileTask, output_of, stored_request
 from midway_hub.jobs.lerobot_statistics import Statistics, aggregate, episode_statistics, with_statistics
 from midway_hub.jobs.records import ADVICE, OutputExistsError
-from midway_hub.jobs.runner import Extraction, Progress, Report, Written
+from midway_hub.jobs.runner import JobResult, Outcome, Report, RunOptions, Written
 from midway_hub.media.checksums import BLANK, CHECKSUM, fill_checksum
 from midway_hub.media.clip import Reading
 from midway_hub.media.identity import files_identity
@@ -132,16 +133,24 @@ def _with_stored_suffixes(episodes: Episodes, out: Path) -> Episodes:
     return episodes
 
 
-@dataclass(frozen=True)
-class _Columns:
-    """What is asked for, and of which dataset."""
+class _LeRobotJob(FileJob):
+    """Writes each parquet file of a dataset again, with more columns."""
 
-    episodes: Episodes
-    gap: int
+    def __init__(self, episodes: Episodes, gap: int, settings: Settings, output: Path, *, overwrite: bool) -> None:
+        request = {"kind": "lerobot", "gap": gap, "cameras": dict(episodes.cameras)}
+        super().__init__(request, settings, episodes.files(), output, overwrite=overwrite)
+        self._episodes = episodes
+        self._gap = gap
 
-    @property
-    def request(self) -> dict[str, Any]:
-        return {"kind": "lerobot", "gap": self.gap, "cameras": dict(self.episodes.cameras)}
+    def inputs_of(self, source: Source) -> Sequence[Path]:
+        return self._episodes.inputs(source)
+
+    def process(self, tasks: Sequence[FileTask]) -> Generator[Outcome]:
+        return (partial(self._store, task) for task in tasks)
+
+    def _store(self, task: FileTask, report: Report) -> Written:
+        with self._writing(task):
+            return _add_columns(self._episodes, self._gap, self._settings, task, report)
 
 
 def extract_lerobot(
@@ -154,10 +163,8 @@ def extract_lerobot(
     processor: MidwayImageProcessor | None = None,
     reader: str = "auto",
     overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Callable[[Progress], None] | None = None,
-) -> Extraction:
+    **running: Unpack[RunOptions],
+) -> JobResult:
     """Write a copy of a LeRobot dataset (v3.0) with the features and latent actions of every frame.
 
     New columns per camera: `latent_action`, the motion latents of the finest level from a frame to the one `gap`
@@ -174,9 +181,7 @@ def extract_lerobot(
         processor: Turns frames into model input; default: that of `midway_hub.features`.
         reader: The video reader, as for `open_video`.
         overwrite: Replace files that were made with other settings, instead of raising an error.
-        rank: Number of this process, from 0; default: from torchrun or srun.
-        world_size: Number of processes; default: from torchrun or srun.
-        progress: Called as the work proceeds.
+        **running: As for `run_job`.
 
     Returns:
         What was done, by parquet file. The new dataset can be loaded once none has failed.
@@ -192,25 +197,24 @@ def extract_lerobot(
     if out.resolve().is_relative_to(root.resolve()):
         raise ValueError(f"{out} is inside the input dataset; choose a folder outside it")
     episodes = Episodes.open(root)
-    job = _Columns(episodes if overwrite else _with_stored_suffixes(episodes, out), gap)
+    if not overwrite:
+        episodes = _with_stored_suffixes(episodes, out)
     settings = Settings(net, Reading(reader=reader), batch, processor or feature_processor(net, None), "parquet")
-    files = job.episodes.files()
-    array_job = ArrayJob(
-        cast(Any, job), settings, files, out, overwrite=overwrite, make=_add_columns, inputs=job.episodes.inputs
-    )
-    outputs = [*map(array_job.output_of, files.items)]
-    if not overwrite and not any(map(_is_own_output, outputs)) and (foreign := _foreign_files(job.episodes, out)):
+    job = _LeRobotJob(episodes, gap, settings, out, overwrite=overwrite)
+    files = episodes.files()
+    outputs = [*map(job.output_of, files.items)]
+    if not overwrite and not any(map(_is_own_output, outputs)) and (foreign := _foreign_files(episodes, out)):
         raise OutputExistsError(f"{out} contains another dataset, with {some_of([*map(str, foreign)])}; {ADVICE}")
-    result = array_job.run(rank=rank, world_size=world_size, progress=progress)
+    result = job.run(**running)
     is_read_only = (out / INFO).is_file() and not os.access(out, os.W_OK)
-    if not result.failed and not is_read_only and all(map(array_job.has_finished, files.items)):
-        with array_job.backup() as backup:
-            _finish(job.episodes, out, outputs, backup)
+    if not result.failed and not is_read_only and all(map(job.has_finished, files.items)):
+        with job.backup() as backup:
+            _finish(episodes, out, outputs, backup)
     return result
 
 
 def _is_own_output(path: Path) -> bool:
-    """Return whether a job wrote a parquet file. `ArrayJob` checks its input and its settings."""
+    """Return whether a job wrote a parquet file. `FileJob` checks its input and its settings."""
     with suppress(OSError, ValueError):
         return stored_request(read_metadata(path)) is not None
     return False
@@ -266,7 +270,7 @@ def _is_copy(path: Path, other: Path) -> bool:
     return other.is_file() and (path.samefile(other) or files_identity([path]) == files_identity([other]))
 
 
-def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, folder: Path, report: Report) -> Written:
+def _add_columns(episodes: Episodes, gap: int, settings: Settings, task: FileTask, report: Report) -> Written:
     """Write one parquet file again, with more columns."""
     import pyarrow as pa
     from pyarrow import parquet
@@ -275,18 +279,18 @@ def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, folder: Pat
     table, done = held.read(), 0
     episode, seconds = (table[name].to_numpy() for name in ("episode_index", "timestamp"))
     starts = [0, *(np.flatnonzero(np.diff(episode)) + 1).tolist(), len(episode)]
-    total = len(table) * len(job.episodes.cameras)
+    total = len(table) * len(episodes.cameras)
     added: dict[str, np.ndarray] = {}
-    for ending, camera in job.episodes.cameras.items():
+    for ending, camera in episodes.cameras.items():
         parts: list[tuple[np.ndarray, np.ndarray]] = []
         video: FrameReader | None = None
         with ExitStack() as opened:
             for start, stop in pairwise(starts):
-                path, begin = job.episodes.video(int(episode[start]), camera)
+                path, begin = episodes.video(int(episode[start]), camera)
                 if video is None or video.path != path:  # an episode's video is mostly that of the one before
                     video = opened.enter_context(open_video(path, reader=settings.reading.reader))
                 numbers = _frames_at(video, begin + seconds[start:stop].astype(np.float64))
-                parts.append(_described(settings, job.gap, video, numbers))
+                parts.append(_described(settings, gap, video, numbers))
                 done += stop - start
                 report(done=done, total=total)
         latents, features = (np.concatenate(each) for each in zip(*parts, strict=True))
@@ -298,8 +302,8 @@ def _add_columns(job: _Columns, settings: Settings, task: ArrayTask, folder: Pat
     if HUGGING_FACE in metadata:
         metadata[HUGGING_FACE] = _declared(metadata[HUGGING_FACE], added)
     task.output.parent.mkdir(parents=True, exist_ok=True)
-    with whole_file(task.output) as partial:
-        _write_like(held, table.replace_schema_metadata(metadata), partial)
+    with whole_file(task.output) as temporary:
+        _write_like(held, table.replace_schema_metadata(metadata), temporary)
     return Written(task.source, task.output, len(table))
 
 
@@ -395,8 +399,8 @@ def _write_episode_table(
     target.parent.mkdir(parents=True, exist_ok=True)
     if not _is_copy(source, target):
         backup.move(target)
-    with whole_file(target) as partial:
-        partial.write_bytes(contents)
+    with whole_file(target) as temporary:
+        temporary.write_bytes(contents)
 
 
 def _copy(source: Path, target: Path, backup: Backup) -> None:
@@ -406,5 +410,5 @@ def _copy(source: Path, target: Path, backup: Backup) -> None:
     elif not source.samefile(target) or source.resolve() == target.resolve():  # or the user's own symbolic link
         return
     target.parent.mkdir(parents=True, exist_ok=True)
-    with whole_file(target) as partial:
-        shutil.copyfile(source, partial)
+    with whole_file(target) as temporary:
+        shutil.copyfile(source, temporary)

@@ -17,7 +17,7 @@ from midway_hub._utils.shared_paths import without_folders
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.receipts import Receipt, describe_edits
 from midway_hub.jobs.records import OutputExistsError
-from midway_hub.jobs.runner import Extraction
+from midway_hub.jobs.runner import JobResult
 from midway_hub.jobs.truncation import inspect_arrays
 from midway_hub.media.checksums import INPUT_CHECKSUM, fill_checksum, read_checksum, verify_checksum
 from midway_hub.media.sources import Source
@@ -32,7 +32,7 @@ WriteTable = Callable[[Path, Mapping[str, Path], dict[str, str]], None]
 
 
 def merge_outputs(
-    table: Path, job: ArrayJob, result: Extraction, *, sources: Sequence[Source], write: WriteTable, label: str = ""
+    table: Path, job: ArrayJob, result: JobResult, *, sources: Sequence[Source], write: WriteTable, label: str = ""
 ) -> Path | None:
     """Bring a table up to date, unless other processes still have work to do.
 
@@ -116,7 +116,7 @@ def _markers(folder: Path) -> set[str]:
     return set()
 
 
-def _mark_failures(job: ArrayJob, result: Extraction) -> None:
+def _mark_failures(job: ArrayJob, result: JobResult) -> None:
     """Tell the other processes not to wait for the sources that failed."""
     folder = job.folder
     if markers := _markers(folder):

@@ -1,4 +1,4 @@
-"""What results were made from: digests of networks, and the metadata of files.
+"""What results were made from, as their records and metadata state it.
 
 A *request* is everything that a result depends on, as plain data. It is stored with the result, so that a later run
 can tell whether it would produce the same.
@@ -14,7 +14,7 @@ from midway_hub.media.clip import Reading
 
 
 def reading_request(reading: Reading) -> dict[str, Any]:
-    """Return the reading options of a request. Those that earlier releases lack are recorded only if they are set."""
+    """Return the reading options of a request. Most are recorded only if they are set."""
     optional = {"stretch": reading.stretch, "start": reading.start, "end": reading.end}
     return {"every": reading.every, **{name: value for name, value in optional.items() if value}}
 

@@ -17,6 +17,7 @@ from midway_hub.media.identity import files_identity, fingerprint_files
 
 if TYPE_CHECKING:
     from midway_hub.jobs.receipts import Receipt
+    from midway_hub.jobs.runner import Job
 
 LOOK = "look"  # key of a record's drawing options; absent if the run writes no images
 OVERWRITTEN = "overwritten"  # key of a record whose folder may still contain files of another request
@@ -86,21 +87,19 @@ def record_lock(record: Path | None) -> AbstractContextManager[Any]:
 
 
 def claim_sources(
-    folder: Path,
-    record: str,
+    job: Job[Any],
     receipts: Mapping[str, Receipt],
     request: Mapping[str, Any],
     *,
-    overwrite: bool,
     model: str | None,
-    others: Collection[str],
     unprocessed: Collection[str],
     existing: Callable[[str], Sequence[Path]],
     further: Mapping[str, str] | None = None,
 ) -> set[str]:
-    """Do as `claim_folder` for the inputs of some receipts, and tell these what the record vouches for.
+    """Do as `claim_folder` for this process's inputs of a job, and tell their receipts what the record vouches for.
 
     Args:
+        job: A job whose receipts are kept in a record.
         receipts: By the names of their sources.
         request: With its identity.
         existing: Returns the files at the places of a source's outputs. It is called only for a new source.
@@ -112,17 +111,20 @@ def claim_sources(
     Raises:
         OutputExistsError: As for `claim_folder`, or there are files for a source that the folder has no record of.
     """
+    record = job.receipts.record
+    assert record is not None
+    overwrite = job.overwrite
     stored: dict[str, Any] = {}
     with suppress(OSError, ValueError):  # there is none yet; or it is damaged, which `claim_folder` reports
-        stored = read_json(folder / record, keys=("sources",))
+        stored = read_json(record, keys=("sources",))
     sampled = stored.get(IDENTITY, {}).get("files", {})
 
-    # Every release records a source before it writes for it. After `overwrite`, no unlisted file is trusted anyway.
+    # A source is recorded before anything is written for it. After `overwrite`, no unlisted file is trusted anyway.
     new = [name for name in receipts if name not in stored.get("sources", {})]
     if stored and not overwrite and not stored.get(OVERWRITTEN):
         foreign = [str(file) for name in new if not receipts[name].exists for file in existing(name)]
         if foreign:
-            raise OutputExistsError(f"{folder / record} has no record of {some_of(foreign)}; move them, {ADVICE}")
+            raise OutputExistsError(f"{record} has no record of {some_of(foreign)}; move them, {ADVICE}")
 
     made_of = {name: fingerprint_files(receipt.inputs) for name, receipt in receipts.items()}
     files = {}
@@ -130,14 +132,14 @@ def claim_sources(
         is_unchanged = name in sampled and stored["sources"].get(name) == made_of[name] and receipt.has_same_input
         files[name] = sampled[name] if is_unchanged else files_identity(receipt.inputs)
     claim_folder(
-        folder,
-        record,
+        job.folder,
+        record.name,
         {**(further or {}), **made_of},
         without_identity(request),
         overwrite=overwrite,
         model=model,
         identity={**request.get(IDENTITY, {}), "files": files},
-        others=others,
+        others=[name for name in job.names if name not in receipts],
         copies=[
             name for name, receipt in receipts.items() if not overwrite and name in sampled and receipt.may_be_copy
         ],

@@ -1,6 +1,6 @@
 """The runner of jobs over many sources: it skips what is finished, reports failures and shares work between processes.
 
-Features, motion, embeddings, flow and labels are each a `Job`; `run_job` runs all of them.
+`run_job` runs every `Job`. Flow and labels have a record in their folder, and the others are each a `FileJob`.
 """
 
 import logging
@@ -9,37 +9,24 @@ from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Protocol, TypedDict, TypeVar
 
-from midway_hub._utils import progress as reporting
 from midway_hub._utils.files import DiskFullError, no_empty_folder, some_of
 from midway_hub._utils.launch import current_launch
 from midway_hub._utils.memory import is_out_of_memory
+from midway_hub._utils.progress import JobProgress
 from midway_hub.inference.feature_files import StorageError
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
-from midway_hub.jobs.sharing import Shares, launched_ranks, may_be_alone, ranks_to_do, remove_markers
+from midway_hub.jobs.sharing import Shares, launched_ranks, may_be_alone, one_at_a_time, ranks_to_do, remove_markers
 from midway_hub.media.outputs import output_folder, resumable_folder
 from midway_hub.media.sources import LeftOut, Source
 from midway_hub.media.video import VideoError
 
 logger = logging.getLogger("midway_hub")
 
-State = Literal["working", "done", "skipped", "failed"]
 
 # -- results -----------------------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True)
-class Progress:
-    """How far a job is; passed to `progress` when a source is opened, while it is processed, and when it ends."""
-
-    source: Source  # the current source
-    file: int  # its number among this process's sources, from 1
-    files: int  # how many sources this process works on
-    done: int  # frames (for motion and flow: pairs) of this source that are done
-    total: int  # frames (pairs) of this source; 0 while unknown
-    state: State  # "working", or how the source ended
 
 
 @dataclass(frozen=True)
@@ -61,7 +48,7 @@ class Failure:
 
 
 @dataclass
-class Extraction:
+class JobResult:
     """What one process did."""
 
     done: list[Written] = field(default_factory=list)  # sources processed by this run
@@ -71,11 +58,7 @@ class Extraction:
     share: str = ""  # which part of the sources this process worked on, such as "share 1 of 2"; empty: all
     shares: Shares | None = None  # if other processes of torchrun or srun work on the job too
     table: Path | None = None  # for jobs that end in one table; None until all processes have finished
-
-    @property
-    def ignored(self) -> int:
-        """Files in folders that were skipped because of their extension."""
-        return sum(self.left_out.files.values())
+    facts: dict[str, Any] = field(default_factory=dict)  # what else this kind of job tells the user, as plain data
 
 
 # -- jobs --------------------------------------------------------------------------------------------------------------
@@ -162,13 +145,21 @@ class Job(Protocol[TaskT]):
         """Yield an outcome for each unfinished task, in order. Sources may be opened ahead, to fill a batch."""
 
 
+class RunOptions(TypedDict, total=False):
+    """The keywords of `run_job`, which every job passes on."""
+
+    rank: int | None
+    world_size: int | None
+    progress: Callable[[JobProgress], None] | None
+
+
 def run_job(
     job: Job[TaskT],
     *,
     rank: int | None = None,
     world_size: int | None = None,
-    progress: Callable[[Progress], None] | None = None,
-) -> Extraction:
+    progress: Callable[[JobProgress], None] | None = None,
+) -> JobResult:
     """Run this process's share of a job: every `world_size`-th task.
 
     Unless `rank` or `world_size` is given, a task of srun also does the shares of those that do not run this job.
@@ -188,13 +179,16 @@ def run_job(
     """
     is_srun = may_be_alone(rank, world_size)
     rank, world_size = this_process(rank, world_size)
-    result = Extraction()
+    result = JobResult()
+    work = repr([job.request, job.names, job.overwrite])
 
     # With several processes, an empty folder may be one that another is about to write to.
-    with no_empty_folder(job.folder) if world_size == 1 else nullcontext():
+    with (
+        one_at_a_time(job.folder, f"{rank} {world_size} {work}"),
+        no_empty_folder(job.folder) if world_size == 1 else nullcontext(),
+    ):
         resumable_folder(job.folder)
         ranks: Iterable[int] = [rank]
-        work = repr([job.request, job.names, job.overwrite]) if world_size > 1 else ""
         if len(launched := launched_ranks(rank, world_size, len(job.names))) > 1:
             result.shares = Shares(job.folder, work, launched)
         if is_srun and world_size > 1:
@@ -242,7 +236,7 @@ def is_finished(job: Job[TaskT], task: TaskT) -> bool:
 
 
 def _run_tasks(
-    job: Job[TaskT], tasks: Sequence[TaskT], result: Extraction, progress: Callable[[Progress], None] | None
+    job: Job[TaskT], tasks: Sequence[TaskT], result: JobResult, progress: Callable[[JobProgress], None] | None
 ) -> None:
     """Process the tasks that are not finished, and add all of them to the result."""
     unfinished = {position: task for position, task in enumerate(tasks) if not is_finished(job, task)}
@@ -251,8 +245,7 @@ def _run_tasks(
 
     with closing(job.process([*unfinished.values()])) as outcomes:
         for position, task in enumerate(tasks):
-            start = Progress(task.source, file=position + 1, files=len(tasks), done=0, total=0, state="working")
-            report = partial(_report, progress, start)
+            report = partial(_report, progress, JobProgress(task.source.title, position + 1, len(tasks)))
             if position not in unfinished:
                 result.skipped.append(Written(task.source, task.output, count=0))
                 report(state="skipped")
@@ -275,16 +268,9 @@ def _run_tasks(
                 task.receipt.put_away()
 
 
-def _report(
-    progress: Callable[[Progress], None] | None,
-    start: Progress,
-    *,
-    done: int = 0,
-    total: int = 0,
-    state: State = "working",
-) -> None:
+def _report(progress: Callable[[JobProgress], None] | None, start: JobProgress, **changes: Any) -> None:
     if progress is not None:
-        progress(replace(start, done=done, total=total, state=state))
+        progress(replace(start, **changes))
 
 
 def _failure_reason(error: Exception) -> str | None:
@@ -296,18 +282,6 @@ def _failure_reason(error: Exception) -> str | None:
     if isinstance(error, VideoError | OSError | ValueError):
         return str(error) or type(error).__name__
     return None
-
-
-def as_steps(progress: reporting.Progress) -> Callable[[Progress], None]:
-    """Adapt a callback of (step, done, total) to a job: every clip is a step, and so are the files as a whole."""
-
-    def update(event: Progress) -> None:
-        if event.state == "working":
-            progress(event.source.name, event.done, event.total)
-        elif event.files > 1 or event.source.kind != "video":
-            progress("files", event.file, event.files)
-
-    return update
 
 
 # -- processes ---------------------------------------------------------------------------------------------------------

@@ -1,15 +1,14 @@
 """The segmentation of many images and videos, one file each, in a folder that a later run can resume."""
 
 from collections.abc import Generator, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import groupby
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, Unpack
 
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import as_json, relative_name
-from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub.inference.drawing.labels import DEFAULT_LOOK, Classes, LabelStyle
 from midway_hub.inference.inputs import open_source
@@ -18,14 +17,13 @@ from midway_hub.inference.labels import SegmentOptions, caps_size
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.segmentation import picture_to_segment, predict_clips
 from midway_hub.inference.stored_models import name_to_store
-from midway_hub.inference.writers import write_label_image, write_label_video
+from midway_hub.inference.writers import joined_notes, write_label_image, write_label_video
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt, describe_edits
 from midway_hub.jobs.records import LOOK, claim_sources, read_record
-from midway_hub.jobs.runner import Outcome, Outputs, Report, Task, Written, as_steps, run_job
-from midway_hub.jobs.sharing import Shares
+from midway_hub.jobs.runner import JobResult, Outcome, Outputs, Report, RunOptions, Task, Written, run_job
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
@@ -34,43 +32,6 @@ from midway_hub.models.network import MidwayNetwork
 
 RECORD = "classes.json"
 SUFFIXES = {"image": ".png", "video": ".mp4"}
-
-
-@dataclass
-class LabelFolder:
-    """What one process did in an output folder.
-
-    Attributes:
-        out: The folder of overlays.
-        labels: The folder of label maps, if any.
-        done: Names of the sources that this run wrote.
-        skipped: Names of the sources that were finished before.
-        failed: Why a source has no output, by its name.
-        notes: Remarks on single sources, such as where a video is cut off.
-        share: Which part of the sources this process worked on, such as "share 1 of 2"; empty: all.
-        shares: As in `Extraction`.
-    """
-
-    out: Path
-    labels: Path | None
-    done: list[str] = field(default_factory=list)
-    skipped: list[str] = field(default_factory=list)
-    failed: dict[str, str] = field(default_factory=dict)
-    notes: list[str] = field(default_factory=list)
-    share: str = ""
-    shares: Shares | None = None
-
-    def facts(self) -> dict[str, Any]:
-        """Return what to tell the user, as plain data."""
-        return {
-            "out": str(self.out),
-            **({"share": self.share} if self.share else {}),
-            "labels": None if self.labels is None else str(self.labels),
-            "files": len(self.done),
-            "finished_before": len(self.skipped),
-            "failed": self.failed,
-            **({"note": "; ".join(self.notes)} if self.notes else {}),
-        }
 
 
 def run_segmentation_job(
@@ -83,10 +44,8 @@ def run_segmentation_job(
     labels_out: str | Path | None = None,
     look: LabelStyle = DEFAULT_LOOK,
     overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Progress = no_progress,
-) -> LabelFolder:
+    **running: Unpack[RunOptions],
+) -> JobResult:
     """Write the classes of every image as OUT/NAME.png and of every video as OUT/NAME.mp4.
 
     Intact files are kept, so the same call resumes an interrupted run. Several processes share the
@@ -94,16 +53,14 @@ def run_segmentation_job(
 
     Args:
         net: A network with a segmentation head.
-        sources: The `items` of `find_sources`.
+        sources: The `items` of `find_clips`.
         out: The output folder.
         options: How frames are segmented. By default, `keyframes` is as the folder was created.
         reading: Which frames of each video are read, and how.
         labels_out: A folder for label maps: NAME.png for an image, NAME/000000.png for a video.
         look: How the classes are drawn.
         overwrite: Replace all files, whatever exists.
-        rank: Number of this process, from 0; default: from torchrun or srun.
-        world_size: Number of processes; default: from torchrun or srun.
-        progress: Called with the name of a video, its frames that are done, and their total; and likewise with "files".
+        **running: As for `run_job`.
 
     Returns:
         What this process did. If a source fails, the others continue.
@@ -128,17 +85,14 @@ def run_segmentation_job(
         look=look,
         overwrite=overwrite,
     )
-    ran = run_job(job, rank=rank, world_size=world_size, progress=as_steps(progress))
-    return LabelFolder(
-        out=job.folder,
-        labels=job.maps,
-        done=[written.source.name for written in ran.done],
-        skipped=[written.source.name for written in ran.skipped],
-        failed={failure.source.name: failure.reason for failure in ran.failed},
-        notes=[f"{written.source}: {written.note}" for written in ran.done if written.note],
-        share=ran.share,
-        shares=ran.shares,
-    )
+    result = run_job(job, **running)
+    result.facts = {
+        "labels": None if labels_out is None else str(labels_out),
+        "files": len(result.done),
+        "finished_before": len(result.skipped),
+        **joined_notes(*(f"{written.source}: {written.note}" for written in result.done if written.note)),
+    }
+    return result
 
 
 @dataclass(frozen=True)
@@ -174,7 +128,7 @@ class LabelJob:
             "slide": self.options.slide,
             IDENTITY: {"network": network_identity(self.net)},
         }
-        if self.options.keyframes != 1:  # earlier releases have no such key
+        if self.options.keyframes != 1:
             request["keyframes"] = self.options.keyframes
         if self.options.classes is not None:
             request["classes"] = self.options.classes
@@ -205,13 +159,10 @@ class LabelJob:
 
         overlays = {task.source.name: task.output for task in pending}
         new = claim_sources(
-            self.folder,
-            RECORD,
+            self,
             receipts,
             self.request,
-            overwrite=self.overwrite,
             model=name_to_store(self.net),
-            others=[name for name in self.names if name not in receipts],
             unprocessed=[task.source.name for task in pending if not task.output.exists()],
             existing=lambda name: [overlays[name]] if overlays[name].is_file() else [],
         )

@@ -8,13 +8,16 @@ import logging
 import os
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from filelock import FileLock, Timeout
 
 from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.files import write_text
 from midway_hub._utils.launch import current_launch
+from midway_hub.hub.cache import own_cache
 from midway_hub.jobs.receipt_store import RECEIPTS, hashed_name
 
 PATIENCE = 15.0  # seconds from a task's start, within which the others are expected
@@ -62,6 +65,25 @@ def ranks_to_do(folder: Path, work: str, rank: int, shares: int) -> Iterator[int
         if all((markers / f"ended-{owner}").exists() for owner in owners):
             delete_tree(markers, own_root=folder / MARKERS)
             remove_markers(folder)
+
+
+@contextmanager
+def one_at_a_time(folder: Path, work: str) -> Iterator[None]:
+    """Make a second copy of a job wait for the first, and so find its outputs finished.
+
+    The lock is in the user's cache, since the folder may be read-only. Copies that do not share a writable cache both
+    work, which is safe but slower.
+    """
+    file = own_cache(None) / "receipts" / f"{hashed_name(f'{folder.resolve()} {work}')}.lock"
+    with ExitStack() as stack:
+        with suppress(OSError):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            try:
+                stack.enter_context(FileLock(file, timeout=0))
+            except Timeout:
+                logger.warning("waiting for another process that runs the same job in %s", folder)
+                stack.enter_context(FileLock(file))
+        yield
 
 
 def remove_markers(folder: Path) -> None:

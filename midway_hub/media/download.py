@@ -1,37 +1,24 @@
-"""Images and videos over HTTP: checked while they arrive, and cached for as long as their server allows."""
+"""Downloads over HTTP, with a deadline and a limit of size. Their content is checked while it arrives."""
 
-import filecmp
-import hashlib
 import io
-import json
-import logging
-import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import asdict, dataclass, field, replace
-from pathlib import Path, PurePosixPath
-from typing import IO, NamedTuple, Self
-from urllib.parse import unquote, urljoin, urlparse, urlsplit
-from uuid import uuid4
+from pathlib import Path
+from typing import IO
+from urllib.parse import urljoin, urlsplit
 
 import requests
-from huggingface_hub import constants
 from urllib3.exceptions import HTTPError, ProtocolError
 from urllib3.exceptions import TimeoutError as SocketTimeout
 
-from midway_hub._utils.caches import writable_cache
-from midway_hub._utils.files import fitting, write_json
 from midway_hub._utils.progress import download_watcher
-from midway_hub._utils.retries import PASSING, asked_to_wait, seconds_until
+from midway_hub._utils.retries import PASSING, asked_to_wait
 from midway_hub._utils.urls import redact_urls, without_secrets
-from midway_hub.media.finding import kind_of
-
-logger = logging.getLogger("midway_hub")
+from midway_hub.media.signatures import HEAD_BYTES, signature_of
 
 MAX_BYTES = 64 * 2**20
-MAX_CACHED_BYTES = 2 * 2**30
 MAX_REDIRECTS = 5
 LONGEST_WAIT = 30.0  # longest wait in seconds that a busy server may ask for; it counts towards the timeout
 TRIES = 5
@@ -93,60 +80,8 @@ def fetch(url: str, *, max_bytes: int = MAX_BYTES, timeout: float = 60.0, accept
             slow, cut short or empty, or too many redirects.
     """
     buffer = io.BytesIO()
-    _transfer(url, buffer, max_bytes=max_bytes, timeout=timeout, accept=accept)
+    transfer(url, buffer, max_bytes=max_bytes, timeout=timeout, accept=accept)
     return buffer.getvalue()
-
-
-def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES) -> Path:
-    """Return a local copy of an image or a video, named as the last part of its URL.
-
-    A copy is used for as long as the server allows (RFC 9111: `Cache-Control`, `Expires`), and then revalidated
-    (`ETag`, `Last-Modified`). If the server cannot be reached, a stale copy is used with a warning, unless it forbids
-    that. An ending that contradicts the content is followed by the right one.
-
-    Raises:
-        ValueError: Not an http(s) URL.
-        FetchError: As `fetch`; or the content is neither image nor video.
-        OSError: The cache cannot be written.
-    """
-    _check_address(url)
-    key = hashlib.sha256(url.encode()).hexdigest()[:16]
-    root = Path(constants.HF_ASSETS_CACHE) / "midway_hub"
-    copy = _Copy.read(root / "downloads" / key)
-    is_fresh = copy is not None and time.time() < copy.fresh_until
-    folder = (root if is_fresh else writable_cache(root)) / "downloads" / key
-    copy = _Copy.read(folder)
-    if copy is not None and time.time() < copy.fresh_until:
-        return folder / copy.name
-    folder.mkdir(parents=True, exist_ok=True)
-    incoming = folder / f"{uuid4().hex}.incoming"
-    try:
-        with incoming.open("xb") as file:
-            headers, changed = _transfer(
-                url,
-                file,
-                max_bytes=max_bytes,
-                timeout=600.0,
-                accept=("video/", "image/"),
-                conditions=copy.validators if copy else {},
-                watch=download_watcher(_file_name(url)),
-            )
-        if copy is None or changed:
-            name = _adopt(incoming, folder, url)
-            _Copy.of(name, headers).write(folder)
-            if copy is not None and copy.name != name:
-                (folder / copy.name).unlink(missing_ok=True)
-            return folder / name
-        copy.revalidated(headers).write(folder)
-    except UnreachableError as error:
-        if copy is None or not copy.may_be_stale:
-            raise
-        logger.warning(
-            "%s; using the cached copy from %s", error, time.strftime("%Y-%m-%d %H:%M", time.localtime(copy.time))
-        )
-    finally:
-        incoming.unlink(missing_ok=True)
-    return folder / copy.name
 
 
 def download_file(url: str, path: Path, *, max_bytes: int, timeout: float, accept: Sequence[str]) -> None:
@@ -161,7 +96,7 @@ def download_file(url: str, path: Path, *, max_bytes: int, timeout: float, accep
         watch = download_watcher(path.name)
         while True:  # a server may answer with only a part of the range
             start = file.tell()
-            headers, _ = _transfer(url, file, max_bytes=max_bytes, timeout=timeout, accept=accept, watch=watch)
+            headers, _ = transfer(url, file, max_bytes=max_bytes, timeout=timeout, accept=accept, watch=watch)
             total = headers.get("content-range", "").rpartition("/")[2]
             if not total.isdecimal() or file.tell() >= int(total):
                 break
@@ -171,7 +106,7 @@ def download_file(url: str, path: Path, *, max_bytes: int, timeout: float, accep
 
 
 # Transfers
-def _transfer(
+def transfer(
     url: str,
     file: IO[bytes],
     *,
@@ -190,7 +125,7 @@ def _transfer(
         raise TypeError(f"url must be a string, got {type(url).__name__}")
     if max_bytes <= 0 or timeout <= 0:
         raise ValueError(f"max_bytes and timeout must be positive, got {max_bytes} and {timeout}")
-    _check_address(url)
+    check_address(url)
     shown, silence, deadline = without_secrets(url), min(_SOCKET_TIMEOUT, timeout), time.monotonic() + timeout
 
     def check_time() -> None:
@@ -246,7 +181,7 @@ def _follow(
     """Follow redirects by hand, so that every address is checked and no redirect's body is read."""
     start = without_secrets(url)
     for _ in range(MAX_REDIRECTS + 1):
-        _check_address(url)
+        check_address(url)
         check_time()
         response = session.get(url, headers=headers, stream=True, timeout=silence, allow_redirects=False)
         target = session.get_redirect_target(response)
@@ -261,7 +196,8 @@ def _follow(
     )
 
 
-def _check_address(url: str) -> None:
+def check_address(url: str) -> None:
+    """Raise a ValueError for anything but a well-formed http or https URL."""
     shown = without_secrets(url)
     scheme = url.partition(":")[0].lower()
     if scheme not in ("http", "https"):
@@ -347,142 +283,3 @@ def _root(error: BaseException) -> str:
     while inner := error.__cause__ or error.__context__:
         error = inner
     return redact_urls(str(error)) or type(error).__name__
-
-
-# Copies in the cache
-UNSAFE = re.compile(r'[\x00-\x1f<>:"/\\|?*]')  # characters that some file systems do not allow in names
-_VALIDATORS = {"etag": "If-None-Match", "last-modified": "If-Modified-Since"}
-
-
-@dataclass(frozen=True)
-class _Copy:
-    """What is known of a copy; stored beside it as `about.json`."""
-
-    name: str  # of the file
-    time: float  # when the server last confirmed it, in seconds since 1970
-    fresh_until: float  # until when it may be used without asking
-    may_be_stale: bool  # whether it may be used after that where the server cannot be reached
-    validators: dict[str, str] = field(default_factory=dict)  # headers of a conditional request
-
-    @classmethod
-    def of(cls, name: str, headers: Mapping[str, str]) -> Self:
-        """Read what the headers of a response allow."""
-        said = headers.get("cache-control") or headers.get("pragma", "")  # the latter stood for it in HTTP/1.0
-        parts = (part.partition("=") for part in said.lower().split(","))
-        rules = {rule.strip(): value.strip().strip('"') for rule, _, value in parts}
-        now, lifetime = time.time(), 0.0
-        if not rules.keys() & {"no-store", "no-cache"} and headers.get("vary", "").strip() != "*":
-            with suppress(KeyError, ValueError, TypeError, OverflowError):  # not said, or no date or number
-                life = int(rules["max-age"]) if "max-age" in rules else seconds_until(headers["expires"], headers)
-                lifetime = max(0.0, life - int(headers.get("age", "0")))
-        stored = {} if "no-store" in rules else headers
-        validators = {asked: stored[said] for said, asked in _VALIDATORS.items() if said in stored}
-        may_be_stale = not rules.keys() & {"no-store", "no-cache", "must-revalidate"}
-        return cls(name, now, now + lifetime, may_be_stale, validators)
-
-    def revalidated(self, headers: Mapping[str, str]) -> Self:
-        """Return what holds after the server has confirmed the copy."""
-        new = self.of(self.name, headers)
-        return replace(new, validators={**self.validators, **new.validators})
-
-    @classmethod
-    def read(cls, folder: Path) -> Self | None:
-        """Read what is known; None where there is no copy, or nothing is known of it."""
-        try:
-            copy = cls(**json.loads((folder / "about.json").read_text(encoding="utf-8")))
-            return copy if (folder / copy.name).is_file() else None
-        except (OSError, ValueError, TypeError):
-            return None
-
-    def write(self, folder: Path) -> None:
-        """Store it beside the copy."""
-        write_json(folder / "about.json", asdict(self))
-
-
-def _file_name(url: str) -> str:
-    """Return the last part of a URL's path, without parameters such as `;jsessionid=...`."""
-    return UNSAFE.sub("_", PurePosixPath(unquote(urlparse(url).path)).name) or "download"
-
-
-def _adopt(incoming: Path, folder: Path, url: str) -> str:
-    """Give a download its name; a copy that is the same to the byte stays, with its time."""
-    with incoming.open("rb") as file:
-        signature = signature_of(file.read(HEAD_BYTES))
-    name = _file_name(url)
-    named = kind_of(name)
-    if signature is None and named is None:
-        raise FetchError(f"{without_secrets(url)} is neither an image nor a video; use a direct link to the file")
-    right = signature is None or named == (kind_of(name + signature.suffix) or "image")
-    name = fitting(name, "" if right or signature is None else signature.suffix, folder)
-    if not (folder / name).is_file() or not filecmp.cmp(incoming, folder / name, shallow=False):
-        incoming.replace(folder / name)
-    return name
-
-
-# What a file is by its first bytes, whatever its name or a server says
-
-HEAD_BYTES = 512  # as many bytes as are enough to tell
-
-
-class Signature(NamedTuple):
-    """A kind of file."""
-
-    kind: str  # its content type, such as `image/jpeg`
-    suffix: str  # its usual ending
-
-
-JPEG, PNG = Signature("image/jpeg", ".jpg"), Signature("image/png", ".png")
-BMP, WEBP, TIFF = Signature("image/bmp", ".bmp"), Signature("image/webp", ".webp"), Signature("image/tiff", ".tif")
-GREY, COLOURS = Signature("image/x-portable-graymap", ".pgm"), Signature("image/x-portable-pixmap", ".ppm")
-GIF, AVIF, HEIF = Signature("image/gif", ".gif"), Signature("image/avif", ".avif"), Signature("image/heif", ".heic")
-MP4, QUICKTIME = Signature("video/mp4", ".mp4"), Signature("video/quicktime", ".mov")
-MATROSKA, WEBM = Signature("video/x-matroska", ".mkv"), Signature("video/webm", ".webm")
-AVI, FLV = Signature("video/x-msvideo", ".avi"), Signature("video/x-flv", ".flv")
-ASF, OGG = Signature("video/x-ms-wmv", ".wmv"), Signature("video/ogg", ".ogv")
-MPEG, TRANSPORT = Signature("video/mpeg", ".mpg"), Signature("video/mp2t", ".ts")
-
-_STARTS = {
-    b"\xff\xd8\xff": JPEG,
-    b"\x89PNG\r\n\x1a\n": PNG,
-    b"GIF8": GIF,
-    b"II*\0": TIFF,
-    b"MM\0*": TIFF,
-    b"FLV\x01": FLV,
-    b"\x30\x26\xb2\x75\x8e\x66\xcf\x11": ASF,
-    b"OggS": OGG,
-    b"\0\0\1\xba": MPEG,
-    b"\0\0\1\xb3": MPEG,
-}
-
-_PORTABLE = {b"P2": GREY, b"P5": GREY, b"P3": COLOURS, b"P6": COLOURS}
-_ATOMS = (b"moov", b"mdat", b"wide", b"free", b"skip", b"pnot")
-
-_BRANDS = {b"qt  ": QUICKTIME, b"avif": AVIF, b"avis": AVIF} | dict.fromkeys(
-    (b"heic", b"heix", b"hevc", b"heim", b"heis", b"mif1", b"msf1"), HEIF
-)
-
-_PACKET, _SYNC = 188, 0x47
-
-
-def signature_of(head: bytes) -> Signature | None:
-    """Tell a picture or a video by its first `HEAD_BYTES` bytes, or all that it has; None for anything else."""
-    for start, signature in _STARTS.items():
-        if head.startswith(start):
-            return signature
-    if head[:2] in _PORTABLE and head[2:3].isspace():
-        return _PORTABLE[head[:2]]
-    if head[:2] == b"BM" and head[6:10] == bytes(4):  # two reserved numbers
-        return BMP
-    if head[:4] == b"RIFF":
-        return {b"WEBP": WEBP, b"AVI ": AVI}.get(head[8:12])
-    if head[4:8] == b"ftyp":
-        return _BRANDS.get(head[8:12], MP4)
-    if head[4:8] in _ATOMS:
-        return QUICKTIME
-    if head[:4] == b"\x1a\x45\xdf\xa3":
-        return WEBM if b"webm" in head[:64] else MATROSKA
-    for lead in (0, 4):  # Blu-ray discs and cameras write four bytes before each packet
-        offsets = range(lead, len(head), _PACKET + lead)
-        if len(offsets) > 1 and all(head[offset] == _SYNC for offset in offsets):
-            return TRANSPORT
-    return None

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from midway_hub._utils.files import refuse_irregular, some_of
 from midway_hub._utils.folders import files_below
@@ -15,7 +15,6 @@ from midway_hub._utils.urls import redact_urls
 from midway_hub.media import finding
 from midway_hub.media.clip_lists import is_clip_list, read_clip_list
 from midway_hub.media.natural_order import natural_path_key
-from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import select_frames
 from midway_hub.media.video.images import numbered_pictures
 
@@ -24,7 +23,12 @@ SHOWN_SUFFIXES = 7  # extensions per kind of file that an error lists
 SHOWN_FOLDERS = 20  # in one warning
 
 Kind = Literal["image", "video", "pair"]
+Wanted = Kind | Literal["frames"]
 StrPath = str | os.PathLike[str]
+Inputs = StrPath | Sequence[StrPath]
+
+FILES: tuple[Wanted, ...] = ("image", "video")
+CLIPS: tuple[Wanted, ...] = ("video", "frames")
 
 logger = logging.getLogger("midway_hub")
 
@@ -50,35 +54,13 @@ class Source:
         """Its `name` without the times of a part."""
         return self.name.rpartition("@")[0] if self.seconds else self.name
 
+    @property
+    def title(self) -> str:
+        """What messages call it, also if its output has no name, or only a number."""
+        return str(self) if self.kind == "pair" else self.name or self.paths[0].resolve().name
+
     def __str__(self) -> str:
         return " and ".join(map(str, self.paths))
-
-
-@dataclass(frozen=True)
-class FlowSource:
-    """A clip, or pairs of images.
-
-    Attributes:
-        name: Path below the output folder, `day/clip.mp4`; empty for the folder itself.
-        clip: A video, a folder of frames or a multi-page TIFF.
-        pairs: Pairs of images, if there is no clip.
-    """
-
-    name: str
-    clip: Path | None = None
-    pairs: tuple[tuple[Path, Path], ...] = ()
-
-    @property
-    def paths(self) -> tuple[Path, ...]:
-        """The clip, or the images of all pairs."""
-        return tuple(path for pair in self.pairs for path in pair) if self.clip is None else (self.clip,)
-
-    @property
-    def files(self) -> list[Path]:
-        return sorted(finding.files_in(self.clip)) if self.clip and self.clip.is_dir() else [*self.paths]
-
-    def __str__(self) -> str:
-        return str(self.clip) if self.clip else f"{len(self.pairs)} pairs of images"
 
 
 @dataclass(frozen=True)
@@ -103,89 +85,53 @@ class Sources:
     left_out: LeftOut = LeftOut()
     as_listed: tuple[Source, ...] = ()  # for a table: the items as often as the inputs name them
 
-    @property
-    def ignored(self) -> int:
-        """Files in folders that were skipped because of their extension."""
-        return sum(self.left_out.files.values())
 
-
-Found = TypeVar("Found", bound=Source | FlowSource)
-
-
-def find_sources(inputs: StrPath | Sequence[StrPath], *, kinds: Sequence[Kind] = ("image", "video")) -> Sources:
-    """Find images and videos; a multi-page TIFF counts as a video.
+def find_clips(inputs: Inputs, kinds: Sequence[Wanted] = FILES, *, for_table: bool = False) -> Sources:
+    """Find images and clips; a multi-page TIFF counts as a video.
 
     Each source is named after its path relative to the folder or list through which it was found. Files that a list
     names elsewhere keep their own name, preceded by their folders where names repeat.
 
     Args:
         inputs: Files, folders (searched recursively) and lists with one path per line, as for `read_clip_list`.
-        kinds: What to look for.
+        kinds: What to look for. With `"frames"`, the numbered images of a folder are one clip, unless there are videos
+            beside them, and the inputs may instead be exactly two images, which are a pair.
+        for_table: Each source becomes rows of a table. A file that a list names may then be missing, and fails alone.
+            With `"frames"`, a list may give parts of videos, and a folder of frames may contain other images.
 
     Returns:
         The sources in the order of the inputs, and what was skipped.
 
     Raises:
         FileNotFoundError: An input or an entry of a list does not exist.
-        ValueError: There are no inputs, a folder or list is empty, a file has an unknown extension, or two outputs
-            would have one name.
+        ValueError: There are no inputs, a folder or list is empty, a file is of another kind, or two outputs would have
+            one name.
     """
-    return _find(_paths(inputs), kinds, frame_folders=False)
-
-
-def find_motion_sources(inputs: StrPath | Sequence[StrPath]) -> Sources:
-    """Find clips, or one pair of images.
-
-    Numbered images in a folder are one clip, unless there are videos beside them.
-
-    Args:
-        inputs: Exactly two images; or videos, multi-page TIFFs, folders of frames, and folders or `.txt` lists of them.
-
-    Returns:
-        The sources in the order of the inputs, and what was skipped.
-
-    Raises:
-        FileNotFoundError: An input or an entry of a list does not exist.
-        ValueError: Images are given, but not exactly two; and as `find_sources`.
-    """
-    paths = _paths(inputs)
-    pair = _pair(paths, "motion")
-    if pair is None:
-        return _find(paths, ("video",), frame_folders=True)
-    return Sources((Source(pair, f"{pair[0].name}--{pair[1].name}", "pair"),))
-
-
-def find_table_sources(inputs: StrPath | Sequence[StrPath], *, clips: bool) -> Sources:
-    """Find the sources of a table with a row for each frame, or for each of its `clips`.
-
-    Unlike for `find_sources`, a file that a list names may be missing, and then fails alone. Clips are those that
-    `embed_clip` reads: a list may give parts of videos, and a folder of frames may contain other images.
-    """
-    paths = _paths(inputs)
-    if clips and (pair := _pair(paths, "motion")):
-        raise ValueError(f"expected videos, got the images {pair[0]} and {pair[1]}; for still images, use embed")
-    return _find(paths, ("video",) if clips else ("image", "video"), frame_folders=clips, for_table=True)
-
-
-def _find(paths: Sequence[Path], kinds: Sequence[Kind], *, frame_folders: bool, for_table: bool = False) -> Sources:
-    """Find sources of some kinds; with `frame_folders`, a folder of frames is one video."""
+    paths = as_paths(inputs)
+    frame_folders = "frames" in kinds
+    file_kinds = [kind for kind in kinds if kind != "frames"]
     if not paths:
-        raise ValueError(f"no inputs; pass {_wanted(kinds)}, folders of them, or a {finding.LIST_SUFFIX} list")
+        raise ValueError(f"no inputs; pass {_wanted(file_kinds)}, folders of them, or a {finding.LIST_SUFFIX} list")
+    if frame_folders and (pair := find_pair(paths, "motion")):
+        if for_table:
+            raise ValueError(f"expected videos, got the images {pair[0]} and {pair[1]}; for still images, use embed")
+        return Sources((Source(pair, f"{pair[0].name}--{pair[1].name}", "pair"),))
+
     items: list[Source] = []
     left_out = Counter[str]()
     comments = 0
     list_frames = select_frames if for_table else numbered_pictures
     for path in paths:
         if path.is_dir():
-            found, others = find_in_folder(path, kinds, list_frames=list_frames if frame_folders else None)
+            sources, others = find_in_folder(path, file_kinds, list_frames=list_frames if frame_folders else None)
             left_out.update(other.suffix.lower() for other in others)
         elif is_clip_list(path) and path.exists():
-            found, skipped = _in_list(path, kinds, frame_folders=frame_folders, for_table=for_table)
+            sources, skipped = _in_list(path, file_kinds, frame_folders=frame_folders, for_table=for_table)
             comments += skipped
         else:
-            found = [_file(path, path.name, kinds)]
-        items += found
-    return Sources(_without_collisions(items), LeftOut(left_out, comments), tuple(items) if for_table else ())
+            sources = [file_source(path, path.name, file_kinds)]
+        items += sources
+    return Sources(without_collisions(items), LeftOut(left_out, comments), tuple(items) if for_table else ())
 
 
 def find_in_folder(
@@ -205,7 +151,7 @@ def find_in_folder(
     Raises:
         ValueError: There are no sources.
     """
-    files = [(name, path, finding.kind_of(path)) for name, path in _files(folder)]
+    files = [(name, path, finding.kind_of(path)) for name, path in named_files(folder)]
     clips: list[Path] = []
     if list_frames is not None:
         with_videos = {path.parent for _, path, kind in files if kind == "video" or path.name == RECORD}
@@ -214,7 +160,7 @@ def find_in_folder(
         if mixed := [str(each) for each in with_images if each in with_videos]:
             logger.warning("skipped the images beside videos or flow files in %s", some_of(mixed, SHOWN_FOLDERS))
     found = [Source((path,), name, kind) for name, path, kind in files if kind and kind in kinds]
-    found += [Source((clip,), _clip_name(clip, folder), "video") for clip in clips]
+    found += [Source((clip,), clip_name(clip, folder), "video") for clip in clips]
 
     in_clips = set(clips)
     others = [
@@ -240,53 +186,17 @@ def _has_frames(folder: Path, list_frames: Callable[[Path], Sequence[Path]]) -> 
     return len(frames) > 1
 
 
-def _clip_name(clip: Path, folder: Path) -> str:
+def clip_name(clip: Path, folder: Path) -> str:
     """Name a folder of frames by its path below the input folder, or by its own name if it is that folder."""
     return folder.resolve().name if clip == folder else clip.relative_to(folder).as_posix()
 
 
-def find_flow_sources(inputs: StrPath | Sequence[StrPath]) -> list[FlowSource]:
-    """Find the clips and pairs of images to estimate flow for.
-
-    Two images are a pair. A folder with several images is a clip, and so is every video or multi-page TIFF below a
-    folder. A line of a `.txt` list names two images, or one clip.
-
-    Args:
-        inputs: Exactly two images; or clips, folders of clips and `.txt` lists.
-
-    Returns:
-        The sources in the order of the inputs. A single source has no name.
-
-    Raises:
-        FileNotFoundError: An input or an entry of a list does not exist.
-        ValueError: An input is of another kind, a folder or list is empty, or two sources have one name.
-    """
-    paths = _paths(inputs)
-    if pair := _pair(paths, "flow"):
-        return [FlowSource("", pairs=(pair,))]
-    found: list[FlowSource] = []
-    for path in paths:
-        if path.is_dir():
-            found += _clips_below(path)
-        elif _is_list(path):
-            found += _flow_in_list(path)
-        else:
-            found.append(FlowSource(path.name, _file(path, path.name, ("video",)).paths[0]))
-    if not found:
-        raise ValueError(f"no inputs; flow needs two images, videos, folders of frames or a {finding.LIST_SUFFIX} list")
-    found = [*_without_collisions(found)]
-    return found if len(found) > 1 else [replace(found[0], name="")]
-
-
-def _paths(inputs: StrPath | Sequence[StrPath]) -> list[Path]:
+def as_paths(inputs: Inputs) -> list[Path]:
+    """Return one or several inputs as a list."""
     return [Path(inputs)] if isinstance(inputs, str | os.PathLike) else [Path(path) for path in inputs]
 
 
-def _is_list(path: Path) -> bool:
-    return path.suffix.lower() == finding.LIST_SUFFIX and path.exists()
-
-
-def _files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
+def named_files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
     """Return name and path of all files below a folder, in natural order."""
     depth = len(folder.parts)  # `relative_to` would take as long as the rest of the search
     found = (("/".join(path.parts[depth:]), path) for path in files_below(folder, links_last=links_last))
@@ -299,7 +209,8 @@ def missing_file(path: Path, *, where: str = "") -> FileNotFoundError:
     return FileNotFoundError(redact_urls(f"{where}there is no file {path}; {advice}"))
 
 
-def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> Source:
+def file_source(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> Source:
+    """Return a file as a source, or refuse one that is missing or of another kind; `where` begins the error."""
     if not path.exists():
         raise missing_file(path, where=where)
     refuse_irregular(path)
@@ -311,7 +222,7 @@ def _file(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> S
     return Source((path,), name, kind)
 
 
-def _pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
+def find_pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
     """Return the two images that are given; None where there is no image among the inputs."""
     images = [path for path in paths if finding.kind_of(path) == "image" and not finding.is_clip(path)]
     if not images:
@@ -320,21 +231,8 @@ def _pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
         got = "one image" if len(images) == 1 else f"{len(images)} images"
         others = " among other inputs" if len(paths) > len(images) else ""
         raise ValueError(f"{command} needs exactly two images or a video; got {got}{others}")
-    first, second = (_file(path, path.name, ("image",)).paths[0] for path in images)
+    first, second = (file_source(path, path.name, ("image",)).paths[0] for path in images)
     return first, second
-
-
-def _clips_below(folder: Path) -> list[FlowSource]:
-    """Find folders of frames and videos, but no folders that flow was written into."""
-    files = _files(folder, links_last=True)  # so that links, which were not always followed, rename nothing
-    written = {path.parent for _, path in files if path.name == RECORD} - {folder}
-    files = [(name, path) for name, path in files if written.isdisjoint(path.parents)]
-    frames = Counter(path.parent for _, path in files if finding.kind_of(path) == "image")
-    clips = [(_clip_name(place, folder), place) for place, count in frames.items() if count > 1]
-    clips += [(name, path) for name, path in files if finding.kind_of(path) == "video"]
-    if not clips:
-        raise ValueError(f"folder {folder} contains no videos and no folder with at least two images")
-    return [FlowSource(name, path) for name, path in clips]
 
 
 def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_table: bool) -> tuple[list[Source], int]:
@@ -352,11 +250,11 @@ def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_t
         if (frame_folders and path.is_dir()) or (may_be_missing and not path.exists()):
             found.append(Source((path,), name, "video"))
         else:
-            found.append(_file(path, name, kinds, where=f"{listing}, line {line.line}: "))
+            found.append(file_source(path, name, kinds, where=f"{listing}, line {line.line}: "))
     if not found:
         passed = f" ({comments} lines are comments)" if comments else ""
         raise ValueError(f"list {listing} is empty: expected one path per line, relative to its folder{passed}")
-    sources = _told_apart(found)
+    sources = told_apart(found)
     for position, line in enumerate(lines):
         if takes_parts and line.seconds:
             name = f"{sources[position].name}@{line.seconds[0]}-{line.seconds[1]}"
@@ -364,29 +262,7 @@ def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_t
     return sources, comments
 
 
-def _flow_in_list(listing: Path) -> list[FlowSource]:
-    """Find the pairs of images in a list, which are one source, and its clips."""
-    pairs, clips = [], []
-    for number, written in read_list(listing, columns=2, until_missing=True)[0]:
-        paths = [listing.parent / text for text in written]
-        if missing := [path for path in paths if not path.exists()]:
-            raise missing_file(missing[0], where=f"{listing}, line {number}: ")
-        kinds = ["folder" if path.is_dir() else finding.kind_of(path) for path in paths]
-        if kinds == ["image", "image"]:
-            pairs.append((paths[0], paths[1]))
-        elif kinds in (["video"], ["folder"]):
-            clips.append(FlowSource(paths[0].name, paths[0]))
-        else:
-            raise ValueError(
-                f"{listing}, line {number}: {' and '.join(written)} are neither two images, separated by a tab or "
-                "spaces, nor one video or folder of frames"
-            )
-    if not pairs and not clips:
-        raise ValueError(f"list {listing} is empty: expected two images or one video per line")
-    return [*([FlowSource(listing.stem, pairs=tuple(pairs))] if pairs else []), *_told_apart(clips)]
-
-
-def _told_apart(found: Sequence[Found]) -> list[Found]:
+def told_apart(found: Sequence[Source]) -> list[Source]:
     """Rename files of one name in several folders to their path below the folder above all of them."""
     places: dict[str, set[Path]] = {}
     for item in found:
@@ -401,17 +277,17 @@ def _told_apart(found: Sequence[Found]) -> list[Found]:
     ]
 
 
-def _without_collisions(items: Iterable[Found]) -> tuple[Found, ...]:
+def without_collisions(items: Iterable[Source]) -> tuple[Source, ...]:
     """Drop files that were found twice, refuse different files whose outputs would have one name."""
-    kept: dict[str, Found] = {}
+    kept: dict[str, Source] = {}
     for item in items:
         # The usual file systems of these platforms take clip.mp4 and Clip.MP4 for one file.
         key = item.name.casefold() if sys.platform in ("darwin", "win32") else item.name
         first = kept.setdefault(key, item)
         if first is not item and [*map(Path.resolve, first.paths)] != [*map(Path.resolve, item.paths)]:
             raise ValueError(
-                f"{first} and {item} would both be written to {item.name}.*; run them with different output folders, "
-                f"or pass their common parent folder"
+                f"{first.paths[0]} and {item.paths[0]} would both be written to {item.name}.*; "
+                "run them with different output folders, or pass their common parent folder"
             )
     return tuple(kept.values())
 

@@ -188,7 +188,7 @@ def _parabola_peak(scores: Tensor, patches: Tensor, grid: tuple[int, int]) -> tu
 # Patch-level trackers
 
 
-class EncodedFrame:
+class PatchFrame:
     """A frame that is encoded once for all pairs that it is part of.
 
     Args:
@@ -227,7 +227,7 @@ class Tracker:
     """Tracks points (P, 2), given in pixels of the first frame, from patch to patch."""
 
     def __init__(
-        self, net: MidwayNetwork, first: EncodedFrame, places: PatchPlaces, points: np.ndarray, options: TrackOptions
+        self, net: MidwayNetwork, first: PatchFrame, places: PatchPlaces, points: np.ndarray, options: TrackOptions
     ) -> None:
         self.net = net
         self.options = options
@@ -265,7 +265,7 @@ class Tracker:
         )
 
     @torch.no_grad()
-    def step(self, frame: EncodedFrame, places: PatchPlaces) -> None:
+    def step(self, frame: PatchFrame, places: PatchPlaces) -> None:
         """Advance to the next frame.
 
         Raises:
@@ -294,7 +294,7 @@ class Tracker:
         self.last_seen_features = {number: self.last_seen_features[number] for number in needed}
         self.previous = frame
 
-    def _follow(self, frame: EncodedFrame, points: Tensor) -> None:
+    def _follow(self, frame: PatchFrame, points: Tensor) -> None:
         """Track the points with the indices `points` from the previous frame to this one."""
         # Match each occupied patch once, however many points it contains.
         patches, inverse = self.places.tokens(self.positions[points]).unique(return_inverse=True)
@@ -314,12 +314,12 @@ class Tracker:
         self.confidence[newly_lost] = 0
         self.last_seen_features[self.number - 1] = self.previous.features
 
-    def _match(self, source: EncodedFrame, target: EncodedFrame, patches: Tensor, similarity: Tensor) -> Tensor:
+    def _match(self, source: PatchFrame, target: PatchFrame, patches: Tensor, similarity: Tensor) -> Tensor:
         """Return the target patch of each source patch."""
         heatmaps = None if self.options.method == "similarity" else self._heatmaps(source, target, patches)
         return choose(similarity, heatmaps, top=self.options.top)
 
-    def _is_visible(self, frame: EncodedFrame, patches: Tensor, matches: Tensor, confidence: Tensor) -> Tensor:
+    def _is_visible(self, frame: PatchFrame, patches: Tensor, matches: Tensor, confidence: Tensor) -> Tensor:
         """Return which matches are visible: by confidence, or with `occluded_beyond` by forward-backward error."""
         if self.options.when_lost == "ignore":
             return torch.ones_like(confidence, dtype=torch.bool)
@@ -329,7 +329,7 @@ class Tracker:
         returned = self._match(frame, self.previous, targets, frame.features[targets] @ self.previous.features.T)
         return apart(returned[inverse], patches, self.places.grid) <= self.options.occluded_beyond
 
-    def _search(self, frame: EncodedFrame, points: Tensor, features: Tensor) -> None:
+    def _search(self, frame: PatchFrame, points: Tensor, features: Tensor) -> None:
         """Search the whole frame for lost points, using the `features` of the frame they were last visible in."""
         patches = self.places.tokens(self.positions[points])
         similarity = features[patches] @ frame.features.T
@@ -357,7 +357,7 @@ class Tracker:
     def _indices(mask: Tensor) -> Tensor:
         return mask.nonzero().squeeze(1)
 
-    def _heatmaps(self, source: EncodedFrame, target: EncodedFrame, patches: Tensor) -> Tensor:
+    def _heatmaps(self, source: PatchFrame, target: PatchFrame, patches: Tensor) -> Tensor:
         """Return the perturbation heatmaps (P, N) of source patches over the target's patches."""
         motion = self.net.dynamics(source.as_source, target.as_target, self.places.grid)
         options = self.options
@@ -383,7 +383,7 @@ class PatchTracker:
         places = PatchPlaces.of(inputs.geometry, self._net.config.patch_size)
         # Features are compared on the CPU, wherever the network is.
         with torch.autocast(self._net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
-            encoded = EncodedFrame(self._net, inputs["pixel_values"].to(self._net.device), self._options.method)
+            encoded = PatchFrame(self._net, inputs["pixel_values"].to(self._net.device), self._options.method)
             if self._tracker is None:
                 self._tracker = Tracker(self._net, encoded, places, np.empty((0, 2)), self._options)
             else:

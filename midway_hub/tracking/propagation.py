@@ -130,7 +130,7 @@ def fitted_protocol(protocol: PropagationProtocol, encode: Encoder) -> Propagati
     return replace(protocol, image_mean=encode.normalisation.mean, image_std=encode.normalisation.std)
 
 
-class EncodedFrame(NamedTuple):
+class MatchingFeatures(NamedTuple):
     """A frame's features (D, h, w), its original (height, width) and that of the network's input."""
 
     features: Tensor
@@ -145,7 +145,7 @@ def encoded_frames(
     *,
     device: torch.device | str = "cpu",
     size: tuple[int, int] | None = None,
-) -> Iterator[EncodedFrame]:
+) -> Iterator[MatchingFeatures]:
     """Read, resize, normalise and encode frames one by one, as `propagate_labels` does.
 
     Args:
@@ -176,7 +176,7 @@ def encoded_frames(
 @torch.no_grad()
 def _encode_frame(
     encode: Encoder, picture: Tensor, own: tuple[int, int], protocol: PropagationProtocol
-) -> EncodedFrame:
+) -> MatchingFeatures:
     wanted = protocol.size.of(*own)
     size = encode.size_for(wanted) if isinstance(encode, FrameEncoder) else wanted
     resized = F.interpolate(picture[None], size, mode="bilinear", align_corners=False)
@@ -186,7 +186,7 @@ def _encode_frame(
         raise ValueError(
             f"encode must turn frames (1, 3, {size[0]}, {size[1]}) into features (1, D, h, w), got {actual}"
         )
-    return EncodedFrame(features[0], own, size)
+    return MatchingFeatures(features[0], own, size)
 
 
 PAIRS_AT_A_TIME = 2**24

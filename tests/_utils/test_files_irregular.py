@@ -8,7 +8,7 @@ import pytest
 from midway_hub._utils.files import IrregularFileError, refuse_irregular
 from midway_hub.media.flow import read_flow
 from midway_hub.media.labels import read_label_map
-from midway_hub.media.sources import find_sources
+from midway_hub.media.sources import find_clips
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.models.processing import load_frame
 from midway_hub.tracking.tracks import Tracks
@@ -27,8 +27,8 @@ DOORS = {
     "labels.png": read_label_map,
     "tracks.json": Tracks.load,
     "tracks.npz": Tracks.load,
-    "clips.txt": lambda path: find_sources([path]),
-    "clip.mp4": lambda path: find_sources([path]),
+    "clips.txt": lambda path: find_clips([path]),
+    "clip.mp4": lambda path: find_clips([path]),
     "frame.png": read_frame,
     "mask.npy": read_mask,
     "mask.png": read_mask,

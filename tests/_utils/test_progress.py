@@ -4,15 +4,22 @@ import io
 import itertools
 import re
 import time
-from pathlib import Path
 
 import pytest
 from rich.console import Console
 
 from midway_hub._utils import console
-from midway_hub._utils.progress import LONGEST, Lines, Pace, download_watcher, duration, speed, told, watched_downloads
-from midway_hub.jobs.runner import Progress
-from midway_hub.media.sources import Source
+from midway_hub._utils.progress import (
+    LONGEST,
+    JobProgress,
+    Lines,
+    Pace,
+    download_watcher,
+    duration,
+    speed,
+    told,
+    watched_downloads,
+)
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.engine.run_log import ProgressReport
 
@@ -171,10 +178,9 @@ def test_downloads_are_told_to_whoever_asks_and_only_then(said):
 
 
 def test_extraction_tells_of_files_and_of_the_one_at_hand(errors):
-    source = Source((Path("clips/long.mp4"),), "clips/long.mp4", "video")
-    with console.extraction_bars() as bars:
-        bars(Progress(source, file=3, files=12, done=40, total=300, state="working"))
-        bars(Progress(source, file=3, files=12, done=300, total=300, state="done"))
+    with console.job_bars() as bars:
+        bars(JobProgress("clips/long.mp4", file=3, files=12, done=40, total=300, state="working"))
+        bars(JobProgress("clips/long.mp4", file=3, files=12, done=300, total=300, state="done"))
     assert "files: 2 of 12 (long.mp4: 40 of 300), " in errors.getvalue()
     assert "files: 3 of 12" in errors.getvalue()
 

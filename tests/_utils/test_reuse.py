@@ -33,7 +33,7 @@ from midway_hub.jobs.records import OutputExistsError
 from midway_hub.jobs.segmentation import run_segmentation_job
 from midway_hub.media.clip import Reading
 from midway_hub.media.identity import files_identity
-from midway_hub.media.sources import FlowSource, Source
+from midway_hub.media.sources import Source
 from midway_hub.models.identity import network_identity
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.collages.materials import Materials
@@ -87,7 +87,7 @@ def edit(file, offset=-2):
 
 
 def flow_job(net):
-    run_flow_job(net, [FlowSource("clip", FRAMES)], OUT, FlowOptions(size="original"), Reading())
+    run_flow_job(net, [Source((FRAMES,), "clip", "video")], OUT, FlowOptions(size="original"), Reading())
 
 
 def segmentation_job(net):
@@ -103,7 +103,7 @@ def index(net):
 
 
 def fit(net):
-    fit_video(net, FRAMES, OUT, settings=FitSettings(steps=1, reach=1, within=1e3, hidden=4, canonical=4, couplings=1))
+    fit_video(net, FRAMES, OUT, settings=FitSettings(steps=1, hidden=4))
 
 
 def flow_pairs(count=1):

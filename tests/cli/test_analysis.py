@@ -17,7 +17,8 @@ from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub.analysis.pca import motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.inference.pictures import FeatureLook, perturbation_picture, query_points, read_pair
+from midway_hub.inference.feature_pictures import FeatureLook
+from midway_hub.inference.patch_queries import perturbation_picture, query_patches
 from midway_hub.media.drawing import captioned_sheet
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
@@ -125,7 +126,7 @@ def test_the_peak_of_a_known_permutation_is_told_in_pixels_at_every_level(tmp_pa
 
 def test_a_peak_that_does_not_lead_back_is_less_sure():
     frames = [Image.new("RGB", (64, 48))] * 2
-    (touch,) = query_points(net_of(Shifting), frames, [(2, 2)], draws=1)
+    (touch,) = query_patches(net_of(Shifting), frames, [(2, 2)], draws=1)
     for answer in touch.answers:  # forth and back again end two columns from the start
         assert answer.displacement == (16, 0)
         assert answer.confidence == pytest.approx(math.exp(-2))
@@ -133,7 +134,7 @@ def test_a_peak_that_does_not_lead_back_is_less_sure():
 
 def test_on_resized_frames_places_stay_those_of_the_frames():
     frames = [Image.new("RGB", (128, 96))] * 2
-    (touch,) = query_points(net_of(Permuting), frames, [(10, 70)], size=48, draws=1)
+    (touch,) = query_patches(net_of(Permuting), frames, [(10, 70)], size=48, draws=1)
     answer = touch.answers[0]
     assert answer.peak == (79.5, 79.5)
     assert answer.displacement == (64, 0)
@@ -143,7 +144,7 @@ def test_on_resized_frames_places_stay_those_of_the_frames():
 
 def test_heatmaps_are_those_of_the_analysis(images):
     net = make_deep_net(**NARROW)
-    (touch,) = query_points(net, read_pair(images), [(20, 40)], level=5, draws=3)
+    (touch,) = query_patches(net, images, [(20, 40)], level=5, draws=3)
     source, target = MidwayImageProcessor()([Image.open(path) for path in images])["pixel_values"].split(1)
     expected = perturbation_heatmaps(net, net.infer_motion(source, target), [9], level=5, draws=3)[0]
     (answer,) = touch.answers
@@ -225,7 +226,7 @@ def test_the_picture_has_a_row_per_point_and_a_panel_per_level(tmp_path, model, 
 
 def test_the_marks_and_the_heat_are_where_the_touch_and_the_peak_are():
     frames = [Image.new("RGB", (64, 48), (90, 90, 90))] * 2
-    touches = query_points(net_of(Permuting), frames, [(8, 8)], level=2, draws=1)
+    touches = query_patches(net_of(Permuting), frames, [(8, 8)], level=2, draws=1)
     drawn = np.asarray(perturbation_picture(frames, touches, names=("a", "b"), how="1")).astype(int)
     scale = 360 / 64
     source, felt = drawn[34 : 34 + 270, 8:368], drawn[34 : 34 + 270, 376:736]
@@ -241,7 +242,7 @@ def test_frames_of_a_video_are_picked_by_number(tmp_path, model, clip):
     found = facts_of("perturb", clip, "--pair", "2,7", *arguments)["points"][0]["levels"][0]
     with open_video(clip) as video:
         frames = list(video.get_frames([2, 7]))
-    (touch,) = query_points(net, frames, [(3, 20)], level=2, draws=1, size=32)
+    (touch,) = query_patches(net, frames, [(3, 20)], level=2, draws=1, size=32)
     assert found["score"] == pytest.approx(touch.answers[0].score, abs=1e-5)
 
 

@@ -9,7 +9,8 @@ from commands import run_cli
 from PIL import Image
 from tiny_networks import make_tiny_net
 
-from midway_hub.inference.pictures import read_pair
+from midway_hub.inference.inputs import read_one_pair
+from midway_hub.media.clip import Reading
 from midway_hub.media.video import open_video
 from midway_hub.models.processing import load_frame
 
@@ -60,8 +61,8 @@ def test_pca_of_a_clip_finds_what_it_finds_in_the_same_images():
 
 @pytest.mark.parametrize("paths", [["frames"], ["stack.tif"], ["frames/0.png", "frames/1.png"]])
 def test_a_pair_keeps_16_bits(paths):
-    assert torch.equal(load_frame(read_pair(paths)[1]), load_frame("frames/1.png"))
-    assert np.ptp(load_frame(read_pair(paths, stretch=True)[1]).numpy()) == 1
+    assert torch.equal(load_frame(read_one_pair(*paths, None, Reading())[1].pixels), load_frame("frames/1.png"))
+    assert np.ptp(load_frame(read_one_pair(*paths, None, Reading(stretch=True))[1].pixels).numpy()) == 1
 
 
 @pytest.mark.parametrize("clip", ["frames", "stack.tif"])

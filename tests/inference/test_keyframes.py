@@ -12,7 +12,7 @@ from tiny_networks import make_minimal_net
 from midway_hub import MidwayConfig, SegmentationOutput
 from midway_hub.inference import keyframes
 from midway_hub.jobs.records import OutputExistsError
-from midway_hub.media.sources import find_sources
+from midway_hub.media.sources import find_clips
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.batching import Batcher
 
@@ -92,7 +92,7 @@ def test_keyframes_are_the_default_only_for_large_encoders_and_nearby_frames(net
 
 def test_a_folder_resumes_with_its_interval_and_gives_the_same_labels(net, tmp_path):
     write_video(tmp_path / "clip.mp4", pan(4), fps=12)
-    sources = find_sources(tmp_path / "clip.mp4").items
+    sources = find_clips(tmp_path / "clip.mp4").items
 
     def run(**options):
         write_label_folder(net, sources, tmp_path / "out", labels_out=tmp_path / "maps", **options)
@@ -114,14 +114,14 @@ def test_a_folder_resumes_with_its_interval_and_gives_the_same_labels(net, tmp_p
 
 def test_a_folder_of_an_earlier_release_stays_per_frame(net, tmp_path, monkeypatch):
     write_video(tmp_path / "clip.mp4", pan(3), fps=12)
-    sources = find_sources(tmp_path / "clip.mp4").items
+    sources = find_clips(tmp_path / "clip.mp4").items
     write_label_folder(net, sources, tmp_path / "out")
     assert "keyframes" not in json.loads((tmp_path / "out" / "classes.json").read_text())["request"]
 
     (tmp_path / "out" / "clip.mp4").unlink()
     monkeypatch.setattr(keyframes, "MIN_ENCODER_WIDTH", 1)
     net.calls = 0
-    assert write_label_folder(net, sources, tmp_path / "out").done == ["clip.mp4"]
+    assert [each.source.name for each in write_label_folder(net, sources, tmp_path / "out").done] == ["clip.mp4"]
     assert net.calls == 3
 
 

@@ -176,7 +176,7 @@ from tiny_networks import make_minimal_net
 from midway_hub.jobs.embeddings import extract_embeddings
 
 def progress(event):
-    if event.source.name == "5.mp4" and event.done:
+    if event.name == "5.mp4" and event.done:
         os.kill(os.getpid(), signal.SIGKILL)
 
 extract_embeddings(make_minimal_net(), "videos", "embeddings.parquet", size=32, progress=progress)

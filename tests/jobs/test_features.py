@@ -14,7 +14,6 @@ from tiny_networks import make_tiny_net
 from midway_hub import MidwayImageProcessor
 from midway_hub.inference import read_metadata
 from midway_hub.jobs.features import extract_features
-from midway_hub.jobs.runner import Progress
 
 
 def extract(net, source: Path, output: Path, **options) -> dict[str, np.ndarray]:
@@ -181,9 +180,9 @@ def test_the_device_is_at_most_one_batch_ahead_of_the_writer(tiny_net, tmp_path)
 def test_progress_counts_files_and_frames(tiny_net, clip, tmp_path):
     make_video(tmp_path / "videos" / "a.mp4", frames=3)
     make_video(tmp_path / "videos" / "b.mp4", frames=5)
-    told: list[Progress] = []
+    told = []
     extract_features(tiny_net, tmp_path / "videos", tmp_path / "out", batch=2, progress=told.append)
-    assert [(p.source.name, p.file, p.files, p.done, p.total, p.state) for p in told] == [
+    assert [(p.name, p.file, p.files, p.done, p.total, p.state) for p in told] == [
         *(("a.mp4", 1, 2, done, 3, "working") for done in range(4)),
         ("a.mp4", 1, 2, 3, 3, "done"),
         *(("b.mp4", 2, 2, done, 5, "working") for done in range(6)),

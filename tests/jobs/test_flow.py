@@ -16,8 +16,8 @@ from video_clips import numbered_frame, write_clip
 
 from midway_hub.inference.drawing.flow import FlowStyle
 from midway_hub.jobs.flow import REVISION
+from midway_hub.jobs.flow_sources import find_flow_sources
 from midway_hub.media.flow import read_flow
-from midway_hub.media.sources import find_flow_sources
 from midway_hub.media.video import open_video
 from midway_hub.models.heads.base import MissingHeadError
 
@@ -204,8 +204,8 @@ def test_only_what_is_missing_or_damaged_is_made_and_equals_what_was(tmp_path, r
 
 
 def test_an_interrupted_run_goes_on_where_it_was(tmp_path, net, run, clip):
-    def stop(name, done, total):
-        if done == 3:
+    def stop(event):
+        if event.done == 3:
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):

@@ -26,10 +26,11 @@ from midway_hub.inference import read_metadata
 from midway_hub.inference.feature_files import load_features
 from midway_hub.inference.motion_files import load_motion
 from midway_hub.jobs.features import extract_features, extract_motion
+from midway_hub.jobs.flow_sources import find_flow_sources
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.flow import read_flow
 from midway_hub.media.identity import fingerprint_files
-from midway_hub.media.sources import find_flow_sources, find_motion_sources
+from midway_hub.media.sources import CLIPS, find_clips
 
 COMMANDS = ["features", "motion", "flow", "segment"]
 FLOW_HEAD = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
@@ -172,8 +173,15 @@ def test_a_changed_image_of_a_list_is_noticed(net, tmp_path, earlier_release):
     if earlier_release:
         record = tmp_path / "out" / "flow.json"
         request = json.loads(record.read_text())["request"]
-        record.write_text(json.dumps({"request": request, "sources": {"": fingerprint_files(sources[0].files)}}))
-        assert write_flow_folder(net, sources, tmp_path / "out", rank=0, world_size=2).skipped == 1
+        record.write_text(
+            json.dumps(
+                {
+                    "request": request,
+                    "sources": {"": fingerprint_files(path for each in sources for path in each.paths)},
+                }
+            )
+        )
+        assert write_flow_folder(net, sources, tmp_path / "out", rank=0, world_size=2).facts["finished_before"] == 1
 
     Image.fromarray(numbered_frame(7)).save(frames / "002.png")
     with pytest.raises(OutputExistsError, match="have changed"):
@@ -184,10 +192,10 @@ def test_the_pairs_of_one_list_are_shared(net, tmp_path):
     write_frames(tmp_path / "frames", map(numbered_frame, range(4)))
     (tmp_path / "pairs.txt").write_text("".join(f"frames/00{n}.png frames/00{n + 1}.png\n" for n in range(3)))
     sources = find_flow_sources(tmp_path / "pairs.txt")
-    assert write_flow_folder(net, sources, tmp_path / "out", rank=1, world_size=2).done == 1
+    assert write_flow_folder(net, sources, tmp_path / "out", rank=1, world_size=2).facts["pairs"] == 1
     assert list(outputs(tmp_path / "out")) == ["00001.flo"]
     rest = write_flow_folder(net, sources, tmp_path / "out")
-    assert (rest.done, rest.skipped) == (2, 1)
+    assert (rest.facts["pairs"], rest.facts["finished_before"]) == (2, 1)
 
 
 def test_the_table_is_complete_whichever_process_ends_last(run, videos, tmp_path, monkeypatch):
@@ -242,7 +250,9 @@ def test_flow_leaves_no_thread_and_changes_no_setting(threads, tmp_path, monkeyp
     before = set(threading.enumerate())
     for write in (
         lambda: write_video_flow(net, clip, tmp_path / "out.mp4", workers=workers, progress=progress),
-        lambda: write_flow_folder(net, find_flow_sources(clip), tmp_path / "out", progress=progress),
+        lambda: write_flow_folder(
+            net, find_flow_sources(clip), tmp_path / "out", progress=lambda event: progress("", event.done, 0)
+        ),
     ):
         with pytest.raises(KeyboardInterrupt) if interrupted else nullcontext():
             write()
@@ -279,7 +289,7 @@ def test_images_beside_videos_are_no_clip_but_numbered_frames_below_are(videos):
     for name in ("a", "b"):
         Image.fromarray(numbered_frame(0)).save(videos / f"{name}.jpg")
     write_frames(videos / "day" / "left", map(numbered_frame, range(2)))
-    found = find_motion_sources(videos)
+    found = find_clips(videos, CLIPS)
     assert [source.name for source in found.items] == ["a.mp4", "b.mp4", "c.mp4", "day/left"]
     assert found.left_out.files == {".jpg": 2}
 

@@ -11,7 +11,7 @@ from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork
 from midway_hub.jobs.records import OutputExistsError
-from midway_hub.media.sources import find_sources
+from midway_hub.media.sources import find_clips
 from midway_hub.media.video import open_video
 from midway_hub.models.heads.base import MissingHeadError
 
@@ -73,13 +73,13 @@ def test_label_maps_may_lie_inside_the_output_folder_but_not_replace_its_overlay
 
 def test_a_folder_does_not_resume_with_other_settings_of_an_attached_head(tmp_path, net, tree):
     net.save_pretrained(tmp_path / "net")
-    loaded, sources = MidwayNetwork.from_pretrained(tmp_path / "net"), find_sources(tree / "b.png").items
+    loaded, sources = MidwayNetwork.from_pretrained(tmp_path / "net"), find_clips(tree / "b.png").items
     write_label_folder(loaded, sources, tmp_path / "out")
     loaded.attach_head(tmp_path / "net", task="segmentation", settings={"slide": (64, 32)})
     with pytest.raises(OutputExistsError, match="slide"):
         write_label_folder(loaded, sources, tmp_path / "out")
     write_label_folder(loaded, sources, tmp_path / "out", overwrite=True)
-    assert write_label_folder(loaded, sources, tmp_path / "out").skipped == ["b.png"]
+    assert [each.source.name for each in write_label_folder(loaded, sources, tmp_path / "out").skipped] == ["b.png"]
 
 
 def test_new_images_are_added_and_changed_ones_refused(tmp_path, run, tree):
@@ -130,7 +130,7 @@ def test_several_inputs_need_a_folder(tmp_path, run, tree):
 
 def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, tree):
     with pytest.raises(MissingHeadError, match="this checkpoint has no segmentation head"):
-        write_label_folder(make_minimal_net(), find_sources(tree).items, tmp_path / "out")
+        write_label_folder(make_minimal_net(), find_clips(tree).items, tmp_path / "out")
     assert not (tmp_path / "out").exists()
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from midway_hub.media.clip_lists import read_clip_list
-from midway_hub.media.sources import find_motion_sources
+from midway_hub.media.sources import CLIPS, find_clips
 
 KINETICS = "label,youtube_id,time_start,time_end,split\n"
 
@@ -71,7 +71,7 @@ def test_ucf101(caplog):
     assert read(train) == clips
     assert read(test) == [(name, None) for name, _ in clips]
     assert read(index) == [(f"UCF-101/{label}", label) for _, label in clips]
-    assert [source.name for source in find_motion_sources(train).items] == ["v_1.avi", "v_2.avi"]
+    assert [source.name for source in find_clips(train, CLIPS).items] == ["v_1.avi", "v_2.avi"]
     assert not caplog.text
 
     from_zero = write("lists/other.txt", "Biking/v_2.avi 1\n")

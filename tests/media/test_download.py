@@ -293,7 +293,7 @@ def test_an_address_must_be_text() -> None:
 
 def cached_elsewhere(address: str, cache: Path, before: str = "") -> subprocess.Popen[str]:
     """Run `cached_download` in a process of its own."""
-    code = f"{before}\nfrom midway_hub.media.download import cached_download; cached_download({address!r})"
+    code = f"{before}\nfrom midway_hub.media.download_cache import cached_download; cached_download({address!r})"
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "HF_ASSETS_CACHE": str(cache)}
     return subprocess.Popen([sys.executable, "-B", "-c", code], env=environment, stderr=subprocess.PIPE, text=True)
 

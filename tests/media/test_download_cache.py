@@ -15,8 +15,9 @@ from huggingface_hub import constants
 from PIL import Image
 
 from midway_hub.cli.options import fetched
-from midway_hub.media.download import FetchError, UnreachableError, cached_download
-from midway_hub.media.sources import find_sources
+from midway_hub.media.download import FetchError, UnreachableError
+from midway_hub.media.download_cache import cached_download
+from midway_hub.media.sources import find_clips
 
 
 def picture(grey: int, form: str = "PNG") -> bytes:
@@ -237,7 +238,7 @@ def test_a_copy_is_named_by_its_address_and_by_what_it_is(
     path = Path(fetched([f"{site.address}/{address}"])[0])
     assert path.read_bytes() == body
     assert name is None or path.name == name
-    assert find_sources(path).items[0].kind == ("video" if body == MP4 else "image")
+    assert find_clips(path).items[0].kind == ("video" if body == MP4 else "image")
 
 
 @pytest.mark.parametrize(

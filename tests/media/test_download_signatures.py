@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from midway_hub.media.download import HEAD_BYTES, signature_of
 from midway_hub.media.finding import IMAGE_SUFFIXES, VIDEO_SUFFIXES
+from midway_hub.media.signatures import HEAD_BYTES, signature_of
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 from PIL import Image, features
 
-from midway_hub.media.finding import kind_of
+from midway_hub.jobs.flow_sources import find_flow_sources
+from midway_hub.media.finding import files_in, kind_of
 from midway_hub.media.path_lists import read_list
-from midway_hub.media.sources import find_flow_sources, find_motion_sources, find_sources
+from midway_hub.media.sources import CLIPS, find_clips
 from midway_hub.media.splits import find_splits, split_folder
 from midway_hub.media.video import open_video
 from midway_hub.media.video.images import numbered_pictures
@@ -36,9 +37,12 @@ def pairs(name: str, root: Path) -> list:
 
 
 FINDERS = {
-    "features": ("a.png day/b.mp4", lambda root: find_sources(root).items),
-    "motion": ("a.mp4 day/b.mp4", lambda root: find_motion_sources(root).items),
-    "flow": ("a.mp4 day/0.png day/1.png", lambda root: [(s.name, s.files) for s in find_flow_sources(root)]),
+    "features": ("a.png day/b.mp4", lambda root: find_clips(root).items),
+    "motion": ("a.mp4 day/b.mp4", lambda root: find_clips(root, CLIPS).items),
+    "flow": (
+        "a.mp4 day/0.png day/1.png",
+        lambda root: [(s.name, files_in(s.paths[0]) or s.paths) for s in find_flow_sources(root)],
+    ),
     "propagation": ("0.png 1.png", numbered_pictures),
     "videos": ("a.mp4 day/b.mp4", find_videos),
     "frames": ("a/0.png a/1.png b/0.png b/1.png", find_frame_folders),
@@ -87,7 +91,7 @@ def test_folders_on_other_disks_are_followed_and_loops_and_dead_links_stop_nothi
 def test_a_folder_that_is_reached_twice_counts_once_and_keeps_the_name_that_it_had(tmp_path):
     make(tmp_path, "run_1/a.mp4")
     (tmp_path / "latest").symlink_to("run_1")
-    assert [source.name for source in find_sources(tmp_path).items] == ["latest/a.mp4"]
+    assert [source.name for source in find_clips(tmp_path).items] == ["latest/a.mp4"]
     make(tmp_path, "b.mp4")
     assert [source.name for source in find_flow_sources(tmp_path)] == ["b.mp4", "run_1/a.mp4"]
 
@@ -98,7 +102,7 @@ def test_what_cannot_be_read_is_named_and_the_rest_goes_on(tmp_path, monkeypatch
     (tmp_path / "d").symlink_to("d")
     access = os.access  # the tests may run as root, whom no permissions stop
     monkeypatch.setattr(os, "access", lambda path, mode: Path(path).name != "locked" and access(path, mode))
-    assert [source.name for source in find_sources(tmp_path).items] == ["a.mp4"]
+    assert [source.name for source in find_clips(tmp_path).items] == ["a.mp4"]
     assert caplog.messages == [
         f"{tmp_path}: skipped 2 broken links: c.mp4, d",
         f"skipped folder {tmp_path / 'locked'}: Permission denied",
@@ -123,17 +127,17 @@ def test_what_windows_and_browsers_save_is_read(tmp_path):
     frames[0].save(tmp_path / "photo.jfif", "JPEG")
     if features.check("avif"):
         frames[0].save(tmp_path / "photo.avif")
-    for source in find_sources(tmp_path).items:
+    for source in find_clips(tmp_path).items:
         with open_video(source.paths[0]) as video:
             assert (len(video), source.kind) == ((3, "video") if source.name == "clip.gif" else (1, "image"))
-        assert find_sources(source.paths[0]).items[0].kind == source.kind
+        assert find_clips(source.paths[0]).items[0].kind == source.kind
 
 
 def test_a_picture_that_needs_another_package_says_so(tmp_path):
     make(tmp_path, "photo.heic")
     if kind_of("photo.heic") is None:
         with pytest.raises(ValueError, match=r"extension '\.heic'.*pip install pillow-heif"):
-            find_sources(tmp_path / "photo.heic")
+            find_clips(tmp_path / "photo.heic")
 
 
 # -- lists -------------------------------------------------------------------------------------------------------------
@@ -181,7 +185,7 @@ def test_pairs_are_parted_by_tabs_or_blanks_and_names_may_hold_blanks(tmp_path, 
     make(tmp_path, "my frames/1.png", "my frames/#2.png")
     (tmp_path / "pairs.txt").write_text(f"#my pairs\n{line}\n")
     (source,) = find_flow_sources(tmp_path / "pairs.txt")
-    assert source.pairs == ((tmp_path / "my frames/1.png", tmp_path / "my frames/#2.png"),)
+    assert source.paths == (tmp_path / "my frames/1.png", tmp_path / "my frames/#2.png")
 
 
 # -- splits ------------------------------------------------------------------------------------------------------------

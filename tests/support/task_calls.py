@@ -23,18 +23,18 @@ from midway_hub.inference.drawing.tracks import DEFAULT_LOOK as TRACK_LOOK
 from midway_hub.inference.drawing.tracks import TrackStyle
 from midway_hub.inference.flow import FlowEstimate, FlowOptions
 from midway_hub.inference.inputs import first_frames, open_clip
-from midway_hub.inference.keyframes import segment_frames
+from midway_hub.inference.keyframes import Segmenter
 from midway_hub.inference.labels import SegmentOptions, Slide
 from midway_hub.inference.loading import Estimator
 from midway_hub.inference.segmentation import write_segmentation
 from midway_hub.inference.sizes import Size
 from midway_hub.inference.writers import Facts, StrPath
-from midway_hub.jobs.flow import FlowFolder, run_flow_job
-from midway_hub.jobs.segmentation import LabelFolder, run_segmentation_job
+from midway_hub.jobs.flow import run_flow_job
+from midway_hub.jobs.segmentation import run_segmentation_job
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places
-from midway_hub.media.sources import FlowSource, Source
-from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.media.sources import Source
+from midway_hub.models.batching import Batcher
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
@@ -132,26 +132,9 @@ def write_video_flow(
         return writers.write_flow_video(results, first_frames(clip, "flow"), out, look, progress)
 
 
-def write_flow_folder(
-    net: MidwayNetwork | FlowPeer,
-    sources: Sequence[FlowSource],
-    out: StrPath,
-    *,
-    formats: Sequence[str] = ("flo",),
-    every: int = 1,
-    reader: str = "auto",
-    stretch: bool = False,
-    look: FlowStyle = FLOW_LOOK,
-    overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Progress = no_progress,
-    **estimation: Any,
-) -> FlowFolder:
-    """Write the flow of every pair to its own file; see `run_flow_job`."""
-    job: dict[str, Any] = {"overwrite": overwrite, "rank": rank, "world_size": world_size, "progress": progress}
-    reading = Reading(every, reader=reader, stretch=stretch)
-    return run_flow_job(net, sources, out, _flow_options(**estimation), reading, formats=formats, look=look, **job)
+def write_flow_folder(net, sources, out, **keywords):
+    """Run the flow job with the default options."""
+    return run_flow_job(net, sources, out, FlowOptions(), Reading(), **keywords)
 
 
 def options_by_kind(nets: Mapping[str, Estimator], asked: Mapping[str, Any]) -> Estimators:
@@ -197,7 +180,10 @@ def clip_labels(
     slide: Slide = "default",
 ) -> Iterator[np.ndarray]:
     """Yield the classes (H, W) of consecutive frames; see `midway_hub.segment`."""
-    return (labels for labels, _ in segment_frames(net, frames, SegmentOptions(size, slide, keyframes)))
+    batcher = Batcher.for_frames(frames, net.device, None, [net])
+    segmenter = Segmenter(net, SegmentOptions(size, slide, keyframes), batcher)
+    clip = segmenter.checked(open_clip(iter(frames), stream=True))
+    return (labels for _, (labels, _) in batcher.map_clip(segmenter, clip))
 
 
 def labels_of(net: MidwayNetwork, frame: Any, *, size: Size = None, slide: Slide = "default") -> np.ndarray:
@@ -227,28 +213,9 @@ def write_video_labels(
     return write_segmentation(net, source, out, options, reading, labels_out=labels_out, look=look, progress=progress)
 
 
-def write_label_folder(
-    net: MidwayNetwork,
-    sources: Sequence[Source],
-    out: StrPath,
-    *,
-    labels_out: StrPath | None = None,
-    every: int = 1,
-    keyframes: int | None = None,
-    reader: str = "auto",
-    stretch: bool = False,
-    look: LabelStyle = LABEL_LOOK,
-    overwrite: bool = False,
-    rank: int | None = None,
-    world_size: int | None = None,
-    progress: Progress = no_progress,
-    **estimation: Any,
-) -> LabelFolder:
-    """Write the classes of many images and videos; see `run_segmentation_job`."""
-    job: dict[str, Any] = {"overwrite": overwrite, "rank": rank, "world_size": world_size, "progress": progress}
-    options = SegmentOptions(keyframes=keyframes, **estimation)
-    reading = Reading(every, reader=reader, stretch=stretch)
-    return run_segmentation_job(net, sources, out, options, reading, labels_out=labels_out, look=look, **job)
+def write_label_folder(net, sources, out, *, keyframes=None, **keywords):
+    """Run the segmentation job with the default options."""
+    return run_segmentation_job(net, sources, out, SegmentOptions(keyframes=keyframes), Reading(), **keywords)
 
 
 def write_propagated(

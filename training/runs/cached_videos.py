@@ -21,7 +21,7 @@ from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training import migrations
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features, store
-from midway_hub.training.data.clip import ClipSource, DecodedFrame
+from midway_hub.training.data.clip import DecodedFrame
 from midway_hub.training.data.flow_provider.providers import FILES, WORLD
 from midway_hub.training.data.footage import (
     MIN_FRAMES_PER_VIDEO,
@@ -50,7 +50,6 @@ DECODED = "frames"  # the same for `frame_cache`
 FLOW_CACHE = "flow_cache"  # the same for `frame_cache.flow`
 MIN_FRAMES = 150  # with `frame_cache`, including those that are held out; half a minute at its default rate
 SCANNED_SIDE = 128  # pixels of the short side at which frames are scanned, if they are not cached
-SAMPLED_FRAMES = 64  # that `cache_sample` caches
 FOOTAGE = "footage.json"  # file in the run directory with the chosen frames, and the videos that were skipped
 REMEDY = "start the run again in another directory"
 FRAMES_PER_ITEM = 32  # with `frame_cache`, a longer video is visited that much more often
@@ -186,24 +185,6 @@ def _write_frames(folder: Path, name: str, frames: Iterable[DecodedFrame]) -> No
 def _has_frames(folder: Path, name: str, numbers: Sequence[int]) -> bool:
     file = store.shard_path(folder, name)
     return file.is_file() and bool(np.isin(numbers, store.open_stored(name, [file]).numbers).all())
-
-
-def cache_sample(config: RunConfig, method: Method, folder: Path, device: torch.device) -> ClipSource:
-    """Cache a few frames or their features in an empty folder, and return a source that reads them as a run would.
-
-    Raises:
-        TooManyRejectedError: No video is usable, or too few.
-    """
-    videos = Recordings(config.data)
-    footage = _make_chooser(config, videos, max_frames=SAMPLED_FRAMES, held_out=0).choose()
-    _check_rejected(config, footage, len(videos.paths))
-    cache = _cache_folder(config, folder)
-    if config.frame_cache is None:
-        _write_features(videos, footage, _run_writer(config, method, device), cache)
-    else:
-        for name, numbers in footage.training.items():
-            _write_frames(cache, name, videos.decode(name, numbers, config.frame_cache.short_side, footage.stretched))
-    return open_cache(cache, footage, config.data.gap, config.needs.frames)[0]
 
 
 def cached_sources(

@@ -27,7 +27,7 @@ from midway_hub.models.processing import IMAGENET, MidwayImageProcessor
 from midway_hub.models.processing.geometry import Placement
 from midway_hub.tracking.flow_tracking import StreamingFlow
 from midway_hub.tracking.online_tracker import OnlineTracker
-from midway_hub.tracking.patch_tracker import EncodedFrame, PatchPlaces, Tracker
+from midway_hub.tracking.patch_tracker import PatchFrame, PatchPlaces, Tracker
 from midway_hub.tracking.point_features import network_input, pretrained_encoder
 from midway_hub.tracking.point_options import Method, TrackOptions
 from midway_hub.tracking.points import BasePointTracker, PointBackend
@@ -194,7 +194,7 @@ class Watcher:
         size = [max(4, round(side * scale / SIZE_MULTIPLE)) * SIZE_MULTIPLE for side in (height, width)]
         return MidwayImageProcessor(fit="resize", size=size)([frame])["pixel_values"].to(self._device)
 
-    def _encode_frame(self, pixels: Tensor, size: tuple[int, int]) -> tuple[EncodedFrame, PatchPlaces]:
+    def _encode_frame(self, pixels: Tensor, size: tuple[int, int]) -> tuple[PatchFrame, PatchPlaces]:
         """Encode a frame at the flow head's encoder size, so that tracker and head share one forward pass."""
         assert self.net is not None
         patch = self.net.config.patch_size
@@ -207,7 +207,7 @@ class Watcher:
         method: Method = "dynamics" if self.net.config.dynamics else "similarity"
         images = network_input(self.net, pixels, input_size).to(self.net.dtype)
         patches = PatchPlaces(Placement(size, input_size, (0, 0), input_size), grid, patch)
-        return EncodedFrame(self.net, images, method, encode=self._encode), patches
+        return PatchFrame(self.net, images, method, encode=self._encode), patches
 
 
 class PeerFlow:

@@ -47,7 +47,7 @@ WEIGHTS = {
 
 
 @dataclass(frozen=True)
-class FrameFeatures:
+class FrameDescriptor:
     """A frame's features, and the motion from the frame before it, if any; in float32 on the CPU."""
 
     cls: Tensor  # (D,)
@@ -58,7 +58,7 @@ class FrameFeatures:
 
 def frame_features(
     net: MidwayNetwork, batcher: Batcher, images: Iterable[Marked[Tensor]], *, with_latents: bool = False
-) -> Iterator[FrameFeatures]:
+) -> Iterator[FrameDescriptor]:
     """Encode the frames of clips, given as model inputs (3, H, W).
 
     The latents of warping dynamics are displacements, and are returned as `latents` only on request. Learned tokens
@@ -68,10 +68,10 @@ def frame_features(
     encoder = MotionEncoder(net, both_ways=with_latents or not warps, latents_only=True)
 
     @torch.inference_mode()
-    def encode(batch: list[Tensor]) -> tuple[list[FrameFeatures], MotionFrames | None]:
+    def encode(batch: list[Tensor]) -> tuple[list[FrameDescriptor], MotionFrames | None]:
         pixels = torch.stack(batch)
         features, encoded = encoder.encode(pixels) if net.config.dynamics else (net.encode(pixels), None)
-        return [*map(FrameFeatures, features.cls.float().cpu(), features.last.float().cpu().movedim(1, -1))], encoded
+        return [*map(FrameDescriptor, features.cls.float().cpu(), features.last.float().cpu().movedim(1, -1))], encoded
 
     @torch.inference_mode()
     def infer(sources: MotionFrames, targets: MotionFrames) -> Iterable[tuple[Tensor, Tensor | None]]:
@@ -107,7 +107,7 @@ def frame_features(
 
 @torch.autocast("cpu", enabled=False)
 def describe(
-    frames: Sequence[FrameFeatures], *, with_latents: bool, camera_emphasis: float = 1.0
+    frames: Sequence[FrameDescriptor], *, with_latents: bool, camera_emphasis: float = 1.0
 ) -> tuple[Tensor, Tensor]:
     """Pool at least two consecutive frames.
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from midway_hub.inference.actions.collection import ClipEntry
-from midway_hub.inference.actions.descriptor import PAIRS, FrameFeatures, describe, frame_features
+from midway_hub.inference.actions.descriptor import PAIRS, FrameDescriptor, describe, frame_features
 from midway_hub.inference.inputs import open_clip, open_frame_folder
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
@@ -92,15 +92,17 @@ class ClipEncoder:
         def resize(images: Tensor) -> Tensor:
             return square_processor(net, short_side(self.size) or min(size_of(images)))(images)["pixel_values"]
 
-        def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameFeatures]:
+        def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameDescriptor]:
             sections = ((cast(_Sample, frame).starts_section, frame) for _, frame in frames)
             return frame_features(net, batcher, batcher.load(resize, sections))
 
         with closing(batcher.map_clips(encode, map(_samples_of, videos))) as encoded:
             for frames in encoded:
-                yield self._pooled(cast(Iterator[tuple[_Sample, FrameFeatures]], frames), part)
+                yield self._pooled(cast(Iterator[tuple[_Sample, FrameDescriptor]], frames), part)
 
-    def _pooled(self, frames: Iterable[tuple[_Sample, FrameFeatures]], part: Part) -> Iterator[tuple[Clip, np.ndarray]]:
+    def _pooled(
+        self, frames: Iterable[tuple[_Sample, FrameDescriptor]], part: Part
+    ) -> Iterator[tuple[Clip, np.ndarray]]:
         """Describe every section, and yield the mean of each window."""
         section = []
         total: Any = 0

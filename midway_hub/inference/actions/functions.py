@@ -16,12 +16,12 @@ from midway_hub.inference.actions.embedding import ClipEncoder, Part, check_wind
 from midway_hub.inference.actions.examples import read_examples
 from midway_hub.inference.actions.result import ClassificationResult
 from midway_hub.inference.collecting import reporter
-from midway_hub.inference.keywords import StrPath
 from midway_hub.inference.loading import Device, Dtype, Model, model_for
 from midway_hub.inference.results import ArrayResult
 from midway_hub.inference.sizes import Size
 from midway_hub.inference.stored_models import StoredModel
 from midway_hub.media.clip import Reading
+from midway_hub.media.sources import StrPath
 
 
 def embed_clip(

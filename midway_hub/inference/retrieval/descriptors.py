@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from midway_hub.inference.actions.descriptor import FrameFeatures, describe, frame_features
+from midway_hub.inference.actions.descriptor import FrameDescriptor, describe, frame_features
 from midway_hub.inference.features import feature_processor
 from midway_hub.inference.sizes import Size
 from midway_hub.inference.stored_models import StoredModel
@@ -28,7 +28,7 @@ TOO_SHORT = "too short: motion needs two frames {:g} s apart; index with a small
 class Described(NamedTuple):
     """Descriptor of a window."""
 
-    motion: Tensor  # (2, K), the mean motion of its first and second half, see `describe_frames`
+    motion: Tensor  # (2, K), the mean motion of its first and second half
     looks: Tensor  # (D,), the mean CLS token
     strength: float  # mean norm of `motion`: 0 where nothing changes
     clip: Tensor | None = None  # (1, C), the motion vector of `embed_clip`; None without dynamics
@@ -72,13 +72,13 @@ class WindowSettings:
         return [(start, min(start + self.pairs, last)) for start in starts]
 
 
-def _encode_clip(net: MidwayNetwork, batches: Iterable[Tensor]) -> list[FrameFeatures]:
+def _encode_clip(net: MidwayNetwork, batches: Iterable[Tensor]) -> list[FrameDescriptor]:
     """Encode the frames of one clip, given as normalised batches (n, 3, H, W)."""
     images = mark_first(image for batch in batches for image in batch)
     return [*frame_features(net, Batcher(net.device), images, with_latents=True)]
 
 
-def describe_window(net: MidwayNetwork, frames: Sequence[FrameFeatures]) -> Described:
+def describe_window(net: MidwayNetwork, frames: Sequence[FrameDescriptor]) -> Described:
     """Describe the consecutive frames of one window."""
     window = pooled(*_appearance_and_motion(frames))
     if not net.config.dynamics:
@@ -87,19 +87,14 @@ def describe_window(net: MidwayNetwork, frames: Sequence[FrameFeatures]) -> Desc
     return window._replace(clip=motion[None])
 
 
-def _appearance_and_motion(frames: Sequence[FrameFeatures]) -> tuple[Tensor, Tensor]:
+def _appearance_and_motion(frames: Sequence[FrameDescriptor]) -> tuple[Tensor, Tensor]:
+    """Return the arguments of `pooled`: the CLS tokens (T, D), and the flattened latents (T-1, K).
+
+    Latents are zero between equal frames, and negated for reversed ones. Without dynamics, K is 1 and they are zero.
+    """
     latents = [frame.latents.flatten() for frame in frames[1:] if frame.latents is not None]
     moves = torch.stack(latents) if latents else torch.zeros(len(frames) - 1, 1)
     return torch.stack([frame.cls for frame in frames]), moves
-
-
-def describe_frames(net: MidwayNetwork, batches: Iterable[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the arguments of `pooled` for consecutive frames, given as normalised batches (n, 3, H, W).
-
-    They are the CLS tokens (T, D), and the flattened `FrameFeatures.latents` (T-1, K): zero between equal frames, and
-    negated for reversed ones. Without dynamics, K is 1 and the motion is zero.
-    """
-    yield _appearance_and_motion(_encode_clip(net, batches))
 
 
 def pooled(looks: Sequence[Tensor] | Tensor, moves: Sequence[Tensor] | Tensor) -> Described:

@@ -8,7 +8,7 @@ import pytest
 
 from midway_hub.inference.actions.collection import read_collection
 from midway_hub.inference.actions.examples import read_examples
-from midway_hub.media.sources import find_motion_sources
+from midway_hub.media.sources import CLIPS, find_clips
 
 VIDEOS = ["data/wave/2.mp4", "data/jump/1.mp4", "data/wave/2.mp4"]
 LABELS = ["wave", "jump", "wave"]
@@ -78,7 +78,7 @@ def test_what_is_left_out_is_named(caplog):
     assert paths(read_collection("data/ex*")) == ["data/extra"]
 
     # The commands that take a folder of frames only as a whole name it
-    assert len(find_motion_sources("data").items) == 2
+    assert len(find_clips("data", CLIPS).items) == 2
     assert "preview.png" in caplog.text
 
 

@@ -20,7 +20,8 @@ from midway_hub.inference.retrieval.curation import curate, farthest_first
 from midway_hub.inference.retrieval.descriptors import (
     Described,
     WindowSettings,
-    describe_frames,
+    _appearance_and_motion,
+    _encode_clip,
     describe_moment,
     index_processor,
     pooled,
@@ -31,7 +32,7 @@ from midway_hub.jobs import index as building
 from midway_hub.jobs.index import build_index
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.drawing import strip
-from midway_hub.media.sources import find_sources
+from midway_hub.media.sources import find_clips
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.packs import PackSettings, pack
@@ -196,7 +197,7 @@ def test_a_moment_that_is_looked_for_is_told_as_in_the_index(tmp_path):
 
 def described(net, frames: np.ndarray) -> Described:
     pixels = index_processor(net)(torch.from_numpy(np.ascontiguousarray(frames)).movedim(-1, 1))["pixel_values"]
-    return pooled(*next(describe_frames(net, [pixels])))
+    return pooled(*_appearance_and_motion(_encode_clip(net, [pixels])))
 
 
 def test_motion_turns_round_with_time_and_is_nothing_between_equal_frames():
@@ -344,7 +345,7 @@ def test_a_curated_list_has_neither_copies_nor_stills_and_is_what_training_reads
     assert why["still"] == "still"
     assert not {"copy", "roll clockwise-3"} <= {Path(video).stem for video in facts["kept"]}
     assert (tmp_path / "kept.png").stat().st_size > 10_000
-    assert [str(item.paths[0].resolve()) for item in find_sources(listing).items] == facts["kept"]
+    assert [str(item.paths[0].resolve()) for item in find_clips(listing).items] == facts["kept"]
     assert not any(Path(line).is_absolute() for line in listing.read_text().splitlines())
     clips = VideoSource(listing, GapSettings(frames=(1, 2))).clips(0, 2, np.random.default_rng(0))
     assert clips[0].first.shape == (96, 96, 3)

@@ -14,7 +14,7 @@ from task_calls import (
 from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.inference.pictures import write_video_features
+from midway_hub.inference.feature_pictures import write_video_features
 from midway_hub.inference.retrieval.curation import Judged, cut_out
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import make_peer

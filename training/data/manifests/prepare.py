@@ -16,7 +16,8 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from midway_hub.media.download import FetchError, cached_download, download_file, fetch, reused_connections
+from midway_hub.media.download import FetchError, download_file, fetch, reused_connections
+from midway_hub.media.download_cache import cached_download
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.media.video.writer import write_video

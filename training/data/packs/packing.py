@@ -21,7 +21,7 @@ from midway_hub._utils.folders import entries
 from midway_hub._utils.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.version import __version__
 from midway_hub.media.identity import files_identity
-from midway_hub.media.sources import StrPath, find_sources
+from midway_hub.media.sources import StrPath, find_clips
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.training.data.packs.forecast import Forecast, check_room, forecast_files, read_headers, usable_cores
 from midway_hub.training.data.packs.forms import finish_tar, write_video
@@ -75,7 +75,7 @@ def pack(
     videos and the settings, not on the number of processes or on where an earlier run stopped.
 
     Args:
-        videos: Anything that `midway_hub.media.sources.find_sources` accepts.
+        videos: Anything that `midway_hub.media.sources.find_clips` accepts.
         out: The pack's folder.
         progress: Called at the start and after every shard, with the number of finished videos and their total.
 
@@ -141,7 +141,7 @@ def find_videos(videos: StrPath | Sequence[StrPath], out: Path) -> list[tuple[st
         if path.is_dir() and out.resolve().is_relative_to(path.resolve()):
             raise PackError(f"the output {out} is inside the input folder {path}; choose another with -o")
 
-    sources = find_sources(inputs, kinds=("video",))
+    sources = find_clips(inputs, kinds=("video",))
     if str(sources.left_out):
         logger.warning("%s: %s", ", ".join(map(str, inputs)), sources.left_out)
     return [(source.name, str(source.paths[0].absolute())) for source in sources.items]

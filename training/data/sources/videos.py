@@ -11,7 +11,7 @@ from typing import Any, Literal, Self
 import numpy as np
 
 from midway_hub.media.finding import count_endings
-from midway_hub.media.sources import Source, find_sources
+from midway_hub.media.sources import Source, find_clips
 from midway_hub.media.video import VideoError, available_readers, open_video
 from midway_hub.training.data.clip import Clip, IndexedVideo, SampleError
 from midway_hub.training.data.contrast import STRETCH_ADVICE
@@ -38,7 +38,7 @@ def find_files(path: Path, kind: Literal["image", "video"]) -> tuple[Source, ...
         ValueError: It contains no file of this kind; the message says what it contains instead.
     """
     try:
-        listing = find_sources(path, kinds=(kind,))
+        listing = find_clips(path, kinds=(kind,))
     except FileNotFoundError as error:
         raise FileNotFoundError(f"data.path: {error} (resolved to {path.absolute()})") from None
     except ValueError as error:
