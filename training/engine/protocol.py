@@ -48,6 +48,10 @@ class Trainable(ABC):
     network: nn.Module
     detached_steps: int = 0
 
+    def has_independent_samples(self) -> bool:
+        """Return whether no loss relates the samples of a micro-batch, so that it may be divided to fit a GPU."""
+        return False
+
     @abstractmethod
     def make_optimizer(self) -> Optimizer:
         """Build the optimizer of the trainable parameters. Each parameter group has a `name`."""

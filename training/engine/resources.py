@@ -58,8 +58,8 @@ class StepMemory:
             remedy = "use a smaller network or smaller crops"
             if not self.divisible:
                 remedy = (
-                    "it is not divided automatically with BatchNorm or CUDA graphs. Use more GPUs, or set "
-                    "engine.accumulate, which makes BatchNorm's batches smaller"
+                    "it is not divided automatically with BatchNorm, CUDA graphs, or losses that relate its samples. "
+                    "Use more GPUs, or set engine.accumulate, which computes such statistics on fewer samples"
                 )
             raise NotEnoughMemoryError(
                 f"a micro-batch of {smallest} needs {format_gib(self.needed(smallest))}, but the GPU has "

@@ -169,7 +169,8 @@ class OptimizerStep:
             memory = estimate_memory(network, forward, self.batches.finish(batch, self.fabric.device))
         self._buffers.restore()
         self.trainable.after_rejection(step)
-        return replace(memory, divisible=memory.divisible and not self._uses_cuda_graphs)
+        divisible = memory.divisible and self.trainable.has_independent_samples() and not self._uses_cuda_graphs
+        return replace(memory, divisible=divisible)
 
     def take(self, step: int, feed: Feed, *, stop: bool, save: bool, read: bool, check: bool = False) -> Step:
         """Take an optimizer step, or skip the update if the loss or gradient is not finite on any rank.

@@ -235,6 +235,9 @@ class Dino(LastLayerMethod):
         drop_path = self.numbers.drop_path
         return hub_network(model, self.name, target_network="ema", dynamics=self.dynamics, drop_path=drop_path)
 
+    def has_independent_samples(self) -> bool:
+        return True
+
 
 def require_views(batch: Mapping[str, Tensor], *names: str) -> list[Tensor]:
     """Return the named groups of views of a batch, in the order of `names`.

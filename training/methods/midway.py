@@ -317,3 +317,6 @@ class Midway(Dino):
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
         self.network.is_shift_only = step < self.numbers.shift_only_steps
         return super().schedule(optimizer, step)
+
+    def has_independent_samples(self) -> bool:
+        return not self.numbers.extra_losses

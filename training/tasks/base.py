@@ -558,6 +558,9 @@ class Task(Trainable):
         exported.image_processor = self.network.model.image_processor
         return exported
 
+    def has_independent_samples(self) -> bool:
+        return True
+
 
 def freeze_unused_parameters(network: TaskNetwork) -> None:
     """Freeze the parameters that no loss depends on, because distributed training would wait for their gradients.

@@ -82,6 +82,19 @@ def test_unequal_passes_give_the_whole_gradient(tmp_path, accumulate):
     torch.testing.assert_close(divided[:2], first_step(job)[:2])
 
 
+@pytest.mark.parametrize("independent", [False, True])
+def test_only_independent_samples_are_divided(tmp_path, monkeypatch, independent):
+    if independent:
+        monkeypatch.setattr(TinyTask, "has_independent_samples", lambda self: True)
+    job = Job(str(tmp_path))
+    tiny = TinyRun(job)
+    tiny.trainable = TinyTask(job)
+    tiny.batches = TinyBatches(job, rank=0, size=1, accumulate=1)
+    stepper = OptimizerStep(tiny)
+    stepper.wrap(False)
+    assert stepper.estimate_memory(Feed(tiny.batches, 0, 2).peek(), 0).divisible == independent
+
+
 def test_estimate_changes_nothing(tmp_path):
     job = Job(str(tmp_path), dropout=0.5)
     torch.testing.assert_close(first_step(job, estimate=True), first_step(job), rtol=0, atol=0)

@@ -13,6 +13,7 @@ from midway_hub.training.configuration.text import dump_yaml
 from midway_hub.training.data.manifests.nano import CAMVID_CLASSES
 from midway_hub.training.data.segmentation.histogram import check_class_pixels
 from midway_hub.training.runs.finetuning import SegmentationFinetuning, build_task
+from midway_hub.training.tasks.folder_classes import with_stored_classes
 
 ROOTS = ("data.root=mine/train", "evaluation.root=mine/val")
 MANY = tuple(f"class{number}" for number in range(13))
@@ -157,6 +158,15 @@ def test_absent_classes_are_named(caplog):
     write_folder([0, 1], ["table", "brick", "cup"])
     check_class_pixels(open_run(*ROOTS).config.data.examples().dataset)
     assert "cup" in caplog.text
+
+
+def test_stored_classes_outlast_the_class_file(caplog):
+    write_folder([0, 1], ["table", "brick"])
+    stored = open_run(*ROOTS).config
+    Path("mine/train/classes.txt").write_text("desk\nbrick")
+    resumed = with_stored_classes(SegmentationFinetuning.load("nano/segmentation", ROOTS), stored)
+    assert list(resumed.data.classes()[0]) == ["table", "brick"]
+    assert "desk" in caplog.text
 
 
 def test_head_runs_at_the_scale_of_its_training():

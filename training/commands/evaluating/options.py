@@ -72,6 +72,7 @@ class Data(Scenes):
     def flow(self, name: str) -> FlowDataset:
         """Open frame pairs with ground-truth flow."""
         from midway_hub.training.data.flow import PhotographedFlow, WorldFlow, build_flow_dataset
+        from midway_hub.training.data.flow.conventions import check_flow_convention
 
         if name == PhotographedFlow.name:
             if self.root is not None or self.options:
@@ -79,7 +80,9 @@ class Data(Scenes):
             return PhotographedFlow()
         if is_world(name):
             return WorldFlow(*self.scenes(name))
-        return build_flow_dataset(name, self.needed_root(name), **parsed_options(self.options))
+        dataset = build_flow_dataset(name, self.needed_root(name), **parsed_options(self.options))
+        check_flow_convention(dataset)
+        return dataset
 
     def labelled(self, name: str, out: Path | None) -> SegmentationDataset:
         """Open images with a class per pixel, for an evaluation into the folder `out`."""

@@ -237,3 +237,6 @@ class Croco(HubMethod):
             raise ValueError(f"method croco needs model.positions=rope, got {keywords.get('positions')!r}")
         keywords["pair_decoder"] = self.numbers.decoder.model_dump()
         return CrocoNetwork(hub_network(keywords, self.name, target_network="shared"), self.numbers)
+
+    def has_independent_samples(self) -> bool:
+        return True

@@ -365,6 +365,9 @@ class Dynamo(Dino):
     def make_network(self, model: Architecture) -> DynamoNetwork:
         return DynamoNetwork(self._config(model), self.numbers)
 
+    def has_independent_samples(self) -> bool:
+        return not self.numbers.covariance_weight
+
 
 @register
 class DynamoWindow(HubMethod):
