@@ -104,6 +104,29 @@ PY
   keep objects.png
 }
 
+draw_cutout() {
+  python - "$here/cutout.gif" <<'PY'
+import sys
+
+import numpy as np
+from PIL import Image
+
+import midway_hub as mh
+from midway_hub.media.video.writer import write_video
+
+result = mh.propagate(mh.sample_clip(), points=(418, 110), start=110, end=134)
+files = sorted(result.save("cyclist", cutout=True).glob("*.png"))
+rows, columns = np.indices(result.labels.shape[1:]) // 16
+squares = Image.fromarray(np.uint8(215 + 40 * ((rows + columns) % 2))).convert("RGBA")
+part = np.s_[:, 290:570]
+frames = [
+    np.hstack([row.frame[part], np.array(Image.alpha_composite(squares, Image.open(file)).convert("RGB"))[part]])
+    for row, file in zip(result, files, strict=True)
+]
+write_video(sys.argv[1], frames[::2], fps=8)
+PY
+}
+
 draw_correspondence() {
   excerpt 35 42 street
   midway-hub perturb street.mp4 --pair 0,5 --at 370,35 --at 372,170 -m midway_dino_s16 -o correspondence.png
@@ -205,7 +228,7 @@ draw_first() {
   cp flow.gif classes.gif "$here"
 }
 
-[ $# -gt 0 ] || set -- first flow segmentation tracks field objects correspondence pca latents moving
+[ $# -gt 0 ] || set -- first flow segmentation tracks field objects cutout correspondence pca latents moving
 for name in "$@"; do
   "draw_$name"
 done

@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = (
     *("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "docs/*.md", "docs/pictures/*"),
     *("examples/README.md", "examples/*.ipynb"),
-    *("model_cards/**/*.md", "benchmarks/subsets.md"),
+    *("model_cards/**/*.md", "benchmarks/*.md"),
 )
 REFERENCE = {
     "Tasks": (
@@ -47,12 +47,8 @@ REFERENCE = {
         *("midway_hub.checkpoints.resolve", "midway_hub.checkpoints.push_folder"),
     ),
     "Files": (
-        *(
-            "midway_hub.load_features",
-            "midway_hub.load_motion",
-            "midway_hub.load_result",
-            "midway_hub.inference.read_metadata",
-        ),
+        *(f"midway_hub.load_{name}" for name in ("features", "motion", "result")),
+        "midway_hub.inference.read_metadata",
         *(f"midway_hub.media.flow.{name}" for name in ("read_flow", "write_flow", "flow_picture")),
     ),
     "Analysis": (

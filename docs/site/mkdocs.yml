@@ -48,27 +48,28 @@ markdown_extensions:
 validation: {links: {not_found: warn, anchors: warn, unrecognized_links: warn, absolute_links: warn}, nav: {omitted_files: ignore, not_found: warn}}
 nav:
   - Home: index.md
-  - Use:
+  - Manual:
       - Installation: docs/installation.md
+      - The tasks: docs/guide.md
       - The network: docs/network.md
-      - Guide: docs/guide.md
+      - Finetuning: docs/finetuning.md
+      - Pretraining: docs/training.md
+      - Results: docs/numbers.md
+  - Topics:
       - Inputs and outputs: docs/files.md
       - Checkpoints: docs/checkpoints.md
       - Deployment: docs/deployment.md
-      - Experimental features: docs/experimental.md
-      - Troubleshooting: docs/troubleshooting.md
-  - Model:
       - The model: docs/model.md
-      - Benchmarks: docs/numbers.md
-      - Glossary: docs/glossary.md
-  - Train:
-      - Pretraining: docs/training.md
-      - Many GPUs: docs/clusters.md
-      - Finetuning: docs/finetuning.md
       - The paper's recipe: docs/paper.md
       - Training data: docs/data.md
+      - Many GPUs: docs/clusters.md
       - Baselines: docs/baselines.md
       - Evaluation: docs/evaluation.md
+      - Further measurements: benchmarks/README.md
+      - Experimental features: docs/experimental.md
+      - Troubleshooting: docs/troubleshooting.md
+      - Glossary: docs/glossary.md
+      - Changelog: CHANGELOG.md
   - Notebooks:
       - examples/README.md
       - Optical flow: examples/flow.ipynb
@@ -82,5 +83,4 @@ nav:
       - Contributing: CONTRIBUTING.md
       - Releasing: docs/releasing.md
       - Security: SECURITY.md
-      - Changelog: CHANGELOG.md
   - Reference: []

@@ -168,7 +168,7 @@ def test_card_calls_its_model(name, folder):
 
 
 def test_every_snippet_of_the_guide_is_run():
-    assert {block.language for block in blocks_of(DOCS / "guide.md")} == {"python", "bash run", "text"}
+    assert {block.language for block in blocks_of(DOCS / "guide.md")} == {"python", "bash run"}
 
 
 def test_the_guide_makes_all_files_that_its_snippets_read(example_files, tmp_path, monkeypatch):

@@ -83,6 +83,14 @@ def test_files_of_the_repository_that_are_named_exist(page):
             assert (ROOT / name).exists(), name
 
 
+def test_readme_quotes_the_figures_of_the_results():
+    (table,) = re.findall(r"(?ms)^\| task \| measure.*?^$", prose_of(ROOT / "README.md"))
+    scores = " ".join(cell for row in table.splitlines()[2:] for cell in row.split("|")[-3:-1])
+    figures = set(re.findall(r"\b\d\d?\.\d+|\b\d\d\b", scores))
+    assert len(figures) > 10
+    assert figures <= set(re.findall(r"\d+(?:\.\d+)?", prose_of(ROOT / "docs/numbers.md")))
+
+
 def test_every_benchmark_is_cited_or_used():
     scripts = {path: path.read_text(encoding="utf-8") for path in ROOT.glob("benchmarks/*/*.py")}
     citing = [*TEXTS, ROOT / "Makefile", ROOT / "benchmarks/gpu_day.sh", ROOT / "midway_hub/inference/reliability.py"]

@@ -16,7 +16,12 @@ from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
 
 DOCS = ROOT / "docs"
-PAGES = [*sorted(ROOT.glob("*.md")), *sorted(DOCS.glob("*.md")), ROOT / "examples" / "README.md"]
+PAGES = [
+    *sorted(ROOT.glob("*.md")),
+    *sorted(DOCS.glob("*.md")),
+    ROOT / "examples/README.md",
+    ROOT / "benchmarks/README.md",
+]
 FRAMES = 7
 FPS = 2  # so that a clip is longer than one moment of `index`
 WIDTH = 128  # of the example frames; not their height, so that a swap shows
