@@ -1,6 +1,9 @@
 """Keep absolute paths, which name the user and the project, out of files that may be shared.
 
 A path that is needed again is stored relative to the file. Of any other, only the name is kept.
+
+So the paths in `curated.txt`, in the .csv of `classify` and in an evaluation's `results.json` are relative to that
+file. Tracks, reports, exports and model cards show only the last part of an absolute path.
 """
 
 import os

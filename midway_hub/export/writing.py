@@ -59,6 +59,14 @@ def export_part(
     Raises:
         ValueError: The part, extension or size is invalid, the part needs a static size, or the exported outputs differ
             from PyTorch's.
+
+    Note:
+        The outputs may differ from PyTorch's by 0.1% of their largest value, and by 5% with `int8`, which makes the
+        file a third of the size. A .pt2 file contains the weights of the whole network.
+
+        A file with a `size` resizes, pads and tiles the frame as its task does. It refuses frames of another size,
+        unless they are smaller and have the same grid of patches. Without a `size`, the network runs once on the whole
+        frame.
     """
     out = Path(out)
     form = format_of(out)

@@ -199,6 +199,10 @@ def features(
     Raises:
         ValueError: There is no such layer; and as `flow`.
 
+    Note:
+        The last frames of a video start no pair, so there can be fewer latents than frames. `latents.origins` has the
+        first frame of each pair.
+
     Examples:
         >>> mh.features("street.jpg").features.shape
         (384, 16, 38)

@@ -207,6 +207,14 @@ def flow(
         and while forward hooks or torch modes are active. With forward hooks, the default batch is one frame.
         Baselines, and heads that start from the previous flow, always take one pair at a time.
 
+        Without `stream=True`, a result may take at most half of the machine's memory.
+
+        Flow, tracks, masks and classes are computed without any black bars. Nothing moves on a bar, and its pixels get
+        the nearest class. Bars stay if they show subtitles or a logo, or if a prompt is on one. Features, embeddings
+        and latents are never cropped.
+
+        On a repeating pattern, motion of more than half a period is wrong, and `reliable` does not show that.
+
     Examples:
         >>> mh.flow("a.png", "b.png").flow.shape
         (480, 640, 2)

@@ -238,6 +238,17 @@ def propagate(
         overlap, or if one of three planes is empty. Four planes that overlap are a stack if the last cannot be an alpha
         channel.
 
+        If the mask is a result with a list of classes, `other` becomes the background, so the classes count from 1. A
+        box and clicks describe the same object only if they have the same id. SAM 2.1 takes several seconds for each
+        prompted frame on a CPU.
+
+        With DINOv2-small, a refiner that was trained on labelled images completes the masks of whole objects. It is not
+        used for a part, such as a face.
+
+        An object ends at a cut, and near the end of a dissolve or a fade, unless it stays in view. It is found again
+        only if its shot returns, or if the new shot shows it in nearly the same way. A `protocol` that you name runs as
+        published, and carries on into the next shot.
+
     Examples:
         >>> mh.propagate("clip.mp4", box=(40, 30, 180, 160)).mask("object 1").shape
         (250, 272, 640)

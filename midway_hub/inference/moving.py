@@ -133,6 +133,21 @@ def segment_motion(
     Raises:
         NothingMovesError: The video has one frame, or a few identical ones. It is a ValueError; and as `flow`.
 
+    Note:
+        `"background"` subtracts the median frame, and suits a fixed or shaking camera. Dark shadows count as moving,
+        and so do objects that stop briefly. It misses parts that have the colour of the background, and small or slow
+        plain subjects in front of much texture. A subject that covers one place for half of the clip is missed there.
+
+        `"features"` suits a moving camera, and subjects that stay in place. It misses thin lines, and can include spray
+        and still look-alikes. With a camera on a robot's gripper, it marks the table in front of it.
+
+        When the camera drives or walks, only flow that no still scene could have is marked. An oncoming car, a distant
+        one or a small pedestrian can then look still. A parked car can be marked if it is very near, or if it resembles
+        a moving one.
+
+        The command also plots how much of the flow the masks explain, compared with one motion for the whole frame.
+        Under parallax, even correct masks explain little more.
+
     Examples:
         >>> mh.segment_motion("clip.mp4").mask("moving").shape
         (250, 272, 640)

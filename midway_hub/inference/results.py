@@ -120,6 +120,7 @@ class Result(ABC):
 
         Images (.png .jpg .webp) contain `plot()`, and videos (.mp4 .webm .gif) show every frame. The result's class
         lists the formats for its arrays. Files in a folder are named after their images, or else by frame number.
+        A .gif drops frames above 50 frames per second.
 
         Args:
             path: The file, or a folder: a path that has no extension or ends with a slash.
@@ -411,6 +412,11 @@ class SegmentationResult(Result):
         Raises:
             FileNotFoundError: Its folder does not exist.
             ValueError: The extension is unsupported, the path is that of an input, or there is no such class.
+
+        Note:
+            Edges and COCO's scores follow the probabilities of the masks. The frame of a prompt and label propagation
+            have none, and `segment` keeps them only with a list of `classes` or `confidence=True`. Without them, the
+            outline is only smoothed, and the score is 1.
         """
         out = Path(path).expanduser()
         if cutout is False and images is None:

@@ -108,6 +108,13 @@ def segment(
         A list works with any head. `"all"` gives the classes of your own head, and is an error for a head that has only
         COCO-Stuff's 27 groups.
 
+        Plurals, common synonyms and the names in COCO's files work too, such as `people`, `sidewalk` and
+        `sky-other-merged`. The labels follow the order of the list, and keep its spelling. A listed class gets the
+        pixels that it has with `"all"`.
+
+        An object that appears only between two keyframes is missed. Black bars are cropped in a clip, but in a single
+        image only for a head that finds moving objects.
+
     Examples:
         >>> mh.segment("street.jpg").mask("vehicle").mean()
         0.18

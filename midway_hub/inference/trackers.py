@@ -37,6 +37,8 @@ logger = logging.getLogger("midway_hub")
 class PointTracker(BasePointTracker):
     """Tracks points through frames that arrive one by one, at constant memory. The arguments are those of `track`.
 
+    Black bars on two sides are cropped if the frame of the first points has them, and none of these is on a bar.
+
     Examples:
         >>> tracker = mh.PointTracker()
         >>> nose = tracker.add((120, 80))
@@ -122,6 +124,9 @@ class ObjectTracker:
     """Follows objects through frames that arrive one by one, at constant memory.
 
     The arguments are those of `propagate`. The time per frame grows with the number of objects.
+
+    Black bars on two sides are cropped if the frame of the first prompts has them, and none of these is on a bar. A
+    later prompt on them is refused.
 
     Examples:
         >>> tracker = mh.ObjectTracker()

@@ -109,7 +109,8 @@ def track(
             or a data frame with the columns x, y and optionally frame; text such as `"120,80;300,95@30"`; a list of
             files and texts; or what `grid` or `mask` take. Frames are numbered as in the whole video.
         model: A checkpoint's name or path, or a loaded `MidwayNetwork`. Default: `midway_dinov2_v3`; if its encoder
-            cannot be downloaded, `midway_pico_flow_v3` with a warning.
+            cannot be downloaded, `midway_pico_flow_v3` with a warning. Every call tries the download again, except for
+            five minutes after a timeout.
         size: Short side in pixels that points are tracked at, or `"original"`; default: 224.
         grid: Track a grid with this many points per row; default: 10, or about 64 points inside a mask.
         mask: Track a grid inside this mask: any that `propagate` takes.
@@ -134,6 +135,18 @@ def track(
 
     Raises:
         ValueError: A point is outside the video, or an option does not apply to the method; and as `flow`.
+
+    Note:
+        With the method `"flow"`, `confidence` is the probability that a point is visible and within 2 pixels of the
+        truth, at the size that it is tracked at. Points are often lost behind a large moving object, and seldom found
+        again at another scale or from another side.
+
+        Points end at a cut, and near the end of a dissolve or a fade. If you name the method `"dynamics"` or
+        `"similarity"`, it runs as published and carries on into the next shot. The dynamics are slow, because their
+        predictor runs once per point and draw.
+
+        A blank opening of up to ten seconds is recognised, for which up to 60 frames of an iterator are read ahead.
+        Your own points stay in their frame, with a warning if that is blank.
 
     Examples:
         >>> mh.track("clip.mp4", [(120, 80), (300, 95)]).tracks.shape

@@ -65,6 +65,11 @@ def extract_embeddings(
 
     Returns:
         What this process did. Its `table` is None while other processes have work left, or if all sources failed.
+
+    Note:
+        The table has the inputs of the last run, repeated ones too, without those that failed. Each image has frame 0
+        and time 0. Join a list of absolute paths on `path`, and a list of relative ones on `file`. A table that was
+        edited, or that has the only copy of some rows, is replaced only with `overwrite`.
     """
     stored = None if overwrite else model_of_table(Path(output), inputs, clips=False)
     settings = Settings(net, reading, batch, feature_processor(net, size, stored), "safetensors")

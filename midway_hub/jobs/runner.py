@@ -1,6 +1,9 @@
 """The runner of jobs over many sources: it skips what is finished, reports failures and shares work between processes.
 
 `run_job` runs every `Job`. Flow and labels have a record in their folder, and the others are each a `FileJob`.
+
+An output of an earlier release has no checksum. It is kept if it is readable and its record names the input, which
+misses some damage. A rerun that has nothing to do needs no write access.
 """
 
 import logging

@@ -2,6 +2,8 @@
 
 The other tasks of a step may run the same command, another one, or none. So each task leaves a marker in the output
 folder, does its own share, and then the share of every rank that has left no marker. The last one removes them.
+
+With torchrun or `--shard`, a process does only its own share.
 """
 
 import logging

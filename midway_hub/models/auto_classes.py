@@ -1,4 +1,8 @@
-"""Registers the Midway Network with transformers' Auto classes, right after their modules are imported."""
+"""Registers the Midway Network with transformers' Auto classes, right after their modules are imported.
+
+It also wraps their `from_pretrained`, and two lookups of the pipelines, so that they load the registry's names. Other
+names pass through unchanged.
+"""
 
 import functools
 import sys

@@ -22,6 +22,9 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
     It contains one encoder: the teacher, or the student if the target network is shared. Parameter names match those of
     `MidwayNetwork`, so it loads the same checkpoints.
 
+    Its `from_pretrained` also takes a local folder, unlike that of `AutoBackbone`. A model that is built from its
+    `config` starts with random weights, so load its `state_dict()` into `model.backbone`.
+
     Args:
         config: The architecture, with the blocks to return.
 

@@ -2,6 +2,11 @@
 
 Attaching them would change what a released name means: its state dict, its parameters and its digest. So a call runs
 on a *view*, a shallow copy of the network that shares all its modules and has the frozen head as well.
+
+`has_flow_head` stays False, and results name the head, as in `midway_vits_bdd100k + all_pairs_flow_head_v3`. `evaluate`
+never uses a default head, and `track` does only with `method="flow"`. Exports, `classes=` of `from_pretrained` and
+transformers' pipeline attach the head that they need. The segmentation head no longer fits once the encoder is
+finetuned.
 """
 
 from __future__ import annotations

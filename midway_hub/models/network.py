@@ -291,6 +291,10 @@ class MidwayNetwork(MidwayPreTrainedModel):
         Raises:
             MissingHeadError: The network has no flow head; the message says how to get one.
             ValueError: The frames are invalid or differ in shape, an option is unsupported, or the flow is not finite.
+
+        Note:
+            If no frame requires gradients, a head stops the gradient between its iterations, as it was trained. A
+            teacher passes gradients to the target frame only while its own weights are frozen, and warns otherwise.
         """
         net = with_default_head(self, "flow")
         estimator = FlowEstimator(
@@ -335,7 +339,8 @@ class MidwayNetwork(MidwayPreTrainedModel):
     def flow_of_clip(self, frames: Iterable[Frames], **options: Any) -> Iterator[FlowOutput]:
         """Push frames through a `flow_stream`, reading them as they are needed.
 
-        Gradients are recorded only for frames that require them. Consecutive pairs then share a part of their graph.
+        Gradients are recorded only for frames that require them. Consecutive pairs then share a part of their graph,
+        so sum their losses before you call `backward`.
 
         Args:
             frames: Consecutive frames (B, 3, H, W) of one shape.
@@ -641,7 +646,11 @@ class MidwayNetwork(MidwayPreTrainedModel):
     # Loading
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
-        """Load a state as torch does. A whole state without an encoder means the publisher's weights."""
+        """Load a state as torch does. A whole state without an encoder means the publisher's weights.
+
+        Those then replace any finetuned ones, with a warning. Loading only a head or the dynamics with `strict=False`
+        leaves the encoder as it is.
+        """
         if strict and (encoder := omitted_encoder(self, state_dict, "")):
             state_dict = {**state_dict, **encoder}
         return super().load_state_dict(state_dict, strict, assign)

@@ -120,6 +120,11 @@ class MidwayPreTrainedModel(PreTrainedModel):
         Note:
             The defaults of the tasks and the entries of torch.hub always mean the registered checkpoint, even beside a
             folder of that name. `proxies` is ignored, so set `HTTPS_PROXY` instead.
+
+            A registered name stays pinned to the commit that the cache first resolved it to. A corrupt download is
+            fetched again on the next call. The authors' checkpoints load from the first of these that works: a
+            conversion in the cache, the safetensors in the project's organisation, and the authors' `.pth` file. For
+            them, `revision` is a commit of either repository, or a branch or tag of the authors'.
         """
         wants_info = kwargs.pop("output_loading_info", False)
         model, info = load_model(
@@ -174,6 +179,11 @@ class MidwayPreTrainedModel(PreTrainedModel):
             OSError: The folder cannot be written, or the upload fails.
             ValueError: `include_encoder` is set for an external encoder other than DINOv2-small and DINO ViT-S/16, or
                 an encoder has a `head` that is not an `nn.Linear`.
+
+        Note:
+            A finetuned DINO ViT-S/16 or DINOv2-small is saved as the checkpoint's own encoder, so that it loads without
+            a download. Other external encoders still need theirs, and a local one is named by its path relative to the
+            folder. An `nn.Linear` that you have set as `encoder().head` is saved and loaded with the network.
         """
         directory = Path(save_directory).expanduser()
         repo_id = kwargs.pop("repo_id", None) or directory.resolve().name

@@ -20,6 +20,9 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
 
     `from_pretrained(NAME, id2label=...)` gives it a new head for your own classes, which `Trainer` can train.
 
+    The logits are those of the head's groups, unless you choose the classes when loading: `classes="all"` for
+    `from_pretrained`, and `model_kwargs={"classes": "all"}` for the pipeline. `config.id2label` has their names.
+
     Examples:
         >>> segmenter = transformers.pipeline("image-segmentation", model="midway_dinov2_v3")
         >>> [segment["label"] for segment in segmenter("street.jpg")]

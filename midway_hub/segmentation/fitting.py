@@ -59,6 +59,32 @@ def fit_examples(
         FileExistsError: `save` contains another model.
         ValueError: A file is unreadable or does not match its image, the layout is ambiguous, or fewer than two classes
             are labelled.
+
+    Note:
+        Images without labels are skipped with a warning, and all splits of a folder are used. All its masks are read in
+        the same way, at any bit depth:
+
+        - Numbers or palette indices: value i is class i, and 255 is unlabelled.
+        - Black and white: background and object. Soft edges go to the nearer one.
+        - Greys from black to white, such as 0, 128 and 255: one class per grey, from dark to light.
+        - Colours: one class per colour, with soft edges unlabelled. Palettes are read by colour too if they have soft
+          edges, differ between files or match the class file.
+        - One colour on a transparent layer: background and object.
+        - Several colours on a transparent layer: one class per colour. Transparent pixels are unlabelled, unless the
+          class file lists black and no mask uses it.
+
+        Pixels outside all shapes are `background`. Where shapes overlap, the later one wins in labelme and Label
+        Studio, and the smaller one in COCO and YOLO. A COCO or YOLO object that has only a bounding box is unlabelled,
+        and so is a shape named `__ignore__`.
+
+        `classes.txt` takes precedence over a tool's class file, such as `labelmap.txt`, `label_colors.txt`,
+        `_classes.csv` or `data.yaml`. Whatever it does not list is unlabelled. If its only line is `_unlabelled_`, the
+        names come from the export. A Cityscapes folder without a class file has Cityscapes' 19 classes.
+
+        In a table of classes, the values are under a header such as `pixel value`, `value` or `id`, or else in an
+        ascending first column, or else they count from 0. The names are under `name`, `class`, `label` or `category`,
+        or else in the second column. Colours are under `color` or `r,g,b`. A table is refused if two numberings fit the
+        masks, or if two columns may be the names. The headers `pixel value` and `name` settle that.
     """
     if save is not None:
         check_head_folder(Path(save).expanduser())

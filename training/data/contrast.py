@@ -1,4 +1,7 @@
-"""Footage of more than 8 bits that would be almost uniform at 8 bits, as from thermal and 12-bit cameras."""
+"""Footage of more than 8 bits that would be almost uniform at 8 bits, as from thermal and 12-bit cameras.
+
+The caches of a run and `pack` stretch it. That includes dim 10-bit colour video, and floats outside [0, 1].
+"""
 
 from contextlib import suppress
 

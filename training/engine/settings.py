@@ -26,7 +26,9 @@ class EngineSettings(Settings):
     """
 
     nodes: PositiveInt | Literal["auto"] = "auto"
-    """Number of nodes. `auto` follows torchrun or Slurm; otherwise it is 1."""
+    """Number of nodes. `auto` follows torchrun or Slurm; otherwise it is 1. If another scheduler starts one process on
+    each node, with `RANK`, `WORLD_SIZE`, `MASTER_ADDR` and `MASTER_PORT`, set their number.
+    """
 
     strategy: Literal["auto", "ddp"] = "auto"
     """`ddp` uses DistributedDataParallel even with a single process."""

@@ -1,4 +1,8 @@
-"""Weight initialisation of the encoder and dynamics, with options that help small networks learn from little data."""
+"""Weight initialisation of the encoder and dynamics, with options that help small networks learn from little data.
+
+Small networks need these options, and a learning rate that stays high. Otherwise their perturbation responses stay at
+the source patch.
+"""
 
 import math
 from typing import Any, Literal

@@ -1,6 +1,7 @@
 # Continue pretraining released weights on your own videos, on a GPU:
 #   pretrain continue data.path=FOLDER start.weights=midway_vitb_bdd100k
 # With start.weights=midway_dino_s16 it trains that checkpoint's own dynamics.
+# Of midway_dinov2_v3 it takes only the encoder, because those dynamics have another design.
 # docs/training.md says how far these settings have been tested.
 description: continue pretraining the released ViT-S (or another checkpoint) on your videos; 1,000 steps on one GPU
 steps: 1000

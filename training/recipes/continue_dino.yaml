@@ -1,5 +1,6 @@
 # Continue pretraining the dynamics of midway_dino_s16 on your own videos; the encoder stays frozen:
 #   pretrain continue_dino data.path=FOLDER
+# It first caches the features of the centre square of up to feature_cache.max_frames frames.
 description: continue pretraining midway_dino_s16 on your videos; about ten minutes on a CPU
 steps: 600
 start: {weights: midway_dino_s16}

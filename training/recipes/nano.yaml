@@ -1,5 +1,15 @@
 # A small Midway Network that learns from random weights, on your videos alone:
 #   pretrain nano data.path=VIDEOS
+# At this size, the paper's recipe only learns to blur. This one keeps its two losses, and differs in these ways:
+# - The dynamics predict whitened features (projection_dim). The whitening follows the teacher's statistics
+#   (projection_momentum), because the encoder changes.
+# - Attention starts local, in the encoder (locality) and in the dynamics (local_attention). Random signs keep
+#   appearance out of the latents, as in midway_dino_s16.
+# - The two frames are shifted against each other by up to two patches (dense_shift), which adds camera motion.
+# - At first both are the same frame, and the dynamics do not train the encoder (shift_only_steps). Until they find
+#   motion, the encoder would lower their loss by smoothing its features.
+# - The encoder has rotary positions, which `locality` needs, and the optimizer is Muon.
+# The run first decodes its frames into the run directory (frame_cache). `recipes --show nano` explains every key.
 description: learn features and motion from random weights on your videos; 45 minutes on one CPU core
 steps: 7000
 method:

@@ -72,6 +72,12 @@ def embed_clip(
         `flow_x_00001.jpg`. Only its frames are read. A folder with two sequences, such as `left_1.png` and
         `right_1.png`, is skipped. So are images beside videos.
 
+        A folder gives its videos in natural order, and then its folders of frames. Patterns are in natural order too,
+        and a set is sorted. An array or a tensor with five axes is a batch of clips.
+
+        With the authors' checkpoints, most of the motion part comes from matching features, because their latents have
+        no coordinates.
+
     Examples:
         >>> mh.embed_clip("videos/", part="appearance").shape
         (12, 768)
@@ -149,6 +155,15 @@ def classify(
 
         If no installed font has the characters of a class name, charts and videos show `class 0`, `class 1` and so on.
         A warning lists the names.
+
+        The classes are sorted by name. Of a dataset with `train/` and `test/`, pass the folder of one split. UCF101's
+        lists take the names of the classes from `classInd.txt`. Kinetics' videos are named `ID_000017_000027.mp4` or
+        `ID.mp4`, and an untrimmed one is cut to its times. A list's line for a folder of frames may have their number
+        before the label, as in `clips/1 120 3`.
+
+        The cross-validated accuracy is averaged over the classes, and needs three different examples of each. A second
+        figure holds out similar-looking clips together, so it is closer to the accuracy in new scenes. The fit needs
+        memory for every pair of examples, about 6 GB for 10,000.
 
     Examples:
         >>> mh.classify("clip.mp4", examples="gestures").label

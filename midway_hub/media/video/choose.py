@@ -72,6 +72,10 @@ def open_video(
         pixels. For an iterator, the tasks use the first frame. The commands stretch separate images separately, whereas
         the functions use one range per call. `demo`, `live` and the web app work at 8 bits, and stretch a narrow range
         automatically.
+
+        Pixels of 16 bits are scaled to the smallest bit depth that fits the whole clip. The tasks scale an iterator by
+        its frames so far, and `MotionStream` and the frame-by-frame trackers scale each frame by itself. Colour clips
+        are rounded to 8 bits after scaling. Of colour images, only PNG and TIFF are decoded at 16 bits.
     """
     if reader != "auto" and reader not in READERS:
         close = difflib.get_close_matches(str(reader), ["auto", *READERS])

@@ -1,6 +1,9 @@
 """The blocks of a `MidwayEncoder` in ONNX Runtime, with dynamic int8 quantisation of their linear layers.
 
 The graph is written directly, which takes a second and leaves the number of tokens free, so nothing is cached on disk.
+
+A block is quantised again when its weights change. In-place operations are always noticed, and writes to `.data` by
+comparing a sample of the values. A block with an unmerged adapter or a hook runs in float32.
 """
 
 import threading

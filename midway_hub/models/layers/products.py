@@ -3,6 +3,8 @@
 torch multiplies float32 matrices with MKL, which uses AVX-512 only on Intel's processors. On AMD's, oneDNN is twice as
 fast in the same precision. A `TorchFunctionMode` redirects the calls of one thread, so modules, hooks, adapters and
 weights stay as they are. The choice never depends on timing, so results are reproducible.
+
+torch's default stays in use under autocast, gradient checkpointing, `torch.compile`, `torch.func`, tracing and export.
 """
 
 import platform

@@ -43,6 +43,9 @@ class ProbeLabels:
 def open_probe_labels(root: Path) -> ProbeLabels:
     """Open a folder in any format of `segment --examples`, and check every image that the probe will use.
 
+    Without `train/` and `val/`, the images are split by folder or by order. At most `MAX_IMAGES` of each split are
+    used.
+
     Raises:
         OSError: The folder, its labels or their images are missing.
         ValueError: A file is unreadable, or there are too few images or classes.
