@@ -35,10 +35,12 @@ FORMAT = 2
 """Format of the configuration in `config.yaml` and in a checkpoint's manifest. Format 1 had no number."""
 
 RENAMED = {
+    "compat.grid_ends_at_centres": "grid_ends_at_centers",
     "data.world.textures.recolour": "recolor",
     "licence": "license",
     "probes.neighbours": "neighbors",
     "task.optimisation": "optimization",
+    "task.unsupervised.recolour": "recolor",
 }
 """The present name of a key within its section."""
 
@@ -49,7 +51,7 @@ RENAMED_IN_DINO = {
     "views.global_2.solarise": "solarize",
     "views.local.solarise": "solarize",
 }
-"""The same for the methods `dino` and `midway`. In these sections, a plugin's keys are its own."""
+"""The same for the built-in methods with DINO's keys. In these sections, a plugin's keys are its own."""
 
 REMOVED: dict[str, Any] = {
     "engine.collapse_patience_steps": ...,
@@ -103,11 +105,11 @@ def upgrade_recipe(values: Mapping[str, Any]) -> dict[str, Any]:
     if stored_format not in range(1, FORMAT + 1):
         raise ValueError(f"the configuration has format {stored_format!r}, expected 1 to {FORMAT}; upgrade midway-hub")
 
-    is_dino = flatten(recipe).get("method.name") in (None, "dino", "midway")
+    is_dino = flatten(recipe).get("method.name") in (None, "tdv", *_METHODS_WITH_DINO_ENCODER)
     for key, new_name in (RENAMED | RENAMED_IN_DINO if is_dino else RENAMED).items():
         section, name = _locate(recipe, key)
         if name in section:
-            section.setdefault(new_name, section.pop(name))
+            section[new_name] = section.pop(name)
 
     # With another value than the constant's, a key stays, and is reported as unknown
     for key, constant in REMOVED.items():

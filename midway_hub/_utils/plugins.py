@@ -12,7 +12,6 @@ from pathlib import Path
 EXTRAS = {
     "yaml": "train",
     "pydantic": "train",
-    "ruamel": "train",
     "lightning_fabric": "train",
     "h5py": "flow",
     "pyarrow": "parquet",

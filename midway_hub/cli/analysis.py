@@ -247,7 +247,7 @@ def audit(
       midway-hub audit midway_dinov2_v3 --videos clip.mp4 -o audit
     """
     from midway_hub.media.samples import sample_clip
-    from midway_hub.training.evaluation.audit import page as audited
+    from midway_hub.training.report import audit_page as audited
 
     folder = out or Path(f"audit-{Path(name).resolve().name}")
     clips = opt.fetched(videos) if videos else [str(sample_clip())]

@@ -38,7 +38,7 @@ from midway_hub.media.video.writer import VIDEO_ENDINGS
 from midway_hub.tracking.regions import box_of
 from midway_hub.tracking.tracks import Tracks
 
-HEADER = "result"  # the array of an .npz with what `load_result` needs besides the arrays, as JSON
+HEADER = "result"  # the array of an .npz with what `load_result` needs besides the arrays: the bytes of JSON
 NOTEBOOK_SIDE = 1280  # pixels that the image in a notebook is reduced to
 
 
@@ -201,7 +201,7 @@ class Result(ABC):
             **self._header(),
         }
         arrays = {name.lstrip("_"): array for name, array in self._stacked().items()}
-        save_npz(out, **arrays, **further, **{HEADER: np.array(json.dumps(header))})
+        save_npz(out, **arrays, **further, **{HEADER: np.frombuffer(json.dumps(header).encode(), np.uint8)})
 
     def _header(self) -> dict[str, Any]:
         """Return what an .npz records of this kind of result, as JSON values."""
@@ -393,7 +393,7 @@ class SegmentationResult(Result):
         self,
         path: str | os.PathLike[str],
         *,
-        cutout: mask_outputs.Chosen = False,
+        cutout: mask_outputs.Chosen | None = False,
         images: str | os.PathLike[str] | None = None,
         **style: Any,
     ) -> Path:
@@ -419,11 +419,15 @@ class SegmentationResult(Result):
             outline is only smoothed, and the score is 1.
         """
         out = Path(path).expanduser()
+        cutout = False if cutout is None else cutout
         if cutout is False and images is None:
             return super().save(path, **style)
         self._checked_look(style)
         check_places(self._source.files, [out])
         clip = self._source if isinstance(self._source, Clip) else None
+        folder = Path(images).expanduser() if isinstance(images, str | os.PathLike) else out
+        if len(self._source.files) > 1 and folder.resolve() in {file.parent.resolve() for file in self._source.files}:
+            raise ValueError(f"{folder} contains the input frames; choose another folder")
         rows = [self] if clip is None else map(self._row, range(len(self)), clip)
 
         if images is not None:

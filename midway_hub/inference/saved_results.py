@@ -71,7 +71,7 @@ def _read_fields(file: Path, arrays: Arrays) -> tuple[type[Result], dict[str, An
         raise ValueError(f"its arrays are {', '.join(arrays) or 'none'}")
     has_time_axis = arrays[name].ndim > FRAME_DIMENSIONS[name]
     header: dict[str, Any] = {"has_time_axis": has_time_axis, "count": len(arrays[name]) if has_time_axis else 1}
-    header |= load_json(str(arrays[HEADER])) if HEADER in arrays else {}
+    header |= load_json(arrays[HEADER].tobytes().decode()) if HEADER in arrays else {}
 
     if name == "flow":
         fields = {key: arrays.get(key) for key in FlowResult._ARRAYS} | {"reliable": arrays["reliable"]}
@@ -90,10 +90,11 @@ def _read_fields(file: Path, arrays: Arrays) -> tuple[type[Result], dict[str, An
 
 def _classes(arrays: Arrays, header: Header) -> Classes:
     names = tuple(arrays["names"].tolist())
-    palette = tuple((red, green, blue) for red, green, blue in header.get("palette") or object_palette())
+    colours = header.get("palette") or np.asarray(arrays.get("palette", object_palette())).tolist()
+    palette = tuple((red, green, blue) for red, green, blue in colours)
     if names == MOVING.classes:
         return MOVING
-    ids = header.get("ids", range(1, len(names)) if names[0] == "background" else None)
+    ids = header.get("ids", range(1, len(names)) if names[:2] == ("background", "object 1") else None)
     if ids is not None:
         return Objects(names, palette, [*ids])
     other = header.get("other", len(names) - 1 if names[-1] == "other" else None)

@@ -4,7 +4,6 @@ An *uncertainty* is (H, W) uint8: 255 times the probability that a pixel's label
 """
 
 import numpy as np
-from scipy import ndimage
 
 from midway_hub.tracking.regions import quantised
 
@@ -35,6 +34,8 @@ def cut_out(frame: np.ndarray, mask: np.ndarray, uncertainty: np.ndarray | None)
     Near the outline, opacity follows the probability. Farther out, the colours are black, so that the file does not
     contain the background.
     """
+    from scipy import ndimage  # every result imports this module, and flow starts without scipy
+
     reach = max(MIN_EDGE, round(EDGE_SHARE * min(mask.shape)))
     is_near = ndimage.maximum_filter(mask, 2 * reach + 1)
     is_edge = is_near & ~ndimage.minimum_filter(mask, 2 * reach + 1)

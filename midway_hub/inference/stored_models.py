@@ -6,6 +6,7 @@ A damaged file counts as one that records nothing. The code that goes on to use 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -17,7 +18,6 @@ from midway_hub._utils.reuse import IDENTITY
 from midway_hub._utils.shared_paths import located
 from midway_hub.migrations.records import upgrade_model_path
 from midway_hub.models.auxiliary import release_of_config
-from midway_hub.models.storage.load_report import split_source
 from midway_hub.registry import RELEASES, TOY_MODEL
 
 if TYPE_CHECKING:
@@ -48,6 +48,12 @@ def name_to_store(net: Any) -> str | None:
     if report is None:
         return None
     return str(Path(report.name).resolve()) if report.is_local else report.name
+
+
+def split_source(source: str) -> dict[str, str]:
+    """Return the `kind` and the `name` in the `source` of a `LoadReport`; empty for any other text."""
+    parts = re.match(r"(?P<kind>registry name|Hub repo|directory|file|encoder) (?P<name>.*)", source, re.DOTALL)
+    return parts.groupdict() if parts else {}
 
 
 def located_model(name: str, folder: Path) -> str:

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from filelock import FileLock, Timeout
+from filelock import FileLock, SoftFileLock, Timeout
 
 from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.files import write_text
@@ -78,13 +78,15 @@ def one_at_a_time(folder: Path, work: str) -> Iterator[None]:
     """
     file = own_cache(None) / "receipts" / f"{hashed_name(f'{folder.resolve()} {work}')}.lock"
     with ExitStack() as stack:
-        with suppress(OSError):
+        with suppress(OSError, NotImplementedError):  # the file system may have no locks
             file.parent.mkdir(parents=True, exist_ok=True)
+            lock = FileLock(file)
             try:
-                stack.enter_context(FileLock(file, timeout=0))
+                stack.enter_context(lock.acquire(timeout=0))
             except Timeout:
-                logger.warning("waiting for another process that runs the same job in %s", folder)
-                stack.enter_context(FileLock(file))
+                if not isinstance(lock, SoftFileLock):  # which a killed process would leave behind for ever
+                    logger.warning("waiting for another process that runs the same job in %s", folder)
+                    stack.enter_context(lock)
         yield
 
 

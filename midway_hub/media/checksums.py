@@ -118,6 +118,8 @@ def save_label_map(image: Image.Image, path: Path) -> None:
 def can_replace_label_map(path: Path, replacement: Image.Image | None = None) -> bool:
     """Return whether a PNG is as `save_label_map` wrote it, or has the same contents as its replacement."""
     with suppress(OSError, ValueError, SyntaxError), Image.open(path, formats=["PNG"]) as image:
+        if replacement is not None and "RGBA" in {image.mode} ^ {replacement.mode}:  # a cut-out, and a label map
+            return False
         crc = _image_crc(image)
         return crc == image.info.get(CHECKSUM) or (replacement is not None and crc == _image_crc(replacement))
     return False

@@ -1,13 +1,17 @@
 """What stands in for a missing head, and the advice in the error for one."""
 
+from __future__ import annotations
+
 import shlex
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from midway_hub import registry
 from midway_hub.models.heads.base import MissingHeadError
-from midway_hub.models.storage.load_report import LoadReport
 from midway_hub.registry.lookup import ENTRIES
+
+if TYPE_CHECKING:
+    from midway_hub.models.storage.load_report import LoadReport
 
 
 def default_head_name(net: Any, task: str) -> str | None:

@@ -19,7 +19,6 @@ from midway_hub._utils.plugins import EXTRAS, SOURCE, explained, how_to_install
 DISTRIBUTIONS = {
     "cv2": "opencv-python-headless",
     "lightning_fabric": "lightning-fabric",
-    "ruamel": "ruamel.yaml",
     "skimage": "scikit-image",
     "yaml": "pyyaml",
 }

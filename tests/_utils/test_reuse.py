@@ -63,6 +63,7 @@ def net(tmp_path, monkeypatch):
     """Work in a folder of inputs, and return a network with both heads."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(constants, "HF_ASSETS_CACHE", tmp_path / OUT)
+    monkeypatch.setattr("midway_hub.jobs.sharing.own_cache", lambda _: tmp_path / "locks")
     generator = np.random.default_rng(0)
     FRAMES.mkdir()
     for file in FILES:

@@ -100,10 +100,12 @@ def test_model_list_shows_the_model_in_use(app):
 
 
 def test_sliders_clamp_what_is_typed(app):
-    sliders = [block for block in app.blocks.blocks.values() if block.get_block_name() == "slider"]
-    assert len(sliders) == 5
-    for each in sliders:
-        assert [*map(each.preprocess, (None, -1, 9999))] == [each.minimum, each.minimum, each.maximum]
+    listeners = [each for each in app.blocks.fns.values() if "slider" in {i.get_block_name() for i in each.inputs}]
+    assert {each.name for each in listeners} == {"clamp", "scrub"}
+    assert not any(each.preprocess for each in listeners)  # which refuses what is out of range
+    for each in (each for each in listeners if each.name == "clamp"):
+        (slider,) = each.inputs
+        assert [*map(each.fn, (None, -1, 9999))] == [slider.minimum, slider.minimum, slider.maximum]
 
 
 @pytest.mark.parametrize(

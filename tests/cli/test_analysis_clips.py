@@ -59,7 +59,7 @@ def test_pca_of_a_clip_finds_what_it_finds_in_the_same_images():
     assert clip["explained"] == pytest.approx(images["explained"], abs=1e-3)
 
 
-@pytest.mark.parametrize("paths", [["frames"], ["stack.tif"], ["frames/0.png", "frames/1.png"]])
+@pytest.mark.parametrize("paths", [["frames", None], ["stack.tif", None], ["frames/0.png", "frames/1.png"]])
 def test_a_pair_keeps_16_bits(paths):
     assert torch.equal(load_frame(read_one_pair(*paths, None, Reading())[1].pixels), load_frame("frames/1.png"))
     assert np.ptp(load_frame(read_one_pair(*paths, None, Reading(stretch=True))[1].pixels).numpy()) == 1

@@ -98,8 +98,8 @@ def test_a_folder_resumes_with_its_interval_and_gives_the_same_labels(net, tmp_p
         write_label_folder(net, sources, tmp_path / "out", labels_out=tmp_path / "maps", **options)
         return [file.read_bytes() for file in sorted((tmp_path / "maps" / "clip").iterdir())]
 
-    def interrupt(name, done, total):
-        if done == total == 4 and any((tmp_path / "maps").rglob("*.png")):
+    def interrupt(event):
+        if event.done == event.total == 4 and any((tmp_path / "maps").rglob("*.png")):
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):

@@ -76,6 +76,23 @@ def test_other_images_are_kept(tmp_path, suffix):
     assert [path.read_text() for path in (tmp_path / "out.replaced").rglob(f"*{suffix}")] == ["mine"]
 
 
+def test_cutouts_and_label_maps_keep_each_other(tmp_path):
+    folder = tmp_path / "out"
+    for cutout in (None, True, False):
+        RESULT.save(folder, cutout=cutout)
+    kept = [Image.open(path).mode for path in sorted((tmp_path / "out.replaced").rglob("00000.png"))]
+    assert kept == ["P", "RGBA"]
+
+
+def test_images_stay_out_of_the_input_folder(tmp_path):
+    files = [tmp_path / f"{number}.png" for number in range(3)]
+    for frame, file in zip(FRAMES, files, strict=True):
+        Image.fromarray(frame).save(file)
+    with pytest.raises(ValueError, match=tmp_path.name):
+        replace(RESULT, _source=open_clip(files)).save(tmp_path / "a.json", images=tmp_path)
+    assert sorted(tmp_path.iterdir()) == files
+
+
 def test_pycocotools_reads_scores_and_finds_images(tmp_path):
     coco_tools = pytest.importorskip("pycocotools.coco")
     result = replace(RESULT, _uncertainty=np.full_like(LABELS, 51))

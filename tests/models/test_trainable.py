@@ -87,7 +87,7 @@ def test_subclass_that_takes_only_a_config(monkeypatch):
             super().__init__(config)
             self.classifier = nn.Linear(config.embed_dim, 2)
 
-    monkeypatch.delattr("midway_hub.models.encoders.importing.load_published")  # the encoder at hand is used
+    monkeypatch.delattr("midway_hub.models.encoders.frozen.load_published")  # the encoder at hand is used
     net = Classifier.from_pretrained("timm:test_vit@untrained")
     shared = net.with_shared_encoder()
     assert type(shared) is Classifier

@@ -43,9 +43,9 @@ from midway_hub.training.engine.numerics import preserved_numerics
 from midway_hub.training.engine.processes import make_fabric
 from midway_hub.training.engine.resources import USABLE_FRACTION
 from midway_hub.training.engine.step import Feed, OptimizerStep, _Forward
-from midway_hub.training.evaluation.audit.page import write_audit
 from midway_hub.training.methods import METHODS
 from midway_hub.training.recipes import kind_of
+from midway_hub.training.report.audit_page import write_audit
 from midway_hub.training.runs.run import kind
 
 ENGINE = "engine.accelerator=cuda engine.devices=1 engine.progress=false data.workers=0"

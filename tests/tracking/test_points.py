@@ -176,12 +176,12 @@ def test_frames_are_read_lazily():
 def test_memory_does_not_grow_with_length(monkeypatch):
     alive, tensors = weakref.WeakSet(), {}
 
-    class Watched(patch_tracker.EncodedFrame):
+    class Watched(patch_tracker.PatchFrame):
         def __init__(self, *arguments):
             super().__init__(*arguments)
             alive.add(self)
 
-    monkeypatch.setattr(patch_tracker, "EncodedFrame", Watched)
+    monkeypatch.setattr(patch_tracker, "PatchFrame", Watched)
     frames = (noise(seed) for seed in range(40))
     for step in track_points(make_deep_net(), frames, [(8, 8), (40, 40)], method="similarity", size=None):
         assert len(alive) <= 2
@@ -214,7 +214,7 @@ def scripted(monkeypatch):
             made.append(None)
 
     scenes, made = [], []
-    monkeypatch.setattr(patch_tracker, "EncodedFrame", Scripted)
+    monkeypatch.setattr(patch_tracker, "PatchFrame", Scripted)
 
     def track(texts, points, **options):
         made.clear()
@@ -336,7 +336,7 @@ def test_refine_follows_sub_patch_motion(monkeypatch, speed):
             self.features = torch.cat([phase.cos(), phase.sin()], dim=1) / 8
             made.append(None)
 
-    monkeypatch.setattr(patch_tracker, "EncodedFrame", Passing)
+    monkeypatch.setattr(patch_tracker, "PatchFrame", Passing)
     start, errors = [(40, 40), (24, 56)], {}
     for refine in (False, True):
         made.clear()

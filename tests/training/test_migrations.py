@@ -76,7 +76,12 @@ def write_config(folder, values):
 )
 def test_renamed_keys_of_a_recipe(old, new, value, tmp_path):
     recipe = write_config(tmp_path, overridden({"base": "smoke", "recipe": "smoke"}, [f"{old}={value}"], None))
-    assert load_config(recipe) == load_config("smoke", [f"{new}={value}"])
+    assert load_config(recipe) == load_config("smoke", [f"{new}={value}"]) == load_config("smoke", [f"{old}={value}"])
+
+
+def test_unknown_view_is_refused():
+    with pytest.raises(ValueError, match="dense_sise"):
+        load_config("smoke", ["views.dense_sise=32"])
 
 
 def test_plugin_keeps_its_spelling():

@@ -211,7 +211,7 @@ def doctor(
     as_json: Json = False,
 ) -> None:
     """Estimate a pretraining run's time, memory and disk use here, and suggest speed-ups."""
-    from midway_hub.training.report.doctor import examine_run
+    from midway_hub.training.runs.doctor import examine_run
     from midway_hub.training.runs.pretraining_config import load_config
 
     def tell(what: str) -> None:

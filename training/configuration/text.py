@@ -17,11 +17,6 @@ from types import NoneType
 from typing import Any, get_args
 
 import yaml
-from ruamel.yaml import YAML
-from ruamel.yaml.constructor import DuplicateKeyError
-from ruamel.yaml.error import MarkedYAMLError, YAMLError
-from ruamel.yaml.nodes import CollectionNode, Node
-from ruamel.yaml.resolver import VersionedResolver
 
 from midway_hub.training.configuration import settings
 
@@ -36,6 +31,7 @@ _RESOLVERS = [
     (f"tag:yaml.org,2002:{name}", re.compile(rf"({pattern})\Z"))
     for name, pattern in (_SCALARS | {"merge": "<<"}).items()
 ]
+_MAX_BRACKET_DEPTH = 100
 _MAX_VALUES = 1_000_000  # in a document, after expanding all aliases
 
 
@@ -43,20 +39,43 @@ class YamlError(ValueError):
     """Invalid YAML, including duplicate keys. The message gives the location."""
 
 
-class _CoreResolver(VersionedResolver):
-    """Keeps dates and `2024_01`, which often name folders, as strings."""
+class _Loader(yaml.SafeLoader):
+    """Follows the core schema, which keeps dates and `2024_01` as strings, and refuses duplicate keys."""
 
-    @property
-    def versioned_resolver(self) -> dict[None, Any]:
-        return {None: _RESOLVERS}
+    def fetch_flow_collection_start(self, token_class: Any) -> None:
+        if self.flow_level >= _MAX_BRACKET_DEPTH:  # the scanner takes quadratic time in the number of open brackets
+            raise RecursionError
+        super().fetch_flow_collection_start(token_class)
+
+    def compose_mapping_node(self, anchor: Any) -> Any:
+        node = super().compose_mapping_node(anchor)
+        keys = set()
+        for key in (key for key, _ in node.value if isinstance(key, yaml.ScalarNode)):
+            if (key.tag, key.value) in keys:
+                raise ValueError(
+                    f'line {key.start_mark.line + 1} has the duplicate key "{key.value}"; merge the entries'
+                )
+            keys.add((key.tag, key.value))
+        return node
+
+    def construct_document(self, node: yaml.Node) -> Any:
+        _check_expanded_size(node)
+        return super().construct_document(node)
+
+    def construct_int(self, node: yaml.ScalarNode) -> int:
+        """Unlike in YAML 1.1, `010` is ten."""
+        return int(node.value, 0 if node.value.startswith(("0o", "0x")) else 10)
 
 
 class _Dumper(yaml.SafeDumper):
-    """Quotes the strings that YAML 1.1 or 1.2 would read as another type; ruamel.yaml writes for only one of them."""
+    """Quotes the strings that YAML 1.1 or 1.2 would read as another type."""
 
 
+_Loader.yaml_implicit_resolvers = {}  # in place of those of YAML 1.1
 for _tag, _pattern in _RESOLVERS:
     _Dumper.add_implicit_resolver(_tag, _pattern, None)
+    _Loader.add_implicit_resolver(_tag, _pattern, None)
+_Loader.add_constructor("tag:yaml.org,2002:int", _Loader.construct_int)
 
 
 def parse_yaml(text: str, where: str) -> Any:
@@ -69,20 +88,17 @@ def parse_yaml(text: str, where: str) -> Any:
     Raises:
         YamlError: The document is invalid. The message gives the line if it is known.
     """
-    reader = YAML(typ="safe", pure=True)
-    reader.Resolver = _CoreResolver
     try:
-        document = reader.compose(text)
-        _check_expanded_size(document)
-        return document and reader.constructor.construct_document(document)
-    except DuplicateKeyError as error:
-        problem = error.problem.partition(" with value")[0]
-        raise YamlError(f"{where}, line {error.problem_mark.line + 1}: {problem}; merge the two entries") from None
-    except MarkedYAMLError as error:
+        return yaml.load(text, _Loader)
+    except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        location = f"line {mark.line + 1}, column {mark.column + 1}"
-        raise YamlError(f"{where} is not valid YAML at {location}: {error.problem}{_syntax_hint(error)}") from None
-    except (YAMLError, ValueError, OverflowError) as error:  # e.g. an integer with more digits than Python converts
+        location = "" if mark is None else f" at line {mark.line + 1}, column {mark.column + 1}"
+        raise YamlError(f"{where} is not valid YAML{location}: {error.problem}{_syntax_hint(error)}") from None
+    except (
+        yaml.YAMLError,
+        ValueError,
+        OverflowError,
+    ) as error:  # e.g. an integer with more digits than Python converts
         raise YamlError(f"{where} is not valid YAML: {' '.join(str(error).split())}") from None
     except (LookupError, TypeError, AttributeError):  # e.g. for `!!bool maybe`
         raise YamlError(f"{where} is not valid YAML: a value does not match its !!tag; fix or remove the tag") from None
@@ -115,17 +131,17 @@ def dump_inline_yaml(value: Any) -> str:
     return text.removesuffix("\n").removesuffix("\n...")
 
 
-def _syntax_hint(error: MarkedYAMLError) -> str:
+def _syntax_hint(error: yaml.MarkedYAMLError) -> str:
     if "alias" in f"{error.problem} {error.context}" or "an anchor" in str(error.context):
         return "; text that begins with * or & needs quotes"
     return "; indent YAML with spaces, not tabs" if "\\t" in str(error.problem) else ""
 
 
-def _check_expanded_size(document: Node | None) -> None:
+def _check_expanded_size(document: yaml.Node) -> None:
     """Raise a ValueError if the aliases of a document are recursive, or expand to too many values."""
     nodes: list[Any] = [document]
     for node in nodes:  # a mapping's items are (key, value) pairs
-        if isinstance(node, CollectionNode | tuple):
+        if isinstance(node, yaml.CollectionNode | tuple):
             nodes.extend(node if isinstance(node, tuple) else node.value)
         if len(nodes) > _MAX_VALUES:
             raise ValueError(f"its aliases expand to more than {_MAX_VALUES:,} values; write out only what is needed")

@@ -26,6 +26,7 @@ from midway_hub.training.configuration.settings import (
 )
 from midway_hub.training.configuration.text import ConfigError, dump_inline_yaml, overridden
 from midway_hub.training.engine.settings import EngineSettings
+from midway_hub.training.migrations import upgrade_recipe
 from midway_hub.training.recipes import giving_way, own_values, read_recipe
 
 S = TypeVar("S", bound=Settings)
@@ -126,13 +127,13 @@ def read_values(
         ConfigError: An override is invalid. Errors of `read_recipe`, such as an unknown recipe, are passed on.
     """
     values = read_recipe(recipe, kind=kind)
-    result = overridden(values, overrides, root)
+    result = upgrade_recipe(overridden(values, overrides, root))
     before, after = (each.get("start") for each in (values, result))
     if isinstance(before, Mapping) and isinstance(after, Mapping) and before.get("weights") == after.get("weights"):
         return result
 
     # Other starting weights bring their own architecture, so drop the recipe's and reapply.
-    return overridden(giving_way(values, result), overrides, root)
+    return upgrade_recipe(overridden(giving_way(values, result), overrides, root))
 
 
 def validate(section: type[S], values: Mapping[str, Any], complaint: str = "invalid configuration") -> S:

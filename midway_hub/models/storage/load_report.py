@@ -1,6 +1,5 @@
 """The record of where a network's weights came from."""
 
-import re
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -34,9 +33,3 @@ class LoadReport(Resolved):
 
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "seconds": 0.0}  # so that caches which hash a pickle, as `datasets.map` does, are reused
-
-
-def split_source(source: str) -> dict[str, str]:
-    """Return the `kind` and the `name` in the `source` of a report; empty for any other text."""
-    parts = re.match(r"(?P<kind>registry name|Hub repo|directory|file|encoder) (?P<name>.*)", source, re.DOTALL)
-    return parts.groupdict() if parts else {}

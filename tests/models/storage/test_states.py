@@ -77,7 +77,7 @@ def test_state_has_every_parameter(stages):
 
 def test_checksums_are_those_of_the_download(published):
     record = published.student.published
-    assert record == PublishedWeights.of(record.config, published.student.state_dict())
+    assert record == PublishedWeights.of(record.config, published.student.state_dict(), record.load)
 
 
 def test_states_load_at_every_stage(stages):

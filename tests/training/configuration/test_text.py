@@ -50,15 +50,15 @@ def test_other_scalars_stay_strings(text):
 @pytest.mark.parametrize(
     ("text", "wanted"),
     [
-        ("a: 1\nb: 2\na: 3\n", 'line 3: .*"a"'),
-        ("m:\n  h: {p: 1, q: 2, p: 3}\n", 'line 2: .*"p"'),
-        ("- x: 1\n- y: 1\n  z: {k: [{d: 1,\n    d: 2}]}\n", 'line 4: .*"d"'),
-        ("a: 1\n'a': 2\n", 'line 2: .*"a"'),
-        ("data:\n  path: x\nengine: {}\n\ndata: {workers: 2}\n", 'line 5: .*"data"'),
+        ("a: 1\nb: 2\na: 3\n", 'line 3 .*"a"'),
+        ("m:\n  h: {p: 1, q: 2, p: 3}\n", 'line 2 .*"p"'),
+        ("- x: 1\n- y: 1\n  z: {k: [{d: 1,\n    d: 2}]}\n", 'line 4 .*"d"'),
+        ("a: 1\n'a': 2\n", 'line 2 .*"a"'),
+        ("data:\n  path: x\nengine: {}\n\ndata: {workers: 2}\n", 'line 5 .*"data"'),
     ],
 )
 def test_duplicate_key_error_names_the_line(text, wanted):
-    with pytest.raises(YamlError, match=f"mine.yaml, {wanted}"):
+    with pytest.raises(YamlError, match=f"mine.yaml .*{wanted}"):
         parse_yaml(text, "mine.yaml")
 
 
@@ -133,10 +133,23 @@ def test_ordinary_aliases_are_expanded():
         ("a: *nothing\n", "needs quotes"),
         ("a:\n\tb: 1\n", "with spaces"),
         ("a: !!bool maybe\n", "!!tag"),
-        ("a: !!timestamp noon\n", "noon"),
+        ("a: !!timestamp noon\n", "!!tag"),
         ("a: !!int twelve\n", ": .*twelve"),
     ],
 )
 def test_syntax_errors_suggest_a_fix(text, wanted):
     with pytest.raises(YamlError, match=f"mine.yaml is not valid YAML.*{wanted}"):
         parse_yaml(text, "mine.yaml")
+
+
+def test_colon_needs_no_space_before_a_bracket():
+    assert parse_yaml("{gap:{seconds:[0.15,0.7]}}", "text") == {"gap": {"seconds": [0.15, 0.7]}}
+
+
+def test_duplicate_beside_a_merge_is_refused():
+    with pytest.raises(YamlError, match="blur"):
+        parse_yaml("a: &a {x: 1}\nb: {<<: *a, blur: 0.1, blur: 0.9}", "text")
+
+
+def test_leading_zero_is_decimal():
+    assert parse_yaml("%YAML 1.1\n---\n010", "text") == 10

@@ -19,7 +19,6 @@ from midway_hub.media.video.writer import write_video
 from midway_hub.models.outputs import Motion
 from midway_hub.training.data.synthetic import TextureSettings
 from midway_hub.training.evaluation.audit.measure import audit_network, fit_probe
-from midway_hub.training.evaluation.audit.page import judge, write_audit
 from midway_hub.training.evaluation.audit.scenes import (
     CAMERA,
     camera_motion,
@@ -28,6 +27,7 @@ from midway_hub.training.evaluation.audit.scenes import (
     video_scenes,
 )
 from midway_hub.training.evaluation.probes.solvers import r_squared
+from midway_hub.training.report.audit_page import judge, write_audit
 
 PATCH, SIDE, REACH = 4, 32, 8
 FEW = {"worlds": 48, "textures": TextureSettings(tiles=16, tile_size=64)}

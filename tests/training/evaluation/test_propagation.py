@@ -440,6 +440,7 @@ def timm_models(monkeypatch):
         return create(name, pretrained=False, **options, **SMALL_MODELS.get(name, {}))
 
     monkeypatch.setattr(timm, "create_model", small)
+    monkeypatch.setattr("midway_hub.models.encoders.libraries._fetch_timm", lambda name, access: (name, {}))
     return timm
 
 

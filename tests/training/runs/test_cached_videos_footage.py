@@ -20,9 +20,9 @@ from midway_hub.training.data.needs import Frames
 from midway_hub.training.data.packs import PackSettings, pack
 from midway_hub.training.data.rejections import TooManyRejectedError
 from midway_hub.training.data.settings import GapSettings
-from midway_hub.training.report.doctor import examine_run
 from midway_hub.training.runs.cached_videos import cache_frames, cache_videos, cached_sources, read_footage
 from midway_hub.training.runs.chain import initialise
+from midway_hub.training.runs.doctor import examine_run
 from midway_hub.training.runs.pretraining import build_parts, open_source
 from midway_hub.training.runs.pretraining_config import load_config
 
@@ -258,8 +258,15 @@ def test_holding_out_leaves_a_window():
 def test_doctor_reads_a_cache(recipe, overrides, monkeypatch):
     monkeypatch.delattr("midway_hub.training.data.sources.videos.VideoSource.clips")
     write_video("data/a.mp4", pan(10), fps=5)
-    config = configure(*overrides, "data.visits_per_step=2", recipe=recipe)
+    config = configure(*overrides, "data.visits_per_step=2", "steps=2", recipe=recipe)
     assert "pack" not in examine_run(config, run_dir=RUN, seconds=0.01, progress=lambda _: None).text()
+
+
+@pytest.mark.whole
+def test_doctor_refuses_the_footage_that_the_run_would():
+    write_video("data/a.mp4", pan(10), fps=5)
+    with pytest.raises(ConfigError, match="150"):
+        examine_run(configure(), run_dir=RUN, seconds=0.01, progress=lambda _: None)
 
 
 @pytest.mark.whole
@@ -272,9 +279,9 @@ def test_doctor_computes_flow_once_as_the_run_does(monkeypatch):
 
     monkeypatch.setattr("midway_hub.training.data.flow_provider.providers.PeerFlow._estimate", estimate)
     write_video("data/a.mp4", pan(10), fps=5)
-    config = configure("data.visits_per_step=2", recipe="nano/cmp")
+    config = configure("data.visits_per_step=2", "steps=2", recipe="nano/cmp")
     examine_run(config, run_dir=RUN, seconds=0.01, progress=lambda _: None)
-    assert len(pairs) == 1
+    assert len(pairs) == len({frame.numpy().tobytes() for frame in pairs}) > 0
 
 
 @pytest.mark.whole

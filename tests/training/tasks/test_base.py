@@ -562,7 +562,7 @@ def test_export_copies_a_published_encoder(monkeypatch):
     settings = SegmentationSettings(head={"name": "linear", "features": "encoder"})
     network = starting_network(start, head_config(settings, CLASSES, PALETTE), which="segmentation_head", seed=0)
     network.student.norm.bias.data += 1
-    monkeypatch.delattr("midway_hub.models.encoders.importing.load_published")
+    monkeypatch.delattr("midway_hub.models.encoders.frozen.load_published")
 
     exported = SegmentationTask(network, settings, LINE).export()
     torch.testing.assert_close(exported.state_dict(), network.state_dict(), rtol=0, atol=0)

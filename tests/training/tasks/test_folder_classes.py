@@ -1,5 +1,6 @@
 """A segmentation recipe on a folder that names its own classes."""
 
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +14,6 @@ from midway_hub.training.configuration.text import dump_yaml
 from midway_hub.training.data.manifests.nano import CAMVID_CLASSES
 from midway_hub.training.data.segmentation.histogram import check_class_pixels
 from midway_hub.training.runs.finetuning import SegmentationFinetuning, build_task
-from midway_hub.training.tasks.folder_classes import with_stored_classes
 
 ROOTS = ("data.root=mine/train", "evaluation.root=mine/val")
 MANY = tuple(f"class{number}" for number in range(13))
@@ -162,11 +162,24 @@ def test_absent_classes_are_named(caplog):
 
 def test_stored_classes_outlast_the_class_file(caplog):
     write_folder([0, 1], ["table", "brick"])
-    stored = open_run(*ROOTS).config
-    Path("mine/train/classes.txt").write_text("desk\nbrick")
-    resumed = with_stored_classes(SegmentationFinetuning.load("nano/segmentation", ROOTS), stored)
-    assert list(resumed.data.classes()[0]) == ["table", "brick"]
-    assert "desk" in caplog.text
+    config = SegmentationFinetuning.load("nano/segmentation", ROOTS)
+    Path("run").mkdir()
+    Path("run/config.yaml").write_text(dump_yaml(config.to_dict()))
+    assert open_run(*ROOTS).config == config
+    assert "brick" in caplog.text
+
+
+@pytest.mark.whole
+def test_run_does_not_resume_with_reordered_classes():
+    write_folder([0, 1], ["table", "brick"])
+    make_minimal_net().save_pretrained("net")
+    overrides = (*ROOTS, "start.weights=./net", "steps=2", "data.batch_size=2", "task.head.layers=[0]")
+    open_run(*overrides, "engine.checkpoint_every_steps=1").run()
+    shutil.rmtree("run/checkpoints/step_2")
+
+    Path("mine/train/classes.txt").write_text("brick\ntable")
+    with pytest.raises(ValueError, match="classes"):
+        open_run(*overrides).run()
 
 
 def test_head_runs_at_the_scale_of_its_training():

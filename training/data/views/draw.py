@@ -88,9 +88,9 @@ class DinoViews(Views):
     @model_validator(mode="before")
     @classmethod
     def _drop_dense_keys(cls, values: Any) -> Any:
-        """Ignore the `dense_*` keys unless the class has them, so that a recipe of Midway also runs with DINO."""
+        """Ignore the keys of Midway's views unless the class has them, so that its recipes also run with DINO."""
         if isinstance(values, dict):
-            ignored = {key for key in values if key.startswith("dense_")} - cls.model_fields.keys()
+            ignored = ViewSettings.model_fields.keys() - cls.model_fields.keys()
             return {key: value for key, value in values.items() if key not in ignored}
         return values
 

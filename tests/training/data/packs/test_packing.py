@@ -290,7 +290,8 @@ def test_dead_worker_raises():
 def test_closing_ends_busy_workers():
     from midway_hub.training.data.packs.workers import run_tasks
 
+    others = set(multiprocessing.active_children())
     results = run_tasks(time.sleep, [0, 3600, 3600, 3600], processes=2)
     next(results)
     results.close()
-    assert not multiprocessing.active_children()
+    assert set(multiprocessing.active_children()) <= others

@@ -9,8 +9,8 @@ from training_runs import SHALLOW, command
 from midway_hub.training.data.rejections import TooManyRejectedError
 from midway_hub.training.engine.resources import GIB, NotEnoughMemoryError, StepMemory
 from midway_hub.training.engine.step import OptimizerStep
-from midway_hub.training.report import doctor
-from midway_hub.training.report.doctor import Cost, Forecast, Machine, examine_run
+from midway_hub.training.runs import doctor
+from midway_hub.training.runs.doctor import Cost, Forecast, Machine, examine_run
 from midway_hub.training.runs.pretraining import Pretraining
 
 # A GPU that takes a second for a step, whose data take a core a minute.

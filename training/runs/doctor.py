@@ -18,7 +18,7 @@ from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.engine.cluster import devices_and_nodes
 from midway_hub.training.engine.numerics import preserved_numerics
-from midway_hub.training.engine.processes import choose_accelerator, choose_precision, make_fabric
+from midway_hub.training.engine.processes import Collectives, choose_accelerator, choose_precision, make_fabric
 from midway_hub.training.engine.protocol import Batch
 from midway_hub.training.engine.resources import (
     USABLE_FRACTION,
@@ -28,6 +28,7 @@ from midway_hub.training.engine.resources import (
     format_gib,
 )
 from midway_hub.training.engine.step import Feed, OptimizerStep
+from midway_hub.training.runs.cached_videos import MIN_FRAMES
 from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.pretraining_config import RunConfig
 
@@ -36,7 +37,8 @@ S = TypeVar("S", bound=Settings)
 MIN_SPEEDUP = 1.05  # a change is recommended only if it speeds the run up by more than this factor
 CPU_SAMPLES = 4  # of a timed step on a CPU, where the time per sample hardly depends on their number
 QUICK_STEP = 2.0  # seconds; a quicker step is timed whole on a CPU too, since its fixed costs matter
-CACHED_FRAMES = 64  # that are cached for the timed steps, if the run caches frames or features
+CACHED_FEATURES = 64  # frames whose features are cached for the timed steps
+CACHED_FRAMES = 2 * MIN_FRAMES  # likewise for a run that caches frames
 
 
 @dataclass(frozen=True)
@@ -231,12 +233,13 @@ def time_steps(config: RunConfig, visits: int, seconds: float) -> Cost:
     if config.frame_cache is not None:
         changes |= {"frame_cache.max_frames": CACHED_FRAMES}
     if config.feature_cache is not None:
-        changes |= {"feature_cache.max_frames": CACHED_FRAMES, "feature_cache.held_out": 0.0}
+        changes |= {"feature_cache.max_frames": CACHED_FEATURES, "feature_cache.held_out": 0.0}
 
     with TemporaryDirectory(ignore_cleanup_errors=True) as folder, preserved_numerics():
         run = Pretraining(_changed(config, changes), Path(folder))
         run.fabric = make_fabric(run.engine)
-        run.open()
+        with closing(Collectives(run.fabric, run.engine)) as run.collectives:
+            run.open()
         device = run.fabric.device
         stepper = OptimizerStep(run)
         stepper.wrap(run.engine.compile)
