@@ -165,6 +165,8 @@ def check_directory(directory: Path, variant: str | None = None) -> None:
     """
     contents = sorted(path.name for path in directory.iterdir())
     advice = f"It contains: {', '.join(contents) or 'nothing'}. Pass the folder that save_pretrained() wrote."
+    if "adapter_config.json" in contents:
+        advice = "It is a PEFT adapter. Load it with PeftModel, and save the result of merge_and_unload()."
     if CONFIG not in contents:
         raise WeightsNotFoundError(f"{directory} has no {CONFIG}, so it is not a saved MidwayNetwork. {advice}")
     check_model_type(read_object(directory / CONFIG), directory)

@@ -232,6 +232,26 @@ def test_lora(net, published, tmp_path):
     assert_saved(tmp_path / "merged", adapted, published)
 
 
+@pytest.mark.whole
+def test_lora_trains_and_saves_a_new_head(tmp_path):
+    from peft import LoraConfig, get_peft_model
+
+    model = AutoModelForSemanticSegmentation.from_pretrained(mh.registry.DEFAULT_CHECKPOINT, id2label={0: "a", 1: "b"})
+    adapted = get_peft_model(model, LoraConfig(target_modules=["qkv"], modules_to_save=["segmentation_head"]))
+    labels = torch.ones(len(IMAGES), *IMAGES.shape[2:], dtype=torch.long)
+    optimizer = torch.optim.Adam(adapted.parameters(), lr=1e-2)
+    for _ in range(5):
+        optimizer.zero_grad()
+        adapted(pixel_values=IMAGES, labels=labels).loss.backward()
+        optimizer.step()
+
+    adapted.save_pretrained(tmp_path / "adapter")
+    with pytest.raises(FileNotFoundError, match="merge_and_unload"):
+        MidwayNetwork.from_pretrained(tmp_path / "adapter")
+    adapted.merge_and_unload().save_pretrained(tmp_path / "merged")
+    assert MidwayNetwork.from_pretrained(tmp_path / "merged").segment(IMAGES).labels.eq(1).all()
+
+
 DDP = f"""
 import torch
 from midway_hub import MidwayNetwork

@@ -245,6 +245,9 @@ def _format_error(path: Sequence[str], detail: Mapping[str, Any], values: Any, r
     if detail["type"] == "missing":
         return f"{key}: missing; {message}"
 
+    if detail["type"] == "model_type" and key:
+        return f"{key}: must be a section of keys, or {{}} for its defaults; got {given!r}"
+
     # For an error of a whole section, do not print its content.
     if not key or isinstance(given, Mapping):
         return f"{key}: {message}" if key else message

@@ -71,7 +71,9 @@ class ScoreMonitor:
         before = self._initial_value() if step else math.nan
         if math.isnan(before):
             return Review(summary=f"{self.score.label} {value:#.3g}", warnings={})
-        goal = f" beyond both the start and {self.score.threshold:.3g}" if self.score.threshold else ""
+        goal = (
+            f" over both that and a trivial guess, which has {self.score.threshold:.3g}" if self.score.threshold else ""
+        )
         verdict = "" if self.score.is_gain(before, value) else f" (no clear gain{goal})"
         return Review(summary=f"{self.score.label} {before:#.3g} before, {value:#.3g} after{verdict}", warnings={})
 

@@ -438,7 +438,7 @@ def match_weights(
         if start.dynamics == "reinitialised" and part in reset_with_dynamics and not is_projection:
             fresh[name] = "start.dynamics=reinitialised"
         elif name not in old_state:
-            fresh[name] = "the checkpoint has none"
+            fresh[name] = "the checkpoint has none of this kind"
         elif old_state[name].shape != tensor.shape:
             fresh[name] = f"the checkpoint's is {format_shape(old_state[name])}, expected {format_shape(tensor)}"
         elif part == "segmentation_head" and "classifier" in submodules and old_classes != new_classes:

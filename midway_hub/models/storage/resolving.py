@@ -75,9 +75,8 @@ def resolve(
     )
     if stored_type(files.directory) == HEAD_TYPE:
         raise ValueError(
-            f"{name_or_path} is a head, not a full checkpoint. Attach it to a network: "
-            f"MidwayNetwork.from_pretrained(CHECKPOINT, heads=[{os.fspath(name_or_path)!r}]). To use the result with "
-            "--model, save it with save_pretrained(FOLDER)."
+            f"{name_or_path} is a head, not a full checkpoint. Pass it to segment as --head (head=), or attach it to a "
+            f"network: MidwayNetwork.from_pretrained(CHECKPOINT, heads=[{os.fspath(name_or_path)!r}])."
         )
     return files
 

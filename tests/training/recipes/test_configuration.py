@@ -29,6 +29,11 @@ def test_missing_item_of_a_pair_is_named():
         load_config("smoke", ["data.world.size=[32]"])
 
 
+def test_switch_for_a_section_names_its_empty_form():
+    with pytest.raises(ConfigError, match=r"data\.cache: .*\{\}"):
+        load_task_config("segmentation", "segmentation_finetune", ["data.cache=true"])
+
+
 def test_no_two_recipe_files_share_a_name():
     assert len(list_recipes()) == len(list((ROOT / "training/recipes").rglob("*.yaml")))
 
@@ -316,7 +321,7 @@ def test_a_number_where_a_file_should_hold_text_says_to_quote_it(tmp_path):
 )
 def test_a_recipe_with_a_doubled_key_is_refused(tmp_path, text):
     (tmp_path / "mine.yaml").write_text(text)
-    with pytest.raises(ValueError, match=r'mine\.yaml, line \d: .*duplicate key "\w+"'):
+    with pytest.raises(ValueError, match=r'mine\.yaml .*line \d .*duplicate key "\w+"'):
         load_config(tmp_path / "mine.yaml")
 
 

@@ -215,6 +215,18 @@ def test_check_labels_detects_off_by_one(tmp_path):
     assert json.loads(command(*options, "--json")[1])["warnings"]
 
 
+def test_check_labels_accepts_a_selection_of_rare_classes(tmp_path):
+    labels = np.zeros((8, 8), np.uint8)
+    labels[:2] = [[1], [2]]
+    for name, array in (("images", np.zeros((8, 8, 3), np.uint8)), ("labels", labels)):
+        (tmp_path / name).mkdir()
+        Image.fromarray(array).save(tmp_path / name / "a.png")
+    (tmp_path / "classes.txt").write_text("sky\nroad\ncar")
+    code, out, _ = command("check-labels", "folder", "--root", tmp_path, "-s", "classes=[road,car]", "--json")
+    assert code == 0
+    assert [row["pixels"] for row in json.loads(out)["values"]] == [8, 8, 48]
+
+
 def test_check_labels_counts_unnamed_classes(tmp_path):
     for name, array in (("images", np.zeros((8, 8, 3), np.uint8)), ("labels", np.full((8, 8), 13, np.uint8))):
         (tmp_path / name).mkdir()

@@ -227,8 +227,8 @@ class Encoding:
             )
         if first == 0 and set(unknown) == {count}:
             return (
-                f"the {count} classes are 0 to {count - 1}, so these labels seem to be off by one; if 0 means "
-                f"'other', use encoding=zero_is_ignored; if {count} is void, ignore=[{count}]"
+                f"the {count} classes are 0 to {count - 1}; if {count} is void, set ignore=[{count}]; if the labels "
+                "are off by one, because 0 means 'other', set encoding=zero_is_ignored"
             )
         if first == 0 and count == len(CITYSCAPES_LABEL_IDS) and max(unknown) <= LAST_LABEL_ID:
             return "these look like Cityscapes' label ids (*_labelIds.png); use encoding=cityscapes_label_ids"

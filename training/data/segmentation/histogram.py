@@ -13,7 +13,7 @@ from midway_hub._utils.files import some_of
 from midway_hub.media.labels import IGNORE
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.classes import ADE20K, Encoding
-from midway_hub.training.data.segmentation.datasets import LabelledFolder, SegmentationDataset
+from midway_hub.training.data.segmentation.datasets import ExportedFolder, LabelledFolder, SegmentationDataset
 
 IGNORED = "(ignored)"  # shown instead of a class name
 UNKNOWN = "(no class)"
@@ -49,11 +49,11 @@ class LabelHistogram:
     warnings: tuple[str, ...]
 
     def table(self) -> str:
-        """Return the report as text: a row per value, then the warnings."""
+        """Return the report as text: a row per value."""
         rows = [(item.value, item.name, f"{item.pixels:,}", f"{item.share:.3%}", item.pictures) for item in self.values]
         title = f"{self.dataset}: labels of {self.looked_at} of {self.pictures} images, read as {self.encoding}"
-        table = text_table(("value", "class", "pixels", "share", "pictures"), rows, title=title)
-        return "\n".join([table, *([f"! {warning}" for warning in self.warnings] or ["no problems found"])])
+        table = text_table(("value", "class", "pixels", "share", "images"), rows, title=title)
+        return table if self.warnings else f"{table}\nno problems found"
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -138,6 +138,9 @@ def label_histogram(
         (unreadable, f"label map{'s' * (len(unreadable) > 1)}", "that cannot be read"),
     )
     warnings = _diagnose_encoding(encoding, pixels, classes)
+    ignored = sum(item.share for item in values if item.label == IGNORE)
+    if ignored > MAX_IGNORED_FRACTION and not isinstance(dataset, ExportedFolder):  # which has no encoding to choose
+        warnings.append(f"{ignored:.1%} of the pixels are ignored: is encoding={encoding.name} the right one?")
     warnings += [f"{len(names)} {noun} {problem}: {some_of(names)}" for names, noun, problem in findings if names]
 
     return LabelHistogram(
@@ -187,9 +190,8 @@ def _diagnose_encoding(encoding: Encoding, pixels: Mapping[int, int], classes: S
     if not total:
         return ["no label could be read"]
 
-    # Invalid values, or mostly ignored ones
+    # Invalid values
     unknown = sorted(present - set(encoding.meaning))
-    ignored = sum(count for value, count in pixels.items() if encoding.meaning.get(value) == IGNORE)
     warnings = []
     if unknown:
         share = sum(pixels[value] for value in unknown) / total
@@ -198,8 +200,6 @@ def _diagnose_encoding(encoding: Encoding, pixels: Mapping[int, int], classes: S
             f"{share:.2%} of the pixels have invalid labels ({listed}), which would stop training: "
             + encoding.explain(unknown)
         )
-    if ignored > MAX_IGNORED_FRACTION * total:
-        warnings.append(f"{ignored / total:.1%} of the pixels are ignored: is encoding={encoding.name} the right one?")
 
     # Patterns of values that are typical of another encoding
     count = len(classes)

@@ -318,5 +318,5 @@ def test_real_camvid_labels(real_data):
 
 def test_real_camvid_requires_ignoring_void(real_data):
     dataset = build_segmentation_dataset("folder", real_data("segmentation/camvid"), classes="camvid")
-    with pytest.raises(SampleError, match=r"1 invalid label: 11 at 7,980 pixels; .*if 11 is void, ignore=\[11\]"):
+    with pytest.raises(SampleError, match=r"1 invalid label: 11 at 7,980 pixels; .*if 11 is void, set ignore=\[11\]"):
         dataset[0]

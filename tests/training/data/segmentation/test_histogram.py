@@ -152,7 +152,7 @@ def test_report_as_dict_and_table(tmp_path):
     assert json.loads(json.dumps(found.to_dict()))["looked_at"] == 1
     assert "read as train_ids" in found.table()
     assert "traffic light" in found.table()
-    assert "\n! 50.00% of the pixels have invalid labels (19)" in found.table()
+    assert about(found, "50.00%", "(19)")
 
 
 def test_synthetic_scenes_are_counted():
@@ -174,6 +174,6 @@ def test_real_ade20k_needs_its_encoding(real_data):
 def test_real_camvid_reports_void(real_data):
     root = real_data("segmentation/camvid")
     found = label_histogram(build_segmentation_dataset("folder", root, classes="camvid"))
-    assert about(found, "(11)", "if 11 is void, ignore=[11]")
+    assert about(found, "(11)", "if 11 is void, set ignore=[11]")
     fine = label_histogram(build_segmentation_dataset("folder", root, classes="camvid", ignore=[11]))
     assert fine.warnings == ("1 class with no pixels in the dataset: fence",)
