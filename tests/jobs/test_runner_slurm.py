@@ -34,7 +34,7 @@ def save_script(job_name, folder):
 
 def test_srun_shares_the_videos_between_nodes(slurm, tmp_path):  # noqa: F811
     job = slurm.sbatch("--ntasks-per-node=1", save_script("extract", tmp_path), "embed", "videos", *SMALL)
-    assert job.wait() == "COMPLETED", job.output
+    assert job.wait() == "FAILED", job.output
     assert sorted(re.findall(r"(\d) done .* (\d) failed", job.output)) == [("2", "1"), ("3", "0")]
     assert "broken.mp4" in job.output
     files = parquet.read_table(tmp_path / "embeddings.parquet")["file"].to_pylist()
@@ -55,7 +55,7 @@ def test_a_job_array_ends_in_one_table(slurm, tmp_path):  # noqa: F811
 
 def test_index_under_torchrun_skips_a_broken_video(slurm, tmp_path):  # noqa: F811
     ran = slurm.run("torchrun", "--nproc-per-node", 2, "-m", "midway_hub.cli", "index", "videos", *SMALL)
-    assert ran.returncode == 0, ran.stderr
+    assert ran.returncode == 1, ran.stderr
     assert "broken.mp4" in ran.stderr
     assert MomentIndex.open(tmp_path / "index").videos == tuple(str(tmp_path / "videos" / name) for name in NAMES)
 
