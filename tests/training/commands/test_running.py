@@ -265,7 +265,7 @@ def test_the_doctor_measures_and_advises(sample_videos):
     options = ("data.source=videos", f"data.path={sample_videos / 'udacity_highway_720p.mp4'}", "data.max_rejected=1")
     code, out, err = command("doctor", "smoke", *options, "--seconds", "0.5")
     assert code == 0, err
-    assert "Video readers on these files" in out
+    assert "cores for loading" in out
     assert "pack" in out
 
 

@@ -122,7 +122,7 @@ def test_killed_run_resumes_exactly(name, workers, processes):
     whole, killed = Path("whole").absolute(), Path("killed").absolute()
 
     finish(whole, *line, processes=processes)
-    kill_after(random.randint(4, 8), killed, *line, processes=processes)
+    kill_after(random.randint(5, 8), killed, *line, processes=processes)  # the first line may be a score
     shutil.rmtree("start")
     finish(killed, *line, processes=processes)
     assert last_weights(killed, steps) == last_weights(whole, steps)

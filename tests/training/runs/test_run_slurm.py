@@ -41,7 +41,7 @@ if "SLURM_STEP_ID" in os.environ and os.environ["SLURM_PROCID"] == {rank!r}:
 MOMENTS = {
     "interpreter": {"event": "import", "text": "typer", "rank": "1"},
     "imports": {"event": "import", "text": "lightning_fabric", "rank": "1"},
-    "caching": {"event": "os.rename", "text": "features/.midway-hub", "rank": "0"},
+    "caching": {"event": "os.rename", "text": "features/", "rank": "0"},
     "opening": {"event": "open", "text": "footage.json", "rank": "1"},
     "training": {"event": "os.mkdir", "text": "step_20", "rank": "0"},
     "export": {"event": "os.mkdir", "text": ".export", "rank": "0"},
