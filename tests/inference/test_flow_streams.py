@@ -6,7 +6,7 @@ import sys
 
 import numpy as np
 import pytest
-from locations import ROOT
+from locations import MODULES
 from small_heads import CORRELATION
 from task_calls import clip_flow, labels_of
 from tiny_networks import make_minimal_net
@@ -109,7 +109,7 @@ next(flows)
 
 @pytest.mark.slow
 def test_a_program_that_ends_in_the_middle_of_a_clip_exits_quietly():
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, "PYTHONPATH": MODULES}
     ended = subprocess.run(
         [sys.executable, "-c", UNFINISHED], env=environment, capture_output=True, text=True, check=True
     )

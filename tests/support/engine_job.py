@@ -315,6 +315,7 @@ def wait_for_step(run_directory: Path, step: int, *, seconds: float = 60.0) -> N
 
 def main() -> None:
     torch.set_num_threads(1)
+    run_log.HEARTBEAT_SECONDS = 0.0  # for `wait_for_step`
     outcome, _ = run(Job(**json.loads(sys.argv[1])))
     sys.exit(outcome.exit_code)
 
