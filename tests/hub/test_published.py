@@ -209,6 +209,12 @@ def test_damaged_conversion_is_repeated(hub: Hub, cache: Cache, pth: bytes, dama
     assert hub.bodies("small.pth") == 1
 
 
+def test_unrelated_config_is_ignored(hub: Hub, cache: Cache, pth: bytes) -> None:
+    hub.put("authors/release", {"small.pth": pth, "config.json": b'{"arch": "vit_small"}'})
+    register(cache)
+    assert cache.resolve("small")["converted"]
+
+
 def test_partial_conversions_are_removed(hub: Hub, cache: Cache, pth: bytes) -> None:
     commit = hub.put("authors/release", {"small.pth": pth})
     register(cache)

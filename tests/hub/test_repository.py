@@ -248,6 +248,22 @@ def test_external_encoder_licence_is_reported_once(hub: Hub, process: Client, tm
     assert [path for _, path, _ in hub.log if "facebook/dinov2-small" not in path] == []
 
 
+@pytest.mark.whole
+def test_offline_external_encoder_makes_no_request(hub: Hub, process: Client, tmp_path: Path) -> None:
+    sizes = {"hidden_size": 12, "num_hidden_layers": 1, "num_attention_heads": 1, "patch_size": 14, "image_size": 28}
+    Dinov2Model(Dinov2Config(**sizes)).save_pretrained(tmp_path / "dinov2")
+    hub.put("org/encoder", {path.name: path.read_bytes() for path in (tmp_path / "dinov2").iterdir()})
+    load = partial(process.call, "load_encoder", "transformers:org/encoder", cache_dir=str(tmp_path / "cache"))
+    with pytest.raises(RemoteError):
+        load(local_files_only=True)
+    assert hub.log == []
+
+    load()
+    hub.log.clear()
+    load(local_files_only=True)
+    assert hub.log == []
+
+
 def test_busy_hub_does_not_block_cache(hub: Hub, cache: Cache) -> None:
     hub.put("org/tiny", TINY)
     online = cache.resolve("org/tiny")

@@ -79,6 +79,12 @@ def test_renamed_keys_of_a_recipe(old, new, value, tmp_path):
     assert load_config(recipe) == load_config("smoke", [f"{new}={value}"]) == load_config("smoke", [f"{old}={value}"])
 
 
+def test_old_spelling_within_a_value_is_read():
+    old, new = (load_config("smoke", [f"views.global_1={{blur: 0.5, {key}: 0.5}}"]) for key in ("solarise", "solarize"))
+    assert old == new
+    assert old.views.global_1.solarize == 0.5
+
+
 def test_unknown_view_is_refused():
     with pytest.raises(ValueError, match="dense_sise"):
         load_config("smoke", ["views.dense_sise=32"])

@@ -50,6 +50,24 @@ def test_speedups_are_ranked():
     assert list(speedups.items()) == [("data.augment=device", 10), ("data.workers=7", pytest.approx(7 / 4))]
 
 
+@pytest.mark.parametrize(
+    ("augment", "precision", "suggested"),
+    [("cpu", "fp32", {"data.augment=device": 2, "engine.precision=bf16": 4}), ("device", "bf16", {})],
+)
+def test_gpu_is_timed_with_the_fast_settings_that_it_lacks(tmp_path, monkeypatch, augment, precision, suggested):
+    def time_steps(config, visits, seconds):
+        factor = (2 if config.data.augment == "cpu" else 1) * (4 if config.engine.precision == "fp32" else 1)
+        return replace(COST, loading=0, compute=factor)
+
+    monkeypatch.setattr(doctor, "time_steps", time_steps)
+    monkeypatch.setattr(doctor, "choose_accelerator", lambda engine: "cuda")
+    monkeypatch.setattr(doctor, "device_memory", lambda device: GPU.memory)
+    overrides = [f"data.augment={augment}", f"engine.precision={precision}", "engine.devices=1", "data.workers=1"]
+    forecast = examine_run(Pretraining.load("smoke", overrides), run_dir=tmp_path, seconds=0, progress=lambda _: None)
+    assert forecast.speedups() == suggested
+    assert forecast.alternatives.keys() == suggested.keys()
+
+
 def test_text_shows_the_bottleneck():
     text = STARVED.text()
     for said in ("93%", "15.0 h", "60.0", "11.0 GiB", "`pack`", "data.workers=7"):
