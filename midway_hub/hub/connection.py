@@ -10,7 +10,6 @@ from huggingface_hub import get_session
 from huggingface_hub.utils import hf_raise_for_status
 
 from midway_hub._utils.retries import PASSING, asked_to_wait
-from midway_hub.hub.errors import WeightsError as WeightsError
 from midway_hub.hub.repository import LONGEST_WAIT
 
 _wait_budget: ContextVar[Any] = ContextVar("waits for the Hub", default=None)
@@ -22,11 +21,9 @@ class WaitBudget:
 
     Attributes:
         left: Remaining seconds.
-        refused: Description of the response that exceeded the budget, if any.
     """
 
     left: float
-    refused: str = ""
     _unasked: int = 0  # number of retries for which the Hub named no delay
 
     def charge(self, response: Any) -> None:
@@ -38,51 +35,30 @@ class WaitBudget:
         wait = min(8.0, 2.0**self._unasked) if retry_after is None else retry_after + 1
         self._unasked += retry_after is None
         if wait > self.left:
-            self.refused = _describe_response(response)
             response.read()
             hf_raise_for_status(response)
         self.left -= wait
 
 
 @contextmanager
-def limited_waits(seconds: float = LONGEST_WAIT) -> Iterator[WaitBudget]:
+def limited_waits(seconds: float = LONGEST_WAIT) -> Iterator[None]:
     """Bound how long huggingface_hub, and libraries that load through it, wait for a busy Hub.
 
     huggingface_hub retries after HTTP 408, 429, 500, 502, 503 and 504 with the delay that the Hub asks for, which can
     be minutes each time. Inside the block, these waits may add up to `seconds`; a response that would exceed this is
     raised as an HfHubHTTPError instead. Calls outside the block and in other threads are not affected.
     """
-    _add_hook("response", _charge_wait)
-    budget = WaitBudget(seconds)
-    reset_token = _wait_budget.set(budget)
+    hooks = get_session().event_hooks["response"]
+    if _charge_wait not in hooks:
+        hooks.append(_charge_wait)
+
+    reset_token = _wait_budget.set(WaitBudget(seconds))
     try:
-        yield budget
+        yield
     finally:
         _wait_budget.reset(reset_token)
-
-
-def _add_hook(event: str, callback: Any) -> None:
-    hooks = get_session().event_hooks
-    if callback not in hooks[event]:
-        hooks[event].append(callback)
 
 
 def _charge_wait(response: Any) -> None:
     if (budget := _wait_budget.get()) is not None:
         budget.charge(response)
-
-
-def _describe_response(response: Any) -> str:
-    """Describe the response of a busy Hub: its status, and the delay that it asks for."""
-    retry_after = asked_to_wait(response.status_code, response.headers)
-    if retry_after is None:
-        return f"HTTP {response.status_code}"
-    reason = "too many requests from this address or token" if response.status_code == 429 else "the server is busy"
-    return f"HTTP {response.status_code} ({reason}; retry after {retry_after:.0f} seconds)"
-
-
-@contextmanager
-def downloads(what: str) -> Iterator[None]:
-    """Bound how long another library waits for the Hub while it loads `what`."""
-    with limited_waits():
-        yield
