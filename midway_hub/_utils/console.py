@@ -34,7 +34,7 @@ from rich.text import Text
 from safetensors import SafetensorError
 from typer.core import TyperCommand
 
-from midway_hub._utils.memory import is_out_of_memory
+from midway_hub._utils.memory import OUT_OF_MEMORY, is_out_of_memory
 from midway_hub._utils.plugins import explained, load_plugins
 from midway_hub._utils.progress import JobProgress, Pace, duration, speed, told, watched_downloads
 from midway_hub._utils.urls import redact_urls
@@ -48,7 +48,6 @@ PROTOCOL_PANEL = "Published protocols"
 ADVANCED_PANELS = (PAPER_PANEL, PROTOCOL_PANEL)
 
 EXPECTED_ERRORS = (OSError, ValueError, TypeError, RuntimeError, ImportError, MemoryError, SafetensorError)
-OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or fewer points"
 
 
 # -- commands ----------------------------------------------------------------------------------------------------------

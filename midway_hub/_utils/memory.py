@@ -10,6 +10,7 @@ _SIGNS = (
     "DefaultCPUAllocator",
     "Invalid buffer size",  # MPS
 )
+OUT_OF_MEMORY = "out of memory; use a smaller input size, a smaller batch or fewer points"
 
 
 class TooLargeError(MemoryError, ValueError):

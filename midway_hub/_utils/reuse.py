@@ -10,8 +10,6 @@ stay valid and inputs can be added.
 
 from __future__ import annotations
 
-import hashlib
-import json
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
@@ -23,18 +21,12 @@ import numpy as np
 from midway_hub._utils.array_files import save_npy
 from midway_hub._utils.files import as_json, changes, read_json, some_of, write_json
 from midway_hub._utils.folders import entries
+from midway_hub._utils.hashes import short_hash
 
 IDENTITY = "identity"
 
-HASH_DIGITS = 16
-
 
 T = TypeVar("T")
-
-
-def short_hash(value: Any) -> str:
-    """Return a hash of a JSON value."""
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:HASH_DIGITS]
 
 
 # Output folders

@@ -131,17 +131,16 @@ def flow(
     from midway_hub.inference.loading import get_estimator
     from midway_hub.inference.stored_models import model_of_record
     from midway_hub.inference.writers import write_flow_pair, write_flow_video
-    from midway_hub.jobs.flow_sources import find_flow_sources
     from midway_hub.jobs.records import read_record
     from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix
-    from midway_hub.media.sources import RECORD
+    from midway_hub.media.sources import PAIRS, RECORD, find_clips
     from midway_hub.models.default_heads import name_with_default_heads
 
     # Decide what is read and written.
     if out is None:
         opt.check_last_input(inputs)
-    sources = find_flow_sources(opt.fetched(inputs))
+    sources = find_clips(opt.fetched(inputs), PAIRS).items
     source = sources[0]
     clip = source.kind == "video"
     several = len(sources) > 1
@@ -169,7 +168,7 @@ def flow(
     look = FlowStyle(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
 
     # Decide how flow is estimated. Options that are not given keep the values that the output folder was started with.
-    recorded = read_record(out, RECORD) if to_folder and not overwrite else {}
+    recorded = read_record(out / RECORD).get("request", {}) if to_folder and not overwrite else {}
     name = model or FLOW_MODEL
     others = [] if compare is None else _compared_names(compare, name)
     _check_checkpoint_options([name, *others], runtime, fast=fast)

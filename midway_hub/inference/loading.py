@@ -17,10 +17,10 @@ import torch
 
 import midway_hub
 from midway_hub._utils.folders import files_below
+from midway_hub._utils.hashes import fingerprint_files
 from midway_hub._utils.warnings import warn_user
 from midway_hub.inference.model_cache import ModelCache, warn_caller
 from midway_hub.inference.stored_models import StoredModel
-from midway_hub.media.identity import fingerprint_files
 from midway_hub.models.default_heads import name_with_default_heads, with_default_head
 from midway_hub.models.devices import choose_device
 from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer

@@ -64,8 +64,9 @@ class ArrayJob(FileJob):
                     spool.append(name, values)
                 done += 1
                 report(done=done, total=total)
+            format = cast(FileFormat, task.output.suffix[1:].lower())
             with self._writing(task):
-                spool.save(task.output, self._metadata(task, frames), cast(FileFormat, task.output.suffix[1:].lower()))
+                spool.save(task.output, {} if format == "npy" else self._metadata(task, frames), format)
         return Written(task.source, task.output, done, frames.clip.note)
 
     def _metadata(self, task: FileTask, frames: Frames) -> dict[str, str]:
@@ -74,7 +75,8 @@ class ArrayJob(FileJob):
         if loaded is not None and loaded.is_local:
             source = f"{loaded.kind} {name_to_store(self._settings.net)}"
         size = frames.frame_size
-        return task.metadata(
+        return self.metadata(
+            task,
             model=with_relative_paths(source, task.output.parent),
             weights_sha256={} if loaded is None else dict(loaded.sha256),
             source_name=[path.resolve().name if path.is_dir() else path.name for path in task.source.paths],

@@ -23,12 +23,12 @@ from midway_hub.jobs.merging import STATE, merge_outputs
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.jobs.runner import JobResult, RunOptions
-from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM
+from midway_hub.media.checksums import BLANK, CHECKSUM
 from midway_hub.media.clip import ALL_FRAMES, Reading
 from midway_hub.media.sources import CLIPS, FILES, Inputs, Source, Sources, StrPath, find_clips
 from midway_hub.media.video.images import numbered_pictures
 from midway_hub.media.video.timing import IMAGE_TIMING
-from midway_hub.migrations.result_folders import table_keys
+from midway_hub.migrations.result_folders import predates_checksums, table_keys
 from midway_hub.models.network import MidwayNetwork
 
 TABLE_SUFFIX = ".parquet"
@@ -190,7 +190,7 @@ def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
         return "" if job.folder.is_dir() else "it is damaged, or not a table of embeddings"
 
     # With checksums, merging notices any edit
-    if INPUT_CHECKSUM not in metadata and (added := [name for name in columns if name not in COLUMNS]):
+    if predates_checksums(metadata) and (added := [name for name in columns if name not in COLUMNS]):
         return f"it has the further columns {some_of(added)}"
 
     # A row can be rebuilt from its part, or from the same input with the same request

@@ -1,8 +1,7 @@
 """The jobs that write one file per source, which records in its own metadata how it was made."""
 
 import os
-from abc import ABC, abstractmethod
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -13,7 +12,7 @@ from typing import Any, Unpack
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import as_json, changes, fitting, load_json
 from midway_hub._utils.folders import is_hidden
-from midway_hub._utils.reuse import IDENTITY, describe_mismatch
+from midway_hub._utils.reuse import describe_mismatch
 from midway_hub._utils.scratch import remove_leftovers
 from midway_hub.inference.feature_files import FORMATS, read_metadata
 from midway_hub.inference.stored_models import StoredModel, model_of_files
@@ -21,10 +20,10 @@ from midway_hub.jobs.extractors import Settings
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
-from midway_hub.jobs.records import OutputExistsError
+from midway_hub.jobs.records import OutputExistsError, refuse_conflicts
 from midway_hub.jobs.runner import (
+    Job,
     JobResult,
-    Outcome,
     Outputs,
     RunOptions,
     Task,
@@ -34,12 +33,10 @@ from midway_hub.jobs.runner import (
 from midway_hub.jobs.sharing import may_be_alone
 from midway_hub.jobs.truncation import inspect_arrays
 from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
-from midway_hub.media.finding import files_in
-from midway_hub.media.identity import files_identity, fingerprint_files, is_sample_proof
+from midway_hub.media.identity import InputFiles
 from midway_hub.media.sources import Source, Sources
-from midway_hub.migrations.result_folders import input_of_arrays
+from midway_hub.migrations.result_folders import is_input_of_arrays, upgrade_array_request
 
-SHOWN_CONFLICTS = 5
 FOREIGN = "it was not written by this command, or an edit has removed its metadata"
 FILE_FORMATS = (*FORMATS, "npy")  # of an output that is named as a file
 OTHER_FILE_SUFFIXES = (".csv", ".json", ".pt", ".pth", ".pkl", ".h5", ".hdf5", ".mat")  # not meant as a folder's name
@@ -49,16 +46,11 @@ OTHER_FILE_SUFFIXES = (".csv", ".json", ".pt", ".pth", ".pkl", ".h5", ".hdf5", "
 class FileTask(Task):
     """A source and its file of arrays."""
 
-    request: Mapping[str, Any]  # includes the size and time of the source's files; empty if it is finished
+    inputs: InputFiles
     conflict: str = ""  # why an existing file may be replaced only with `overwrite`
 
-    def metadata(self, **more: Any) -> dict[str, str]:
-        """Return the metadata of the output, with further entries."""
-        checksum = {} if self.receipt is None else {INPUT_CHECKSUM: self.receipt.contents or ""}
-        return as_metadata(self.request, **checksum, **more)
 
-
-class FileJob(ABC):
+class FileJob(Job[FileTask]):
     """A `Job` whose outputs each record their own request, so that only those that differ are replaced.
 
     Args:
@@ -81,24 +73,19 @@ class FileJob(ABC):
         root: Path | None = None,
     ) -> None:
         self._settings = settings
-        self._sources = sources.items
+        self.sources = sources.items
         self._left_out = sources.left_out
         self.overwrite = overwrite
         self.backup = partial(Backup, root or output, overwrite=overwrite)
         self.request = as_json({**settings.request, **request})
-        self.names = [source.name for source in sources.items]
         self._file = output if names_a_file(output) else None
         self.folder = output.parent if self._file else output
         self.receipts = ReceiptStore(self.folder, self.request)
-        if self._file and len(self._sources) != 1:
+        if self._file and len(self.sources) != 1:
             raise ValueError(
-                f"the output {output} is one file, but there are {len(self._sources)} inputs; name a folder: "
+                f"the output {output} is one file, but there are {len(self.sources)} inputs; name a folder: "
                 f"-o {output.with_suffix('')}"
             )
-
-    @abstractmethod
-    def process(self, tasks: Sequence[FileTask]) -> Generator[Outcome]:
-        """Do as `Job.process`. Each output is written inside `_writing`."""
 
     def inputs_of(self, source: Source) -> Sequence[Path]:
         """Return all files that a source's output is made from."""
@@ -119,46 +106,49 @@ class FileJob(ABC):
         task = self._task(source)
         return not task.conflict and is_finished(self, task)
 
+    def metadata(self, task: FileTask, **more: Any) -> dict[str, str]:
+        """Return the metadata of an output, with further entries. Write it inside `_writing`."""
+        return as_metadata(self.request, **{INPUT_CHECKSUM: task.inputs.checksum or ""}, **more)
+
     def _task(self, source: Source) -> FileTask:
         output = self.output_of(source)
+        inputs = InputFiles(self.inputs_of(source))
         if self._file:  # a file that the user names is replaced, as by every other command
-            return FileTask(source, output, None, self._request_of(source))
-        receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", self.inputs_of(source))
+            return FileTask(source, output, None, inputs)
+        receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", inputs)
+        task = FileTask(source, output, receipt, inputs)
         if receipt.is_finished() and (not self.overwrite or read_checksum(output)):
-            return FileTask(source, output, receipt, {})
+            return task
 
-        # Something has changed, or the receipt is lost. The output itself says what it is.
+        # Something has changed, or the cache lacks the receipt. The output itself says what it is.
         receipt.start_over()
-        request = self._request_of(source)
-        if not (output.exists() and request["source"]):
-            return FileTask(source, output, receipt, request)
+        if not (output.exists() and inputs.stamp):  # a missing input fails when it is opened
+            return task
         condition, metadata = inspect_arrays(output)
         stored = stored_request(metadata)
         if stored is None:  # a damaged file may be ours, and is moved aside
-            return FileTask(source, output, receipt, request, "" if condition == "damaged" else FOREIGN)
-        conflict, has_same_input = _compare(stored, metadata, request, receipt)
-        can_stay = has_same_input and not conflict and (condition == "intact" or not self.overwrite)
+            return replace(task, conflict="" if condition == "damaged" else FOREIGN)
+        if INPUT_CHECKSUM in metadata:
+            is_same_input: bool | None = metadata[INPUT_CHECKSUM] == inputs.checksum
+        else:
+            is_same_input = is_input_of_arrays(stored, source.paths, inputs.files)
+        if conflict := describe_mismatch(upgrade_array_request(stored), self.request, changes):
+            return replace(task, conflict=conflict)
+        if is_same_input is False:
+            return replace(task, conflict="the files of its source have changed")
+
+        can_stay = bool(is_same_input) and (condition == "intact" or not self.overwrite)
         if can_stay and condition in ("intact", "unverified"):
             receipt.accept(output)
-        return FileTask(source, output, receipt, request, conflict, is_edited=can_stay and condition == "edited")
-
-    def _request_of(self, source: Source) -> dict[str, Any]:
-        identity = {**self.request[IDENTITY], "files": {"": files_identity(source.paths)}}
-        return {**self.request, "source": _describe_files(source), IDENTITY: identity}
+        return replace(task, is_edited=can_stay and condition == "edited")
 
     def plan(self, share: slice) -> list[FileTask]:
-        tasks = [self._task(source) for source in self._sources[share]]
-        conflicts = [f"  {task.output}: {task.conflict}" for task in tasks if task.conflict]
-        if conflicts and not self.overwrite:
-            hidden = len(conflicts) - SHOWN_CONFLICTS
-            listed = "\n".join(conflicts[:SHOWN_CONFLICTS]) + (f"\n  ... and {hidden} more" if hidden > 0 else "")
-            raise OutputExistsError(
-                f"{len(conflicts)} of {len(tasks)} outputs exist and were created with other settings:\n{listed}\n"
-                "Use another folder, or replace them with --overwrite (overwrite=True)"
-            )
+        tasks = [self._task(source) for source in self.sources[share]]
+        if not self.overwrite:
+            refuse_conflicts({task.output: task.conflict for task in tasks})
         if self._file is None:
             self._check_precision(tasks)
-        remove_leftovers(self.folder, warn=len(tasks) == len(self._sources))
+        remove_leftovers(self.folder, warn=len(tasks) == len(self.sources))
         return tasks
 
     def _check_precision(self, tasks: Sequence[FileTask]) -> None:
@@ -166,7 +156,7 @@ class FileJob(ABC):
         if all(task.output.exists() and not task.conflict for task in tasks):
             return
         precision = self._settings.net.precision
-        replaced = set(map(self.output_of, self._sources))
+        replaced = set(map(self.output_of, self.sources))
         for file in _outputs_below(self.folder):
             if file in replaced:
                 continue
@@ -226,18 +216,6 @@ def model_of_folder(folder: Path, sources: Sources, format: str) -> StoredModel 
     return model_of_files(chain(own, _outputs_below(folder)))
 
 
-def _describe_files(source: Source) -> list[dict[str, int | str]]:
-    """Describe a source's files well enough to notice that they changed."""
-    described: list[dict[str, int | str]] = []
-    for path in source.paths:
-        if path.is_dir():
-            described.append({"frames": fingerprint_files(files_in(path))})
-        elif path.exists():  # else opening it fails
-            stat = path.stat()
-            described.append({"bytes": stat.st_size, "modified_ns": stat.st_mtime_ns})
-    return described
-
-
 def stored_request(metadata: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the request in the metadata of a file; None if another program wrote it, or if it is damaged."""
     try:
@@ -245,16 +223,3 @@ def stored_request(metadata: Mapping[str, str]) -> dict[str, Any] | None:
     except (KeyError, ValueError, TypeError):
         return None
     return stored if isinstance(stored, dict) else None
-
-
-def _compare(
-    stored: dict[str, Any], metadata: Mapping[str, str], request: Mapping[str, Any], receipt: Receipt
-) -> tuple[str, bool]:
-    """Say how the request of an existing output differs, and whether that output counts as one of this input."""
-    if INPUT_CHECKSUM in metadata:
-        has_same_input = may_be_copy = metadata[INPUT_CHECKSUM] == receipt.contents
-    else:
-        may_be_copy, has_same_input = input_of_arrays(stored, request, all(map(is_sample_proof, receipt.inputs)))
-    if may_be_copy:
-        stored["source"] = request["source"]
-    return describe_mismatch(stored, request, changes), has_same_input

@@ -1,7 +1,7 @@
 """The flow of many clips and pairs as numbered files in a folder that a later run can resume."""
 
 from collections import Counter
-from collections.abc import Container, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -10,28 +10,27 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Unpack
 
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import as_json, read_json, some_of, write_json
+from midway_hub._utils.files import read_json, some_of, write_json
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub.inference.drawing.flow import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
 from midway_hub.inference.flow import FlowOptions, FrameAfterGap, predict_clips
 from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.results import FlowResult
-from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import Tally, backward_files, write_flow_files
+from midway_hub.jobs.folder_job import FolderJob, FolderTask
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request
-from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt, describe_edits
-from midway_hub.jobs.records import ADVICE, LOOK, OutputExistsError, claim_sources, read_record
-from midway_hub.jobs.runner import JobResult, Outcome, Outputs, Report, RunOptions, Task, Written, run_job
+from midway_hub.jobs.records import ADVICE, LOOK, OutputExistsError, read_record
+from midway_hub.jobs.runner import JobResult, Outcome, Outputs, Report, RunOptions, Written, run_job
 from midway_hub.jobs.truncation import is_readable
 from midway_hub.media.bars import without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.finding import files_in
 from midway_hub.media.flow import FLOW_SUFFIXES
+from midway_hub.media.identity import InputFiles
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.sources import RECORD, Source
-from midway_hub.migrations.result_folders import BY_PAIR, whole_lists
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.identity import head_request, network_identity, network_request
 from midway_hub.models.network import MidwayNetwork
@@ -39,10 +38,8 @@ from midway_hub.models.network import MidwayNetwork
 COLOURS = "colours.json"  # the colour scale of a clip, by the frame from which it applies
 KITTI = "kitti"
 REVISION = 1  # of the method; it goes up when the same frames, weights and options give other flow
-FORMATS = (
-    *dict.fromkeys(suffix[1:] for suffix in (*FLOW_SUFFIXES, *PICTURE_SUFFIXES) if suffix != ".jpeg"),
-    KITTI,
-)
+SUFFIXES = tuple(suffix for suffix in dict.fromkeys((*FLOW_SUFFIXES, *PICTURE_SUFFIXES)) if suffix != ".jpeg")
+FORMATS = (*(suffix[1:] for suffix in SUFFIXES), KITTI)
 
 
 def run_flow_job(
@@ -68,7 +65,7 @@ def run_flow_job(
 
     Args:
         net: A network with a flow head, or another estimator.
-        sources: From `find_flow_sources`.
+        sources: The `items` of `find_clips`, for `PAIRS`.
         out: The output folder.
         options: How flow is estimated.
         reading: Which frames of each clip are read, and how.
@@ -129,10 +126,8 @@ def _suffixes(formats: Sequence[str]) -> dict[str, bool]:
 
 
 @dataclass(frozen=True)
-class FlowTask(Task):
+class FlowTask(FolderTask):
     """A clip, or one pair of a list; `output` is the folder of its files."""
-
-    receipt: Receipt
 
     @property
     def pair_name(self) -> str | None:
@@ -156,25 +151,21 @@ class _Pairs:
                 yield frame if position else FrameAfterGap(**vars(frame))
 
 
-@dataclass(frozen=True)
-class FlowJob:
+@dataclass
+class FlowJob(FolderJob[FlowTask]):
     """The `Job` of `run_flow_job`, which describes the fields. A clip resumes at its first missing pair."""
 
-    net: MidwayNetwork | FlowPeer
-    sources: Sequence[Source]
-    folder: Path
+    RECORD = RECORD
+
     suffixes: Mapping[str, bool]  # whether each extension is an array
-    reading: Reading
     look: FlowStyle
-    overwrite: bool
     options: FlowOptions
     tally: Tally = field(default_factory=Tally)  # of the pairs that were written, also for a clip that fails later
     kept: list[int] = field(default_factory=list)  # how many pairs existed, of each clip that was resumed
     notes: list[str] = field(default_factory=list)  # on single clips, such as where one is cut off
 
-    @cached_property
-    def request(self) -> dict[str, Any]:
-        """What the files depend on besides their frames. Formats are left out, so that more can be added."""
+    def make_request(self) -> dict[str, Any]:
+        """Formats are left out, so that more can be added."""
         options = self.options
         size = "default" if options.size is None else None if options.size == "original" else options.size
         request = {**reading_request(self.reading), "size": size, "tile": options.tile, "overlap": options.overlap}
@@ -183,13 +174,13 @@ class FlowJob:
         if isinstance(self.net, MidwayNetwork):
             head = {} if self.net.flow_head.config_in_digest else head_request(self.net, "flow")
             identity = {"network": network_identity(self.net)}
-            return as_json({**network_request(self.net), **head, **request, IDENTITY: identity})
-        return as_json({"estimator": dict(self.net.settings), **request})
+            return {**network_request(self.net), **head, **request, IDENTITY: identity}
+        return {"estimator": dict(self.net.settings), **request}
 
     @cached_property
     def _revision(self) -> int | None:
         """The revision of the method that the folder's files have after this run; None if that is unknown."""
-        recorded = {} if self.overwrite else read_record(self.folder, RECORD)
+        recorded = {} if self.overwrite else read_record(self.folder / RECORD).get("request")
         return recorded.get("revision") if recorded else REVISION
 
     def _check_revision(self, unfinished: Sequence[FlowTask]) -> None:
@@ -200,65 +191,36 @@ class FlowJob:
                 f"files are from another release, whose method gives other values; {ADVICE}"
             )
 
-    @cached_property
-    def receipts(self) -> ReceiptStore:
-        return ReceiptStore(self.folder, self.request, RECORD)
-
     @property
-    def names(self) -> list[str]:
-        return [source.name for source in self.sources]
+    def recorded_request(self) -> Mapping[str, Any]:
+        return {**self.request, **({LOOK: self._look} if self._draws else {})}
 
-    def plan(self, share: slice) -> list[FlowTask]:
-        tasks = {source.name: self._task(source) for source in self.sources[share]}
-        if not tasks:
-            return []
-        for task in tasks.values():
-            if task.output.resolve() in {parent.resolve() for parent in {file.parent for file in task.receipt.inputs}}:
-                raise ValueError(f"the output would overwrite the input folder {task.output}; choose another folder")
-        self._check_revision([task for task in tasks.values() if not task.output.exists()])  # before they are recorded
-
-        # The record may identify a list of pairs as a whole.
-        lists = {name: self._lists[name] for name in map(_folder_of, self.sources[share]) if name in self._lists}
-        recorded = read_record(self.folder, RECORD, "sources") if lists and not self.overwrite else {}
-        receipts = {
-            name: Receipt(self.receipts, name, [path for pair in lists[name] for path in pair.paths])
-            for name in whole_lists(recorded, lists)
-        }
-
-        claim_sources(
-            self,
-            receipts | {name: task.receipt for name, task in tasks.items()},
-            self.request | ({LOOK: self._look} if self._draws else {}),
-            model=name_to_store(self.net),
-            unprocessed=[name for name, task in tasks.items() if not task.output.exists()],
-            existing=lambda name: self._existing(tasks[name], recorded),
-            further=dict.fromkeys(lists, BY_PAIR),
-        )
-        for name, pairs in lists.items():
-            self._prepare_folder(self.folder / name, [PurePosixPath(pair.name).name for pair in pairs])
-        return [*tasks.values()]
-
-    def _existing(self, task: FlowTask, recorded: Container[str]) -> Sequence[Path]:
-        """Return the files that could be taken for a task's outputs. The record of a list covers all of its pairs."""
-        if task.pair_name is None:
-            return files_in(task.output, [*self.suffixes])
-        files = self._variants(task.output, task.pair_name)
-        return [] if _folder_of(task.source) in recorded else [*filter(Path.is_file, files)]
-
-    @cached_property
-    def _lists(self) -> Mapping[str, list[Source]]:
-        """The pairs of each list, by its folder below the output."""
-        lists: dict[str, list[Source]] = {}
-        for source in self.sources:
-            if source.kind == "pair":
-                lists.setdefault(_folder_of(source), []).append(source)
-        return lists
-
-    def _task(self, source: Source) -> FlowTask:
+    def task(self, source: Source) -> FlowTask:
         selection = repr([sorted(self.suffixes.items()), self._draws and self._look])
         frames = sorted(files_in(source.paths[0])) if source.paths[0].is_dir() else None  # the order of their checksums
-        receipt = Receipt(self.receipts, source.name, source.paths if frames is None else frames, selection)
+        receipt = Receipt(self.receipts, source.name, InputFiles(source.paths if frames is None else frames), selection)
         return FlowTask(source, self.folder / _folder_of(source), receipt)
+
+    def check(self, tasks: Sequence[FlowTask]) -> None:
+        for task in tasks:
+            parents = {file.parent for file in task.receipt.inputs.files}
+            if task.output.resolve() in map(Path.resolve, parents):
+                raise ValueError(f"the output would overwrite the input folder {task.output}; choose another folder")
+        self._check_revision([task for task in tasks if not task.output.exists()])
+
+    def existing(self, task: FlowTask) -> Sequence[Path]:
+        if task.pair_name is None:
+            return files_in(task.output, SUFFIXES)
+        return [*filter(Path.is_file, (task.output / f"{task.pair_name}{suffix}" for suffix in SUFFIXES))]
+
+    def plan(self, share: slice) -> list[FlowTask]:
+        tasks = super().plan(share)
+        lists: dict[Path, list[str]] = {task.output: [] for task in tasks if task.pair_name is not None}
+        for source in self.sources if lists else ():
+            lists.get(self.folder / _folder_of(source), []).append(PurePosixPath(source.name).name)
+        for folder, names in lists.items():
+            self._prepare_folder(folder, names)
+        return tasks
 
     def outputs(self, task: FlowTask) -> Outputs:
         if task.pair_name is not None:

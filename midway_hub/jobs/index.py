@@ -16,16 +16,16 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.files import no_empty_folder, read_json
+from midway_hub._utils.hashes import hashed_name
 from midway_hub._utils.shared_paths import located, stored_path, with_relative_paths
 from midway_hub.inference.actions.descriptor import DESCRIPTOR, FrameDescriptor, frame_features
 from midway_hub.inference.features import Rows, model_inputs
 from midway_hub.inference.retrieval.descriptors import TOO_SHORT, WindowSettings, describe_window, index_processor
 from midway_hub.inference.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project_appearance, project_motion
-from midway_hub.inference.stored_models import name_to_store
+from midway_hub.inference.stored_models import name_to_store, object_at
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.merging import merge_outputs
-from midway_hub.jobs.receipt_store import hashed_name
 from midway_hub.jobs.records import claim_folder, read_record
 from midway_hub.jobs.runner import JobResult, RunOptions
 from midway_hub.media.checksums import BLANK, CHECKSUM
@@ -76,19 +76,14 @@ def build_index(
     folder = Path(output)
     processor = processor or index_processor(net)
     settings = Settings(net, Reading(reader=reader, stretch=stretch), batch, processor, "safetensors", windows.apart)
-    recorded = {} if overwrite else read_record(folder, RECORD)  # an existing index keeps its descriptor
-    job = WindowJob(settings, windows, uses_clip=net.config.dynamics and (not recorded or "descriptor" in recorded))
-    sources, paths_by_name = _find_videos(inputs, folder, read_record(folder, RECORD, "sources"))
+    record = read_record(folder / RECORD)
+    has_descriptor = overwrite or not record or "descriptor" in record["request"]  # an existing index keeps its own
+    job = WindowJob(settings, windows, uses_clip=net.config.dynamics and has_descriptor)
+    sources, paths_by_name = _find_videos(inputs, folder, object_at(record, "sources"))
     with no_empty_folder(folder):
         request = {**settings.request, **job.request}
-        claim_folder(
-            resumable_folder(folder),
-            RECORD,
-            paths_by_name,
-            request,
-            overwrite=overwrite,
-            model=model or name_to_store(net),
-        )
+        file = resumable_folder(folder) / RECORD
+        claim_folder(file, request, model or name_to_store(net), overwrite=overwrite, sources=paths_by_name)
         parts = ArrayJob(job, settings, sources, folder / PARTS, overwrite=overwrite, root=folder)
         result = parts.run(**running)
 

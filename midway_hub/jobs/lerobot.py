@@ -150,7 +150,7 @@ class _LeRobotJob(FileJob):
 
     def _store(self, task: FileTask, report: Report) -> Written:
         with self._writing(task):
-            return _add_columns(self._episodes, self._gap, self._settings, task, report)
+            return _add_columns(self._episodes, self._gap, self._settings, task, self.metadata(task), report)
 
 
 def extract_lerobot(
@@ -270,8 +270,10 @@ def _is_copy(path: Path, other: Path) -> bool:
     return other.is_file() and (path.samefile(other) or files_identity([path]) == files_identity([other]))
 
 
-def _add_columns(episodes: Episodes, gap: int, settings: Settings, task: FileTask, report: Report) -> Written:
-    """Write one parquet file again, with more columns."""
+def _add_columns(
+    episodes: Episodes, gap: int, settings: Settings, task: FileTask, about: Mapping[str, str], report: Report
+) -> Written:
+    """Write one parquet file again, with more columns and the metadata `about`."""
     import pyarrow as pa
     from pyarrow import parquet
 
@@ -298,7 +300,7 @@ def _add_columns(episodes: Episodes, gap: int, settings: Settings, task: FileTas
     for name, rows in added.items():
         need_finite(rows, name)
         table = table.append_column(name, pa.FixedSizeListArray.from_arrays(pa.array(rows.reshape(-1)), rows.shape[1]))
-    metadata = {**(table.schema.metadata or {}), **task.metadata()}
+    metadata = {**(table.schema.metadata or {}), **about}
     if HUGGING_FACE in metadata:
         metadata[HUGGING_FACE] = _declared(metadata[HUGGING_FACE], added)
     task.output.parent.mkdir(parents=True, exist_ok=True)

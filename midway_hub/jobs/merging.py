@@ -20,6 +20,7 @@ from midway_hub.jobs.records import OutputExistsError
 from midway_hub.jobs.runner import JobResult
 from midway_hub.jobs.truncation import inspect_arrays
 from midway_hub.media.checksums import INPUT_CHECKSUM, fill_checksum, read_checksum, verify_checksum
+from midway_hub.media.identity import InputFiles
 from midway_hub.media.sources import Source
 
 FAILED = ".failed"  # a folder among the outputs, with the reason for each source that failed
@@ -53,7 +54,7 @@ def merge_outputs(
     if not job.folder.exists():  # a single process removes it if all sources fail
         return None
     _mark_failures(job, result)
-    awaited = set(job.names)
+    awaited = {source.name for source in job.sources}
     outputs = {source.name: job.output_of(source) for source in sources}
     finished = {written.source.name for written in (*result.done, *result.skipped)}
 
@@ -87,13 +88,13 @@ def merge_outputs(
 
 def _remember(table: Path, job: ArrayJob, state: str) -> None:
     """Save the next run from reading a table that is up to date."""
-    Receipt(job.receipts, "table", (), state).accept(table)
+    Receipt(job.receipts, "table", InputFiles(()), state).accept(table)
     job.receipts.fold()
 
 
 def _is_up_to_date(table: Path, job: ArrayJob, state: str) -> bool:
     """Return whether a table can stay. An edited one does while its rows are current; see `merge_outputs`."""
-    if not job.overwrite and Receipt(job.receipts, "table", (), state).is_finished():
+    if not job.overwrite and Receipt(job.receipts, "table", InputFiles(()), state).is_finished():
         return True
     condition, metadata = inspect_arrays(table)
     is_current = metadata.get(STATE) == state

@@ -4,7 +4,6 @@ A *request* is everything that a result depends on, as plain data. It is stored 
 can tell whether it would produce the same.
 """
 
-import hashlib
 import json
 from collections.abc import Mapping
 from typing import Any
@@ -20,9 +19,8 @@ def reading_request(reading: Reading) -> dict[str, Any]:
 
 
 def as_metadata(request: Mapping[str, Any], **more: Any) -> dict[str, str]:
-    """Turn a request, its fingerprint and further facts into a file's metadata; what is not text becomes JSON."""
-    fingerprint = hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()
-    facts = {**without_identity(request), **more, "fingerprint": fingerprint, "request": dict(request)}
+    """Turn a request and further facts into a file's metadata; what is not text becomes JSON."""
+    facts = {**without_identity(request), **more, "request": dict(request)}
     texts = {name: fact if isinstance(fact, str) else json.dumps(fact) for name, fact in facts.items()}
     # Paths may contain bytes that are not UTF-8.
     return {name: text.encode(errors="backslashreplace").decode() for name, text in texts.items()}

@@ -10,7 +10,6 @@ survives a kill. When the process ends, it folds all journals into two archives,
 from __future__ import annotations
 
 import base64
-import hashlib
 import json
 import os
 import zlib
@@ -24,12 +23,12 @@ from typing import Any, NamedTuple
 from huggingface_hub.utils import WeakFileLock
 
 from midway_hub._utils.files import delete_oldest, explain_full_disk, read_json, remove_partials, whole_file, write_json
+from midway_hub._utils.hashes import NAME_DIGITS, hashed_name
 from midway_hub._utils.reuse import describe_mismatch
 from midway_hub.hub.cache import own_cache
 from midway_hub.jobs.records import ARCHIVE, record_lock
 
 RECEIPTS = ".receipts"  # the folder of journals, among the outputs
-NAME_DIGITS = 32
 CACHE_BYTES = 2**30  # for the archives of all folders
 DAMAGE = (OSError, ValueError, KeyError, zlib.error)  # which counts as having no receipt
 
@@ -49,8 +48,7 @@ class ReceiptData:
 
     request: str = ""  # its key in the store; empty if there is no receipt
     stamp: str = ""  # of the input's sizes and times
-    contents: str | None = None  # a hash of the whole input
-    replaces: bool = False  # whether there may be files of another request or input
+    contents: str | None = None  # the checksum of the input
     adopted: bool = False  # whether it lists files that were found, and so may have been edited before
     finished: str | None = None  # the selection with which the source was finished
     summary: dict[str, Any] = field(default_factory=dict)
@@ -243,11 +241,6 @@ class ReceiptStore:
         requests = {key: self._requests[key] for key in sorted({packed.request for packed in receipts.values()})}
         sources = {name: " ".join(packed).strip() for name, packed in sorted(receipts.items())}
         return {ARCHIVE: {"requests": requests, "sources": sources}}
-
-
-def hashed_name(text: str) -> str:
-    """Return a file name that stands for any text."""
-    return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()[:NAME_DIGITS]
 
 
 def _mapping(value: Any, *types: type) -> dict[str, Any]:

@@ -4,20 +4,19 @@ A file counts as unchanged while its size and times are. Otherwise its checksum 
 In a folder without a record, the outputs carry their own checksums, and a receipt only saves verifying them again.
 """
 
-import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cached_property
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import IS_WINDOWS, relative_name, some_of
-from midway_hub.jobs.receipt_store import Entry, ReceiptData, ReceiptStore, hashed_name
+from midway_hub._utils.files import relative_name, some_of
+from midway_hub._utils.hashes import file_crc
+from midway_hub.jobs.receipt_store import Entry, ReceiptData, ReceiptStore
 from midway_hub.jobs.truncation import is_readable
-from midway_hub.media.checksums import file_crc, verify_checksum
-from midway_hub.media.finding import files_in
-from midway_hub.media.identity import files_identity, is_sample_proof
+from midway_hub.media.checksums import verify_checksum
+from midway_hub.media.identity import InputFiles, file_times
 
 KEPT_ENTRIES = 2  # that a receipt has in memory while it is not in use
 DISCARDED = Entry(size=-1, times="", checksum=0, variant="")  # of a file that is about to be replaced
@@ -29,23 +28,20 @@ class Receipt:
     Args:
         store: The receipts of the job's output folder.
         name: The source's name in it.
-        inputs: The source's files; a folder stands for its images.
+        inputs: The source's files.
         selection: Which outputs are asked for, such as the formats. A later run may ask for more.
 
     Attributes:
-        trusts_unlisted: Whether a readable file that the receipt lacks is known to be of this request and input. The
-            job sets it, from the folder's record.
         exists: Whether the source has a receipt, of whichever request and input.
-        has_same_input: Whether the receipt is of an input with the same contents.
+        has_same_input: Whether the receipt is of an input with the same checksum.
+        adopts_files: Whether readable files that the receipt lacks are known to be of this request and input.
     """
 
-    def __init__(self, store: ReceiptStore, name: str, inputs: Sequence[Path], selection: str = "") -> None:
-        self.trusts_unlisted = False
-        self.inputs = [file for path in inputs for file in (files_in(path) if path.is_dir() else [path])]
+    def __init__(self, store: ReceiptStore, name: str, inputs: InputFiles, selection: str = "") -> None:
+        self.inputs = inputs
         self._store = store
         self._name = name
         self._selection = selection
-        self._stamp = _stamp(self.inputs)
         self._outdated: dict[str, Entry] = {}  # files that it listed before it discarded them
         self._is_changed = False  # since the store last got it
         self._is_journaled = False  # whether its journal has every change
@@ -54,19 +50,15 @@ class Receipt:
         data = self._data
         self.exists = bool(data.request)
         self._has_request = data.request == store.request
-        self.has_same_input = bool(self._stamp) and data.stamp == self._stamp
-        if not self.has_same_input and store.record and data.contents and data.contents == self.contents:
+        self.has_same_input = bool(inputs.stamp) and data.stamp == inputs.stamp
+        if not self.has_same_input and store.record and data.contents and data.contents == inputs.checksum:
             self.has_same_input = True
             if self._has_request:
-                self._change({"stamp": self._stamp})  # so that it is read only once
+                self._change({"stamp": inputs.stamp})  # so that it is read only once
+        self.adopts_files = self.is_current and data.adopted
         self.put_away()
 
     # Reading
-
-    @property
-    def may_be_copy(self) -> bool:
-        """Whether an input with other times counts as the same, given that its `files_identity` is."""
-        return self.has_same_input if self.exists else all(map(is_sample_proof, self.inputs))
 
     @property
     def is_current(self) -> bool:
@@ -90,18 +82,15 @@ class Receipt:
         return self.is_current and self._key(path) in self._data.files
 
     def has(self, path: Path, variant: str = "") -> bool:
-        """Return whether a file can stay, as it is intact or edited. One that is not listed is read.
-
-        `variant` is as for `add`.
-        """
+        """Return whether a file can stay, as it is intact or edited. `variant` is as for `add`."""
         if self.lists(path):
             key = self._key(path)
-            can_stay = self._data.files[key].variant == variant and (self._is_intact(key) or self._is_edited(key))
-        elif not self.trusts_unlisted or self._replaces_outputs:
-            return False
-        elif can_stay := is_readable(path):
+            return self._data.files[key].variant == variant and (self._is_intact(key) or self._is_edited(key))
+        if self._is_copy(path):
+            self._change(self._line_of({path: variant}))
+        elif self.adopts_files and is_readable(path):
             self._change(self._line_of({path: variant}) | {"adopted": True})
-        return can_stay
+        return self.lists(path)
 
     def edited(self) -> list[Path]:
         """Return the outputs that were changed on purpose."""
@@ -115,15 +104,13 @@ class Receipt:
         """Return those readable files that are no copies of a finished source's outputs, and that it does not list."""
         if not self.is_current or self._data.finished is None:
             return []
-        own = {entry.checksum for entry in self._data.files.values()}
-        return [path for path in paths if not self.lists(path) and is_readable(path) and file_crc(path) not in own]
+        return [path for path in paths if not self.lists(path) and not self._is_copy(path) and is_readable(path)]
 
     # Writing
 
     def start_over(self) -> None:
-        """Disregard all outputs so far, and any other files in their places."""
-        self._has_request = False
-        self.exists = True
+        """Disregard all outputs so far."""
+        self._has_request = self.adopts_files = False
 
     def discard(self, paths: Iterable[Path] = ()) -> None:
         """Note that files are about to be written, so that a killed run leaves none that look valid or edited."""
@@ -162,6 +149,7 @@ class Receipt:
     def put_away(self) -> None:
         """Hand any changes to the store, and free a long list of files until it is needed again."""
         self._outdated.clear()
+        vars(self).pop("_checksums", None)
         if self._is_changed:
             self._store.put(self._name, self._data)
             self._is_changed = False
@@ -174,32 +162,27 @@ class Receipt:
     def _data(self) -> ReceiptData:
         return self._store.get(self._name)
 
-    @property
-    def _replaces_outputs(self) -> bool:
-        """Whether there may be files of another request or input."""
-        return self._data.replaces if self.is_current else self.exists
-
     @cached_property
-    def contents(self) -> str | None:
-        """A hash of the whole input; None if that cannot be read, or has changed since this job first saw it."""
-        with suppress(OSError):
-            checksums = [(file.name, file.stat().st_size, file_crc(file)) for file in self.inputs]
-            if _stamp(self.inputs) == self._stamp:
-                return hashed_name(repr(checksums))
-        return None
+    def _checksums(self) -> set[tuple[str, int]]:
+        return {(PurePosixPath(key).name, entry.checksum) for key, entry in self._data.files.items()}
+
+    def _is_copy(self, path: Path) -> bool:
+        """Return whether a file is one that it lists in another folder, as after label maps were moved."""
+        can_be_listed = self.is_current and self._store.record is not None and path.is_file()
+        return can_be_listed and (path.name, file_crc(path)) in self._checksums
 
     def _line_of(self, files: Mapping[Path, str]) -> dict[str, Any]:
         entries = {}
         for path, variant in files.items():
             status = path.stat()
             checksum = file_crc(path) if self._store.record else 0
-            entries[self._key(path)] = Entry(status.st_size, _times(status), checksum, variant)
+            entries[self._key(path)] = Entry(status.st_size, file_times(status), checksum, variant)
         return {"files": entries, "finished": None}
 
     def _change(self, line: Mapping[str, Any]) -> None:
         """Apply a line in memory. A receipt of another request or input is replaced."""
         if not self.is_current:
-            self._data = ReceiptData(self._store.request, self._stamp, self.contents, replaces=self.exists)
+            self._data = ReceiptData(self._store.request, self.inputs.stamp, self.inputs.checksum)
             self.exists = self._has_request = self.has_same_input = True
         self._data.update(line)
         self._is_changed = True
@@ -218,13 +201,13 @@ class Receipt:
             status = path.stat()
             if status.st_size != entry.size:
                 return False
-            if _times(status) == entry.times:
+            if file_times(status) == entry.times:
                 return True
             if not self._store.record or file_crc(path) != entry.checksum:
                 return False
         except OSError:
             return False
-        self._change({"files": {key: entry._replace(times=_times(status))}})
+        self._change({"files": {key: entry._replace(times=file_times(status))}})
         return True
 
     def _is_as_written(self, path: Path) -> bool:
@@ -254,16 +237,3 @@ def describe_edits(files: Sequence[Path]) -> str:
         f"{some_of([*map(str, files)])}: edited, or not written by this command; move it elsewhere, or replace it with "
         "--overwrite (overwrite=True)"
     )
-
-
-def _times(status: os.stat_result) -> str:
-    return f"{status.st_mtime_ns} {status.st_ctime_ns}"  # programs can restore the first, but not the second
-
-
-def _stamp(files: Sequence[Path]) -> str:
-    """Return a hash that changes whenever the files may have; empty if one is missing."""
-    try:
-        stamps = [(file.name, (status := file.stat()).st_size, _times(status)) for file in files]
-    except OSError:
-        return ""
-    return hashed_name(repr(stamps) + (files_identity(files) if IS_WINDOWS else ""))  # whose ctime is the creation

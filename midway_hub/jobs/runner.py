@@ -1,22 +1,21 @@
 """The runner of jobs over many sources: it skips what is finished, reports failures and shares work between processes.
 
-`run_job` runs every `Job`. Flow and labels have a record in their folder, and the others are each a `FileJob`.
-
-An output of an earlier release has no checksum. It is kept if it is readable and its record names the input, which
-misses some damage. A rerun that has nothing to do needs no write access.
+`run_job` runs every `Job`. Each source has a `Receipt`, which a `FolderJob` keeps in its folder's record, and a
+`FileJob` in the output itself. A rerun that has nothing to do needs no write access.
 """
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypedDict, TypeVar
+from typing import Any, Generic, Protocol, TypedDict, TypeVar
 
 from midway_hub._utils.files import DiskFullError, no_empty_folder, some_of
 from midway_hub._utils.launch import current_launch
-from midway_hub._utils.memory import is_out_of_memory
+from midway_hub._utils.memory import OUT_OF_MEMORY, is_out_of_memory
 from midway_hub._utils.progress import JobProgress
 from midway_hub.inference.feature_files import StorageError
 from midway_hub.jobs.receipt_store import ReceiptStore
@@ -111,39 +110,36 @@ Files appear atomically, since a process may die.
 TaskT = TypeVar("TaskT", bound=Task)
 
 
-class Job(Protocol[TaskT]):
-    """Work on many sources that `run_job` can run."""
+class Job(ABC, Generic[TaskT]):
+    """Work on many sources that `run_job` can run.
 
-    @property
-    def folder(self) -> Path:
-        """The folder that contains the outputs; it exists when `plan` is called."""
+    Attributes:
+        sources: All of them, in an order that is the same in every process.
+        folder: The folder that contains the outputs; it exists when `plan` is called.
+        overwrite: Whether outputs may be replaced that were edited, or made in another way.
+        request: What all outputs depend on besides their sources, as JSON values.
+        receipts: The receipts of the folder.
+    """
 
-    @property
-    def overwrite(self) -> bool:
-        """Whether outputs may be replaced that were edited, or made in another way."""
+    sources: Sequence[Source]
+    folder: Path
+    overwrite: bool
+    request: Mapping[str, Any]
+    receipts: ReceiptStore
 
-    @property
-    def request(self) -> Mapping[str, Any]:
-        """What all outputs depend on besides their sources, as JSON values."""
-
-    @property
-    def receipts(self) -> ReceiptStore:
-        """The receipts of the folder."""
-
-    @property
-    def names(self) -> Sequence[str]:
-        """The names of all tasks, whose order is the same in every process."""
-
+    @abstractmethod
     def plan(self, share: slice) -> Sequence[TaskT]:
-        """Return a slice of all tasks. Only its sources may be opened.
+        """Return the tasks of a slice of the sources. Only these may be opened.
 
         Raises:
             OutputExistsError: Existing outputs were made with other options or from other files.
         """
 
+    @abstractmethod
     def outputs(self, task: TaskT) -> Outputs:
         """List the files of a task, whether they exist or not. It may open the source."""
 
+    @abstractmethod
     def process(self, tasks: Sequence[TaskT]) -> Generator[Outcome]:
         """Yield an outcome for each unfinished task, in order. Sources may be opened ahead, to fill a batch."""
 
@@ -183,7 +179,7 @@ def run_job(
     is_srun = may_be_alone(rank, world_size)
     rank, world_size = this_process(rank, world_size)
     result = JobResult()
-    work = repr([job.request, job.names, job.overwrite])
+    work = repr([job.request, [source.name for source in job.sources], job.overwrite])
 
     # With several processes, an empty folder may be one that another is about to write to.
     with (
@@ -192,10 +188,10 @@ def run_job(
     ):
         resumable_folder(job.folder)
         ranks: Iterable[int] = [rank]
-        if len(launched := launched_ranks(rank, world_size, len(job.names))) > 1:
+        if len(launched := launched_ranks(rank, world_size, len(job.sources))) > 1:
             result.shares = Shares(job.folder, work, launched)
         if is_srun and world_size > 1:
-            ranks = ranks_to_do(job.folder, work, rank, shares=min(world_size, len(job.names)))
+            ranks = ranks_to_do(job.folder, work, rank, shares=min(world_size, len(job.sources)))
         elif not is_srun:
             remove_markers(job.folder)
         done = []
@@ -203,7 +199,7 @@ def run_job(
             if result.shares:
                 result.shares.begin(each)
             _run_tasks(job, job.plan(slice(each, None, world_size)), result, progress)
-            job.receipts.fold(is_shared=min(world_size, len(job.names)) > 1)
+            job.receipts.fold(is_shared=min(world_size, len(job.sources)) > 1)
             done.append(str(each + 1))
 
     if len(done) < world_size:
@@ -214,7 +210,7 @@ def run_job(
 def is_finished(job: Job[TaskT], task: TaskT) -> bool:
     """Return whether all outputs of a task are there, intact or edited, and made from its input by the job's request.
 
-    Its receipt says so. Files without one, as earlier releases wrote them, are read once and then get one.
+    Its receipt says so, or is completed here if every file can stay.
     """
     receipt = task.receipt
     if receipt is None:
@@ -281,7 +277,7 @@ def _failure_reason(error: Exception) -> str | None:
     if isinstance(error, StorageError | DiskFullError):
         return None
     if is_out_of_memory(error):
-        return "out of memory; use a smaller size or batch"
+        return OUT_OF_MEMORY
     if isinstance(error, VideoError | OSError | ValueError):
         return str(error) or type(error).__name__
     return None

@@ -2,13 +2,13 @@
 
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import partial
 from itertools import groupby
 from pathlib import Path, PurePosixPath
 from typing import Any, Unpack
 
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import as_json, relative_name
+from midway_hub._utils.files import relative_name
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub.inference.drawing.labels import DEFAULT_LOOK, Classes, LabelStyle
 from midway_hub.inference.inputs import open_source
@@ -16,15 +16,15 @@ from midway_hub.inference.keyframes import keyframe_interval
 from midway_hub.inference.labels import SegmentOptions, caps_size
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.segmentation import picture_to_segment, predict_clips
-from midway_hub.inference.stored_models import name_to_store
 from midway_hub.inference.writers import joined_notes, write_label_image, write_label_video
+from midway_hub.jobs.folder_job import FolderJob, FolderTask
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request
-from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt, describe_edits
-from midway_hub.jobs.records import LOOK, claim_sources, read_record
-from midway_hub.jobs.runner import JobResult, Outcome, Outputs, Report, RunOptions, Task, Written, run_job
+from midway_hub.jobs.records import LOOK, read_record
+from midway_hub.jobs.runner import JobResult, Outcome, Outputs, Report, RunOptions, Written, run_job
 from midway_hub.media.clip import Clip, Frame, Reading
+from midway_hub.media.identity import InputFiles
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
 from midway_hub.models.identity import head_request, network_identity, network_request
@@ -73,8 +73,8 @@ def run_segmentation_job(
     net.require_head("segmentation")
     net.segmentation_head.config.class_set(options.classes)  # before the folder records them
     keyframes = options.keyframes
-    if keyframes is None and not overwrite and (begun := read_record(Path(out), RECORD)):
-        keyframes = begun.get("keyframes", 1)
+    if keyframes is None and not overwrite and (begun := read_record(Path(out, RECORD))):
+        keyframes = begun["request"].get("keyframes", 1)
     job = LabelJob(
         net=net,
         sources=sources,
@@ -96,28 +96,35 @@ def run_segmentation_job(
 
 
 @dataclass(frozen=True)
-class LabelTask(Task):
+class LabelTask(FolderTask):
     """An image or a video; `output` is its overlay."""
 
-    receipt: Receipt
     labels: Path | None  # an image's label map, or the folder of a video's
 
 
-@dataclass(frozen=True)
-class LabelJob:
+@dataclass
+class LabelJob(FolderJob[LabelTask]):
     """The `Job` of `run_segmentation_job`, which describes the fields."""
 
-    net: MidwayNetwork
-    sources: Sequence[Source]
-    folder: Path
+    RECORD = RECORD
+
     maps: Path | None
     options: SegmentOptions
-    reading: Reading
     look: LabelStyle
-    overwrite: bool
 
-    @cached_property
-    def request(self) -> dict[str, Any]:
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.maps is not None and self.maps.resolve() == self.folder.resolve():
+            raise ValueError(f"overlays and label maps have the same names; use different folders, got {self.maps}")
+        taken: dict[str, Source] = {}
+        for source in self.sources:
+            first = taken.setdefault(_file_of(source), source)
+            if first is not source:
+                raise ValueError(
+                    f"{first} and {source} would both be written to {_file_of(source)}; rename one of them"
+                )
+
+    def make_request(self) -> dict[str, Any]:
         size = self.options.size
         request = {
             **network_request(self.net),
@@ -132,48 +139,32 @@ class LabelJob:
             request["keyframes"] = self.options.keyframes
         if self.options.classes is not None:
             request["classes"] = self.options.classes
-        return as_json(request)
+        return request
 
-    @cached_property
-    def receipts(self) -> ReceiptStore:
-        return ReceiptStore(self.folder, self.request, RECORD)
+    def task(self, source: Source) -> LabelTask:
+        file = _file_of(source)
+        selection = "" if self.maps is None else relative_name(self.maps, self.folder)
+        labels = self.maps and self.maps / file.removesuffix(SUFFIXES["video"])
+        receipt = Receipt(self.receipts, file, InputFiles(source.paths), selection)
+        return LabelTask(source, self.folder / file, receipt, labels)
 
-    @property
-    def names(self) -> list[str]:
-        return [source.name for source in self.sources]
+    def check(self, tasks: Sequence[LabelTask]) -> None:
+        """Refuse to write over an input; with `overwrite`, also over one of another process."""
+        pending = [task for task in tasks if self.overwrite or not task.receipt.is_finished()]
+        sources = self.sources if self.overwrite else [task.source for task in tasks]
+        inputs = {path.resolve() for source in sources for path in source.paths} if pending else set()
+        for task in pending:
+            for folder in filter(None, (self.folder, self.maps)):
+                if (file := folder / _file_of(task.source)).resolve() in inputs:
+                    raise ValueError(f"the output would overwrite the input {file}; choose another folder")
+
+    def existing(self, task: LabelTask) -> Sequence[Path]:
+        return [task.output] if task.output.is_file() else []
 
     def plan(self, share: slice) -> list[LabelTask]:
-        selection = "" if self.maps is None else relative_name(self.maps, self.folder)
-        tasks = []
-        receipts = {}
-        for file, source in [*self._sources_by_file().items()][share]:
-            receipts[source.name] = Receipt(self.receipts, file, source.paths, selection)
-            labels = self.maps and self.maps / (
-                file if source.kind == "image" else file.removesuffix(SUFFIXES["video"])
-            )
-            tasks.append(LabelTask(source, self.folder / file, receipts[source.name], labels))
-        if not tasks:
-            return []
-        if pending := [task for task in tasks if self.overwrite or not receipts[task.source.name].is_finished()]:
-            self._refuse_overwriting_inputs(pending, self.sources if self.overwrite else self.sources[share])
-
-        overlays = {task.source.name: task.output for task in pending}
-        new = claim_sources(
-            self,
-            receipts,
-            self.request,
-            model=name_to_store(self.net),
-            unprocessed=[task.source.name for task in pending if not task.output.exists()],
-            existing=lambda name: [overlays[name]] if overlays[name].is_file() else [],
-        )
-        if self.maps is not None:
+        tasks = super().plan(share)
+        if tasks and self.maps is not None:
             resumable_folder(self.maps)
-
-        # Label maps from before the first run for a source are not its results, even if that is interrupted.
-        for task in pending:
-            if task.source.name in new and task.labels and task.labels.exists() and not task.receipt.is_current:
-                task.receipt.start_over()
-                task.receipt.discard()
         return tasks
 
     def outputs(self, task: LabelTask) -> Outputs:
@@ -224,27 +215,11 @@ class LabelJob:
         outputs.finish(task.receipt)
         return written
 
-    def _sources_by_file(self) -> dict[str, Source]:
-        """Name the outputs; a ValueError refuses two of one name."""
-        if self.maps is not None and self.maps.resolve() == self.folder.resolve():
-            raise ValueError(f"overlays and label maps have the same names; use different folders, got {self.maps}")
-        taken: dict[str, Source] = {}
-        for source in self.sources:
-            stem = PurePosixPath(source.name).with_suffix("").as_posix()
-            file = f"{stem}{SUFFIXES[source.kind]}"
-            first = taken.setdefault(file, source)
-            if first is not source:
-                raise ValueError(f"{first} and {source} would both be written to {file}; rename one of them")
-        return taken
-
-    def _refuse_overwriting_inputs(self, tasks: Sequence[LabelTask], sources: Sequence[Source]) -> None:
-        inputs = {path.resolve() for source in sources for path in source.paths}
-        for task in tasks:
-            file = task.output.relative_to(self.folder)
-            for folder in filter(None, (self.folder, self.maps)):
-                if (folder / file).resolve() in inputs:
-                    raise ValueError(f"the output would overwrite the input {folder / file}; choose another folder")
-
 
 def _read(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[Frame]:
     return iter(picture_to_segment(net, clip, options))
+
+
+def _file_of(source: Source) -> str:
+    """Return the path of a source's overlay below the output folder."""
+    return PurePosixPath(source.name).with_suffix(SUFFIXES[source.kind]).as_posix()

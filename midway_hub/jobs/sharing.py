@@ -18,9 +18,10 @@ from filelock import FileLock, SoftFileLock, Timeout
 
 from midway_hub._utils.deletion import delete_tree
 from midway_hub._utils.files import write_text
+from midway_hub._utils.hashes import hashed_name
 from midway_hub._utils.launch import current_launch
 from midway_hub.hub.cache import own_cache
-from midway_hub.jobs.receipt_store import RECEIPTS, hashed_name
+from midway_hub.jobs.receipt_store import RECEIPTS
 
 PATIENCE = 15.0  # seconds from a task's start, within which the others are expected
 POLL_INTERVAL = 0.2  # seconds

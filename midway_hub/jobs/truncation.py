@@ -11,9 +11,10 @@ from PIL import Image
 
 from midway_hub._utils.files import read_json
 from midway_hub.inference.feature_files import read_metadata
-from midway_hub.media.checksums import INPUT_CHECKSUM, verify_checksum
+from midway_hub.media.checksums import verify_checksum
 from midway_hub.media.clip import ALL_FRAMES, VideoClip
 from midway_hub.media.flow.formats import read_flow
+from midway_hub.migrations.result_folders import predates_checksums
 
 PNG_ENDING = b"IEND\xaeB`\x82"
 
@@ -28,8 +29,7 @@ def inspect_arrays(path: Path) -> tuple[Literal["intact", "unverified", "edited"
         return condition, metadata
     if condition == "changed" or not is_readable(path):
         return "damaged", metadata
-    is_of_earlier_release = "request" in metadata and INPUT_CHECKSUM not in metadata
-    return "unverified" if is_of_earlier_release else "edited", metadata
+    return "unverified" if predates_checksums(metadata) else "edited", metadata
 
 
 def is_readable(path: Path) -> bool:

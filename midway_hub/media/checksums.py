@@ -16,13 +16,13 @@ from PIL import Image
 from PIL.PngImagePlugin import PngInfo
 
 from midway_hub._utils.files import whole_file
+from midway_hub._utils.hashes import CHUNK_BYTES, crc_of_rest
 
 CHECKSUM = "checksum"  # key of the metadata
-INPUT_CHECKSUM = "input_checksum"  # likewise, of what the file was made from; earlier releases wrote neither
+INPUT_CHECKSUM = "input_checksum"  # likewise, of what the file was made from
 TEMPLATE = "crc32={:08x},bytes={:016d}"
 BLANK = TEMPLATE.format(0, 0)
 PATTERN = re.compile(rb"crc32=([0-9a-f]{8}),bytes=(\d{16})")
-CHUNK_BYTES = 2**20
 MAX_METADATA_BYTES = 2**28  # a damaged file may declare any length
 
 Condition = Literal["intact", "changed", "resized", "unknown"]
@@ -70,12 +70,6 @@ def verify_checksum(path: Path) -> Condition:
     return "intact" if _crc_around(path, stored.offset) == stored.crc else "changed"
 
 
-def file_crc(path: Path) -> int:
-    """Return the CRC-32 of a whole file."""
-    with path.open("rb", buffering=0) as file:
-        return _crc_of_rest(file, 0)
-
-
 def _seek_metadata(file: IO[bytes], suffix: str) -> int:
     """Move to the start of a file's metadata, and return its length in bytes."""
     if suffix == ".safetensors":
@@ -95,13 +89,7 @@ def _crc_around(path: Path, offset: int) -> int:
         for start in range(0, offset, CHUNK_BYTES):
             crc = zlib.crc32(file.read(min(CHUNK_BYTES, offset - start)), crc)
         file.seek(offset + len(BLANK))
-        return _crc_of_rest(file, crc)
-
-
-def _crc_of_rest(file: IO[bytes], crc: int) -> int:
-    while chunk := file.read(CHUNK_BYTES):
-        crc = zlib.crc32(chunk, crc)
-    return crc
+        return crc_of_rest(file, crc)
 
 
 # Label maps

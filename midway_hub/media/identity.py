@@ -1,71 +1,55 @@
-"""Whether input files are the ones that a result was made from."""
+"""Whether input files are the ones that a result was made from. A folder stands for its images."""
 
-import hashlib
-import json
-import stat
-import zlib
+import os
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 
-from midway_hub._utils.reuse import HASH_DIGITS
+from midway_hub._utils.files import IS_WINDOWS
+from midway_hub._utils.hashes import file_crc, hashed_name, sampled_hash
 from midway_hub.media.finding import files_in
 
-BLOCK_BYTES = 4096
-SAMPLED_BLOCKS = 16  # per file; editing a compressed file changes its size or nearly all later bytes
-RAW_SAMPLED_BLOCKS = 128  # per uncompressed array, which an edit changes only locally
-RAW_SUFFIXES = (".bmp", ".flo", ".flo5", ".npy", ".pfm", ".pgm", ".ppm", ".tif", ".tiff")
-RAW_VIDEO_SUFFIXES = (".avi", ".y4m")  # often uncompressed
-UNSAMPLED_SUFFIXES = (".csv", ".json", ".mat", ".pkl", ".safetensors", ".txt", ".xml")
-"""Annotations and weights, which are read in full because a single number may change."""
 
+class InputFiles:
+    """The files of one source of a job. Their `checksum` identifies them.
 
-def files_identity(files: Iterable[str | Path]) -> str:
-    """Return a hash of the names, sizes and sampled contents of files; a folder stands for its images.
-
-    Moving, copying or touching the files does not change it. Files of up to 64 KiB, annotations and weights are read in
-    full. Of other files it reads evenly spaced blocks, so it can miss a small edit that keeps the size.
+    Attributes:
+        files: In the order of the checksum.
+        stamp: A hash of their sizes and times, which only saves reading them again; empty if one is missing.
     """
-    paths = [file for path in map(Path, files) for file in (files_in(path) if path.is_dir() else [path])]
-    digest = hashlib.sha256()
-    for path in paths:
-        digest.update(json.dumps(path.name).encode())
-        with suppress(OSError):  # the code that reads the file reports this
-            digest.update(_hash_contents(path))
-    return digest.hexdigest()[:HASH_DIGITS]
+
+    def __init__(self, paths: Iterable[Path]) -> None:
+        self.files = _with_images(paths)
+        self.stamp = _stamp(self.files)
+
+    @cached_property
+    def checksum(self) -> str | None:
+        """A hash of their names and contents; None if they cannot be read, or have changed since the `stamp`."""
+        with suppress(OSError):
+            checksums = [(file.name, file.stat().st_size, file_crc(file)) for file in self.files]
+            if _stamp(self.files) == self.stamp:
+                return hashed_name(repr(checksums))
+        return None
 
 
-def is_sample_proof(path: Path) -> bool:
-    """Return whether `files_identity` notices any ordinary edit of a file, since that is compressed or read in full."""
-    suffix = path.suffix.lower()
-    if suffix not in (*RAW_SUFFIXES, *RAW_VIDEO_SUFFIXES):
-        return True
-    return path.stat().st_size <= (RAW_SAMPLED_BLOCKS if suffix in RAW_SUFFIXES else SAMPLED_BLOCKS) * BLOCK_BYTES
+def files_identity(paths: Iterable[str | Path]) -> str:
+    """Return the `sampled_hash` of a dataset, which would take too long to read in full before a run."""
+    return sampled_hash(_with_images(map(Path, paths)))
 
 
-def _hash_contents(path: Path) -> bytes:
-    status = path.stat()
-    if not stat.S_ISREG(status.st_mode):  # opening a pipe would block
-        return b""
-
-    suffix = path.suffix.lower()
-    blocks = RAW_SAMPLED_BLOCKS if suffix in RAW_SUFFIXES else SAMPLED_BLOCKS
-    checksum = 0  # CRC-32 is enough to notice an edit, and much faster than SHA-256
-    with path.open("rb", buffering=0) as file:
-        if suffix in UNSAMPLED_SUFFIXES or status.st_size <= blocks * BLOCK_BYTES:
-            while chunk := file.read(RAW_SAMPLED_BLOCKS * BLOCK_BYTES):
-                checksum = zlib.crc32(chunk, checksum)
-        else:
-            for block in range(blocks):
-                file.seek(block * (status.st_size - BLOCK_BYTES) // (blocks - 1))
-                checksum = zlib.crc32(file.read(BLOCK_BYTES), checksum)
-    return f"{status.st_size} {checksum}".encode()
+def file_times(status: os.stat_result) -> str:
+    """Return the times of a file's last changes. Programs can restore the first, but not the second."""
+    return f"{status.st_mtime_ns} {status.st_ctime_ns}"
 
 
-def fingerprint_files(files: Iterable[Path]) -> str:
-    """Return a hash of the names, sizes and modification times of files."""
-    digest = hashlib.sha256()
-    for path in files:
-        seen = path.stat()
-        digest.update(f"{path.name}\0{seen.st_size}\0{seen.st_mtime_ns}\n".encode(errors="surrogateescape"))
-    return digest.hexdigest()
+def _with_images(paths: Iterable[Path]) -> list[Path]:
+    return [file for path in paths for file in (files_in(path) if path.is_dir() else [path])]
+
+
+def _stamp(files: list[Path]) -> str:
+    try:
+        stamps = [(file.name, (status := file.stat()).st_size, file_times(status)) for file in files]
+    except OSError:
+        return ""
+    return hashed_name(repr(stamps) + (sampled_hash(files) if IS_WINDOWS else ""))  # whose ctime is the creation

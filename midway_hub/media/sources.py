@@ -6,7 +6,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Literal
 
 from midway_hub._utils.files import refuse_irregular, some_of
@@ -15,6 +15,7 @@ from midway_hub._utils.urls import redact_urls
 from midway_hub.media import finding
 from midway_hub.media.clip_lists import is_clip_list, read_clip_list
 from midway_hub.media.natural_order import natural_path_key
+from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import select_frames
 from midway_hub.media.video.images import numbered_pictures
 
@@ -29,6 +30,7 @@ Inputs = StrPath | Sequence[StrPath]
 
 FILES: tuple[Wanted, ...] = ("image", "video")
 CLIPS: tuple[Wanted, ...] = ("video", "frames")
+PAIRS: tuple[Wanted, ...] = (*CLIPS, "pair")
 
 logger = logging.getLogger("midway_hub")
 
@@ -95,47 +97,61 @@ def find_clips(inputs: Inputs, kinds: Sequence[Wanted] = FILES, *, for_table: bo
     Args:
         inputs: Files, folders (searched recursively) and lists with one path per line, as for `read_clip_list`.
         kinds: What to look for. With `"frames"`, the numbered images of a folder are one clip, unless there are videos
-            beside them, and the inputs may instead be exactly two images, which are a pair.
+            beside them, and the inputs may instead be exactly two images, which are a pair. With `"pair"` too, as
+            for flow, any folder with several images is a clip, and a line of a list may name two images.
         for_table: Each source becomes rows of a table. A file that a list names may then be missing, and fails alone.
             With `"frames"`, a list may give parts of videos, and a folder of frames may contain other images.
 
     Returns:
-        The sources in the order of the inputs, and what was skipped.
+        The sources in the order of the inputs, and what was skipped. With `"pair"`, a clip is named as the folder of
+        its files, and a pair of a list as their stem, `LIST/00000`. A single clip or list has no folder of its own.
 
     Raises:
         FileNotFoundError: An input or an entry of a list does not exist.
         ValueError: There are no inputs, a folder or list is empty, a file is of another kind, or two outputs would have
             one name.
     """
-    paths = as_paths(inputs)
+    paths = [Path(inputs)] if isinstance(inputs, str | os.PathLike) else [*map(Path, inputs)]
     frame_folders = "frames" in kinds
-    file_kinds = [kind for kind in kinds if kind != "frames"]
+    for_flow = "pair" in kinds
+    file_kinds = [kind for kind in kinds if kind in ("image", "video")]
     if not paths:
         raise ValueError(f"no inputs; pass {_wanted(file_kinds)}, folders of them, or a {finding.LIST_SUFFIX} list")
-    if frame_folders and (pair := find_pair(paths, "motion")):
+    if frame_folders and (pair := _find_pair(paths, "flow" if for_flow else "motion")):
         if for_table:
             raise ValueError(f"expected videos, got the images {pair[0]} and {pair[1]}; for still images, use embed")
-        return Sources((Source(pair, f"{pair[0].name}--{pair[1].name}", "pair"),))
+        source = Source(pair, f"{pair[0].name}--{pair[1].name}", "pair")
+        return Sources(_named_for_flow([source]) if for_flow else (source,))
 
     items: list[Source] = []
     left_out = Counter[str]()
     comments = 0
-    list_frames = select_frames if for_table else numbered_pictures
+    list_frames = finding.files_in if for_flow else select_frames if for_table else numbered_pictures
     for path in paths:
         if path.is_dir():
-            sources, others = find_in_folder(path, file_kinds, list_frames=list_frames if frame_folders else None)
+            sources, others = find_in_folder(
+                path, file_kinds, list_frames if frame_folders else None, for_flow=for_flow
+            )
             left_out.update(other.suffix.lower() for other in others)
-        elif is_clip_list(path) and path.exists():
+        elif not (is_clip_list(path) and path.exists()) or (for_flow and path.suffix.lower() != finding.LIST_SUFFIX):
+            sources = [_file_source(path, path.name, file_kinds)]
+        elif for_flow:
+            sources = _in_list_of_pairs(path)
+        else:
             sources, skipped = _in_list(path, file_kinds, frame_folders=frame_folders, for_table=for_table)
             comments += skipped
-        else:
-            sources = [file_source(path, path.name, file_kinds)]
         items += sources
-    return Sources(without_collisions(items), LeftOut(left_out, comments), tuple(items) if for_table else ())
+    distinct = _without_collisions(items)
+    listed = tuple(items) if for_table else ()
+    return Sources(_named_for_flow(distinct) if for_flow else distinct, LeftOut(left_out, comments), listed)
 
 
 def find_in_folder(
-    folder: Path, kinds: Sequence[Kind], *, list_frames: Callable[[Path], Sequence[Path]] | None = None
+    folder: Path,
+    kinds: Sequence[Kind],
+    list_frames: Callable[[Path], Sequence[Path]] | None = None,
+    *,
+    for_flow: bool = False,
 ) -> tuple[list[Source], list[Path]]:
     """Find the sources below a folder.
 
@@ -143,7 +159,8 @@ def find_in_folder(
         folder: It is searched recursively.
         kinds: What to look for.
         list_frames: Returns the frames in a folder, or raises a ValueError. With it, a folder of frames is one video,
-            and a warning names the folders whose images are not used.
+            and a warning names the folders whose images are not used. Folders that flow was written into are skipped.
+        for_flow: Images may be frames even beside videos, and a folder keeps its name if there is a link to it.
 
     Returns:
         The files and then the folders of frames, each in natural order; and the files that belong to none of them.
@@ -151,16 +168,18 @@ def find_in_folder(
     Raises:
         ValueError: There are no sources.
     """
-    files = [(name, path, finding.kind_of(path)) for name, path in named_files(folder)]
+    files = [(name, path, finding.kind_of(path)) for name, path in _named_files(folder, links_last=for_flow)]
     clips: list[Path] = []
     if list_frames is not None:
-        with_videos = {path.parent for _, path, kind in files if kind == "video" or path.name == RECORD}
+        if written := {path.parent for _, path, _ in files if path.name == RECORD} - {folder}:
+            files = [(name, path, kind if written.isdisjoint(path.parents) else None) for name, path, kind in files]
+        mixed = {path.parent for _, path, kind in files if not for_flow and (kind == "video" or path.name == RECORD)}
         with_images = dict.fromkeys(path.parent for _, path, kind in files if kind == "image")
-        clips = [each for each in with_images if each not in with_videos and _has_frames(each, list_frames)]
-        if mixed := [str(each) for each in with_images if each in with_videos]:
-            logger.warning("skipped the images beside videos or flow files in %s", some_of(mixed, SHOWN_FOLDERS))
+        clips = [each for each in with_images if each not in mixed and _has_frames(each, list_frames)]
+        if skipped := [str(each) for each in with_images if each in mixed]:
+            logger.warning("skipped the images beside videos or flow files in %s", some_of(skipped, SHOWN_FOLDERS))
     found = [Source((path,), name, kind) for name, path, kind in files if kind and kind in kinds]
-    found += [Source((clip,), clip_name(clip, folder), "video") for clip in clips]
+    found += [Source((clip,), _clip_name(clip, folder), "video") for clip in clips]
 
     in_clips = set(clips)
     others = [
@@ -186,17 +205,12 @@ def _has_frames(folder: Path, list_frames: Callable[[Path], Sequence[Path]]) -> 
     return len(frames) > 1
 
 
-def clip_name(clip: Path, folder: Path) -> str:
+def _clip_name(clip: Path, folder: Path) -> str:
     """Name a folder of frames by its path below the input folder, or by its own name if it is that folder."""
     return folder.resolve().name if clip == folder else clip.relative_to(folder).as_posix()
 
 
-def as_paths(inputs: Inputs) -> list[Path]:
-    """Return one or several inputs as a list."""
-    return [Path(inputs)] if isinstance(inputs, str | os.PathLike) else [Path(path) for path in inputs]
-
-
-def named_files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
+def _named_files(folder: Path, *, links_last: bool = False) -> list[tuple[str, Path]]:
     """Return name and path of all files below a folder, in natural order."""
     depth = len(folder.parts)  # `relative_to` would take as long as the rest of the search
     found = (("/".join(path.parts[depth:]), path) for path in files_below(folder, links_last=links_last))
@@ -209,7 +223,7 @@ def missing_file(path: Path, *, where: str = "") -> FileNotFoundError:
     return FileNotFoundError(redact_urls(f"{where}there is no file {path}; {advice}"))
 
 
-def file_source(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> Source:
+def _file_source(path: Path, name: str, kinds: Sequence[Kind], *, where: str = "") -> Source:
     """Return a file as a source, or refuse one that is missing or of another kind; `where` begins the error."""
     if not path.exists():
         raise missing_file(path, where=where)
@@ -222,7 +236,7 @@ def file_source(path: Path, name: str, kinds: Sequence[Kind], *, where: str = ""
     return Source((path,), name, kind)
 
 
-def find_pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
+def _find_pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
     """Return the two images that are given; None where there is no image among the inputs."""
     images = [path for path in paths if finding.kind_of(path) == "image" and not finding.is_clip(path)]
     if not images:
@@ -231,7 +245,7 @@ def find_pair(paths: Sequence[Path], command: str) -> tuple[Path, Path] | None:
         got = "one image" if len(images) == 1 else f"{len(images)} images"
         others = " among other inputs" if len(paths) > len(images) else ""
         raise ValueError(f"{command} needs exactly two images or a video; got {got}{others}")
-    first, second = (file_source(path, path.name, ("image",)).paths[0] for path in images)
+    first, second = (_file_source(path, path.name, ("image",)).paths[0] for path in images)
     return first, second
 
 
@@ -250,11 +264,11 @@ def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_t
         if (frame_folders and path.is_dir()) or (may_be_missing and not path.exists()):
             found.append(Source((path,), name, "video"))
         else:
-            found.append(file_source(path, name, kinds, where=f"{listing}, line {line.line}: "))
+            found.append(_file_source(path, name, kinds, where=f"{listing}, line {line.line}: "))
     if not found:
         passed = f" ({comments} lines are comments)" if comments else ""
         raise ValueError(f"list {listing} is empty: expected one path per line, relative to its folder{passed}")
-    sources = told_apart(found)
+    sources = _told_apart(found)
     for position, line in enumerate(lines):
         if takes_parts and line.seconds:
             name = f"{sources[position].name}@{line.seconds[0]}-{line.seconds[1]}"
@@ -262,7 +276,42 @@ def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_t
     return sources, comments
 
 
-def told_apart(found: Sequence[Source]) -> list[Source]:
+def _in_list_of_pairs(listing: Path) -> list[Source]:
+    """Find the clips in a list, after one source with the images of all of its pairs."""
+    images: list[Path] = []
+    clips = []
+    for number, written in read_list(listing, columns=2, until_missing=True)[0]:
+        paths = [listing.parent / text for text in written]
+        if missing := [path for path in paths if not path.exists()]:
+            raise missing_file(missing[0], where=f"{listing}, line {number}: ")
+        kinds = ["folder" if path.is_dir() else finding.kind_of(path) for path in paths]
+        if kinds == ["image", "image"]:
+            images += paths
+        elif kinds in (["video"], ["folder"]):
+            clips.append(Source((paths[0],), paths[0].name, "video"))
+        else:
+            raise ValueError(
+                f"{listing}, line {number}: {' and '.join(written)} are neither two images, separated by a tab or "
+                "spaces, nor one video or folder of frames"
+            )
+    if not images and not clips:
+        raise ValueError(f"list {listing} is empty: expected two images or one video per line")
+    return [*([Source(tuple(images), listing.stem, "pair")] if images else []), *_told_apart(clips)]
+
+
+def _named_for_flow(groups: Sequence[Source]) -> tuple[Source, ...]:
+    """Split the images of each list into numbered pairs. A single clip or list has no name."""
+    sources = []
+    for group in groups if len(groups) > 1 else [replace(groups[0], name="")]:
+        if group.kind != "pair":
+            sources.append(group)
+            continue
+        for number, pair in enumerate(zip(group.paths[::2], group.paths[1::2], strict=True)):
+            sources.append(Source(pair, str(PurePosixPath(group.name, f"{number:05d}")), "pair"))
+    return tuple(sources)
+
+
+def _told_apart(found: Sequence[Source]) -> list[Source]:
     """Rename files of one name in several folders to their path below the folder above all of them."""
     places: dict[str, set[Path]] = {}
     for item in found:
@@ -277,7 +326,7 @@ def told_apart(found: Sequence[Source]) -> list[Source]:
     ]
 
 
-def without_collisions(items: Iterable[Source]) -> tuple[Source, ...]:
+def _without_collisions(items: Iterable[Source]) -> tuple[Source, ...]:
     """Drop files that were found twice, refuse different files whose outputs would have one name."""
     kept: dict[str, Source] = {}
     for item in items:

@@ -1,30 +1,117 @@
-"""What earlier releases recorded in the folders, files and tables of jobs."""
+"""What earlier releases recorded in the folders, files and tables of jobs.
 
-from collections.abc import Iterable, Mapping
+They identified an input by its size and time, and later also by samples of its contents. That is compared here, once:
+the job then gives the source a receipt, with a checksum of its input. Outputs that have no checksum either are kept if
+they are readable, which misses some damage.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
 from typing import Any
 
+from midway_hub._utils.hashes import BLOCK_BYTES, RAW_SUFFIXES, fingerprint_files, sampled_blocks, sampled_hash
+
 BY_PAIR = "pairs"  # stands for the fingerprint of a list in a flow record that has one for each of its pairs
+UNCOMPRESSED_SUFFIXES = (*RAW_SUFFIXES, ".avi", ".y4m")
+
+Record = Mapping[str, Any]
 
 
-def whole_lists(sources: Mapping[str, str], lists: Iterable[str]) -> list[str]:
-    """Return those lists of pairs that a flow record identifies as a whole, instead of pair by pair."""
-    return [name for name in lists if sources.get(name, BY_PAIR) != BY_PAIR]
+# Folders with a record
 
 
-def input_of_arrays(stored: Mapping[str, Any], request: Mapping[str, Any], is_sample_proof: bool) -> tuple[bool, bool]:
-    """Compare the input of a file of arrays that has no checksum of it, but only its times, or samples of it too.
+class EarlierInputs:
+    """The inputs that a folder's record lists under `sources`.
 
     Args:
-        stored: The file's request.
-        request: The present one.
-        is_sample_proof: Whether samples of this input would show any ordinary edit.
-
-    Returns:
-        Whether the samples decide instead of the times; and whether the input counts as the same if they agree.
+        record: That of `flow` or `segment`.
+        pairs: The images of every pair of a list, by its name. A record may identify a list only as a whole.
     """
-    return "files" in stored.get("identity", {}), stored.get("source") == request["source"] or is_sample_proof
+
+    def __init__(self, record: Record, pairs: Mapping[str, Sequence[Path]]) -> None:
+        self._times = record.get("sources", {})
+        self._samples = record.get("identity", {}).get("files", {})
+        self._is_overwritten = record.get("overwritten", False)  # so its files may be those of another request
+        self._pairs = pairs
+        self._is_same_list = cache(self._compare_list)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._times or self._is_in_whole_list(name)
+
+    def is_same(self, name: str, files: Sequence[Path]) -> bool | None:
+        """Return whether the outputs of a source were made from these files; None if the record does not tell."""
+        if self._is_overwritten or name not in self:
+            return None
+        return self._compare(name, files) if name in self._times else self._is_same_list(_list_of(name))
+
+    def _is_in_whole_list(self, name: str) -> bool:
+        return name in self._pairs and self._times.get(_list_of(name), BY_PAIR) != BY_PAIR
+
+    def _compare_list(self, name: str) -> bool | None:
+        files = [file for pair, images in self._pairs.items() if _list_of(pair) == name for file in images]
+        return self._compare(name, files)
+
+    def _compare(self, name: str, files: Sequence[Path]) -> bool | None:
+        return _is_same(files, self._samples.get(name), has_same_times=self._times[name] == fingerprint_files(files))
+
+
+def kept_by_overwriting(record: Record) -> dict[str, Any]:
+    """Return what still holds of `sources` when a folder gets another request: the names of its inputs."""
+    return {"sources": record["sources"], "overwritten": True} if "sources" in record else {}
+
+
+def _list_of(pair: str) -> str:
+    return pair.rpartition("/")[0]
+
+
+# Files of arrays
+
+
+def upgrade_array_request(request: Record) -> dict[str, Any]:
+    """Remove from the request of a file of arrays what it says about the input."""
+    return {key: value for key, value in request.items() if key != "source"}
+
+
+def is_input_of_arrays(request: Record, paths: Sequence[Path], files: Sequence[Path]) -> bool | None:
+    """Do as `EarlierInputs.is_same` for a file of arrays without a checksum of its input.
+
+    Args:
+        request: The one in the file.
+        paths: Those of the source.
+        files: The same, with the images in place of a folder.
+    """
+    described: list[dict[str, Any]]
+    if paths[0].is_dir():
+        described = [{"frames": fingerprint_files(files)}]
+    else:
+        files = paths
+        described = [{"bytes": status.st_size, "modified_ns": status.st_mtime_ns} for status in map(Path.stat, files)]
+    sample = None
+    with suppress(KeyError, TypeError):
+        sample = request["identity"]["files"][""]
+    return _is_same(files, sample, has_same_times=request.get("source") == described)
+
+
+def predates_checksums(metadata: Mapping[str, str]) -> bool:
+    """Return whether a file of arrays or a table with this metadata was written without checksums."""
+    return "request" in metadata and "input_checksum" not in metadata
 
 
 def table_keys(keys: set[tuple[str, str]]) -> set[tuple[str, str | None]]:
     """Add to the values of the columns `file` and `path` how a table without the latter has them."""
     return {*keys, *((file, None) for file, _ in keys)}
+
+
+def _is_same(files: Sequence[Path], sample: str | None, *, has_same_times: bool) -> bool | None:
+    """With other times, equal samples count only where they would show any ordinary edit."""
+    if sample is None:
+        return has_same_times
+    if sample != sampled_hash(files):
+        return False
+    return True if has_same_times or not any(map(_may_hide_edits, files)) else None
+
+
+def _may_hide_edits(file: Path) -> bool:
+    return file.suffix.lower() in UNCOMPRESSED_SUFFIXES and file.stat().st_size > sampled_blocks(file) * BLOCK_BYTES

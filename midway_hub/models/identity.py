@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from midway_hub._utils.reuse import HASH_DIGITS, short_hash
+from midway_hub._utils.hashes import HASH_DIGITS, short_hash
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.storage.states import stored_form

@@ -14,6 +14,7 @@ from tiny_networks import make_tiny_net
 from midway_hub import MidwayImageProcessor
 from midway_hub.inference import read_metadata
 from midway_hub.jobs.features import extract_features
+from midway_hub.media.identity import InputFiles
 
 
 def extract(net, source: Path, output: Path, **options) -> dict[str, np.ndarray]:
@@ -144,9 +145,8 @@ def test_an_output_says_what_it_was_made_from_and_how(deep_net, clip, tmp_path):
     assert json.loads(held["layers"]) == [2, 11]
     assert json.loads(held["source_name"]) == ["clip.mp4"]
     assert json.loads(held["frame_size"]) == [64, 96]
-    assert json.loads(held["source"]) == [{"bytes": clip.stat().st_size, "modified_ns": clip.stat().st_mtime_ns}]
+    assert held["input_checksum"] == InputFiles([clip]).checksum
     assert json.loads(held["processor"])["size"] == [64, 96]
-    assert len(held["fingerprint"]) == 64
 
 
 def test_an_output_of_saved_weights_names_them_and_their_checksum(tiny_net, clip, tmp_path):

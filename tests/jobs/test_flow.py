@@ -16,8 +16,8 @@ from video_clips import numbered_frame, write_clip
 
 from midway_hub.inference.drawing.flow import FlowStyle
 from midway_hub.jobs.flow import REVISION
-from midway_hub.jobs.flow_sources import find_flow_sources
 from midway_hub.media.flow import read_flow
+from midway_hub.media.sources import PAIRS, find_clips
 from midway_hub.media.video import open_video
 from midway_hub.models.heads.base import MissingHeadError
 
@@ -209,7 +209,7 @@ def test_an_interrupted_run_goes_on_where_it_was(tmp_path, net, run, clip):
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        write_flow_folder(net, find_flow_sources([clip]), tmp_path / "out", progress=stop)
+        write_flow_folder(net, find_clips([clip], PAIRS).items, tmp_path / "out", progress=stop)
     journal, *files = names(tmp_path / "out")
     assert journal.startswith(".receipts/")  # while the job is unfinished
     assert files == ["00000.flo", "00001.flo", "00002.flo", "flow.json"]
@@ -276,7 +276,7 @@ def test_frames_are_never_written_over(tmp_path, run, options):
 def test_flow_written_below_its_input_is_not_taken_for_frames(tmp_path, run):
     tree = write_frames(tmp_path / "tree" / "frames", [0, 1, 2]).parent
     run(tree, "-o", tree / "flow", "--format", "png")
-    assert [source.name for source in find_flow_sources([tree, tmp_path / "tree" / "frames"][:1])] == [""]
+    assert [source.name for source in find_clips([tree, tmp_path / "tree" / "frames"][:1], PAIRS).items] == [""]
 
 
 def test_a_damaged_record_is_said(tmp_path, run, clip):
@@ -291,7 +291,7 @@ def test_the_scale_of_pictures_goes_on_after_an_interruption(tmp_path, net, clip
     lengths = iter([0.5, 3.0, 3.0, 3.0, 0.2, *[0.2] * 9])
     monkeypatch.setattr("midway_hub.inference.drawing.flow.moving_length", lambda flow: next(lengths))
     counting(monkeypatch)  # which makes every pair reliable
-    sources = find_flow_sources([clip])
+    sources = find_clips([clip], PAIRS).items
     write_flow_folder(net, sources, tmp_path / "out", formats=["png"])
     assert json.loads((tmp_path / "out" / "colours.json").read_text()) == {"00000": 1.0, "00001": 2.0, "00002": 3.0}
     drawn = []
@@ -324,7 +324,7 @@ def test_a_list_that_makes_no_sense_is_refused_with_its_line(tmp_path, lines, me
     Image.new("RGB", (32, 32)).save(tmp_path / "a.png")
     (tmp_path / "list.txt").write_text(lines)
     with pytest.raises((ValueError, FileNotFoundError), match=message):
-        find_flow_sources([tmp_path / "list.txt"])
+        find_clips([tmp_path / "list.txt"], PAIRS)
 
 
 @pytest.mark.parametrize(
@@ -338,7 +338,7 @@ def test_a_list_that_makes_no_sense_is_refused_with_its_line(tmp_path, lines, me
         (("CLIP", "-o", "out", "--size", "100000"), "8192"),
         (("CLIP", "-o", "out", "--tile", "100000x64"), "at most 8192"),
         (("CLIP", "-o", "out.npy"), "-o DIR --format npy"),
-        (("EMPTY", "-o", "out"), "contains no videos and no folder with at least two images"),
+        (("EMPTY", "-o", "out"), "contains no videos"),
         (("NOTES", "-o", "out"), "has the extension '.csv'"),
         (("gone.mp4", "-o", "out"), "there is no file gone.mp4"),
     ],
@@ -363,7 +363,7 @@ def test_what_cannot_be_done_is_said_and_nothing_is_written(tmp_path, monkeypatc
 
 def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, clip):
     with pytest.raises(MissingHeadError, match="this checkpoint has no flow head"):
-        write_flow_folder(make_minimal_net(), find_flow_sources([clip]), tmp_path / "out")
+        write_flow_folder(make_minimal_net(), find_clips([clip], PAIRS).items, tmp_path / "out")
     assert not (tmp_path / "out").exists()
 
 

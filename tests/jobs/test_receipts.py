@@ -254,9 +254,67 @@ def test_features_of_earlier_releases_stay(run):
     file = Path("out/a.mp4.safetensors")
     metadata = read_metadata(file)
     del metadata["input_checksum"]
+    status = Path("videos/a.mp4").stat()
+    source = [{"bytes": status.st_size, "modified_ns": status.st_mtime_ns}]
+    metadata["request"] = json.dumps(json.loads(metadata["request"]) | {"source": source})
     save_file(load_file(file), file, metadata)
     earlier = file.read_bytes()
     assert (run("features")[0], file.read_bytes()) == (0, earlier)
+
+    make_video(Path("videos/a.mp4"), frames=3, size=(32, 32), seed=1)
+    assert (run("features")[0], file.read_bytes()) == (1, earlier)
+
+
+@pytest.mark.parametrize("command", ["flow", "segment"])
+def test_earlier_folder_is_upgraded_once(run, command):
+    run(command)
+    forget_receipts("out")
+    os.utime("videos/a.mp4", (1, 1))  # as a copy has other times
+    assert run(command)[1]["finished_before"] > 0
+
+    # From now on the receipt decides.
+    (record,) = Path("out").glob("*.json")
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"sources": {"": "other", "a.mp4": "other"}}))
+    assert run(command)[1]["finished_before"] > 0
+
+
+@pytest.mark.parametrize("command", ["flow", "segment"])
+def test_earlier_folder_refuses_a_changed_input(run, command):
+    run(command)
+    forget_receipts("out")
+    make_video(Path("videos/a.mp4"), frames=3, size=(32, 32), seed=1)
+    code, _, err = run(command)
+    assert (code, "a.mp4" in err) == (1, True)
+
+
+@pytest.mark.parametrize("command", ["flow", "segment"])
+def test_interrupted_overwriting_of_a_changed_input_resumes(run, command, monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    run(command)
+    before = backups(Path("out"))
+    make_video(Path("videos/a.mp4"), frames=3, size=(32, 32), seed=1)
+    with monkeypatch.context() as patch:
+        patch.setattr("midway_hub.jobs.runner._run_tasks", interrupt)
+        assert run(command, "--overwrite")[0] != 0
+    code, facts, _ = run(command)
+    assert (code, facts["finished_before"]) == (0, 0)
+    assert not before.items() & backups(Path("out")).items()
+
+
+def test_named_file_counts_as_finished_in_its_folder(run):
+    Path("out").mkdir()
+    assert run("features", "-o", "out/a.mp4.safetensors")[0] == 0
+    assert len(run("features")[1]["skipped"]) == 1
+
+
+def test_record_of_a_later_format_is_refused(run):
+    run("flow")
+    record = Path("out/flow.json")
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"format": 99}))
+    code, _, err = run("flow")
+    assert (code, "99" in err) == (1, True)
 
 
 @pytest.mark.parametrize("archive", [[], {"requests": 1, "sources": {}}, {"requests": {}, "sources": {"": None}}])
@@ -264,7 +322,9 @@ def test_damaged_receipts_count_as_missing(run, archive):
     run("flow")
     record = Path("out/flow.json")
     record.write_text(json.dumps(json.loads(record.read_text()) | {"receipts": archive}))
-    assert run("flow")[1]["finished_before"] == 2
+    before = backups(Path("out"))
+    assert run("flow")[1]["pairs"] == 2  # nothing shows any more that the input is the same
+    assert (Path("out/00000.flo").read_bytes(), backups()) == (before["00000.flo"], {})
 
 
 def test_propagation_keeps_corrected_masks(run):

@@ -109,7 +109,7 @@ def test_other_weights_are_another_request(videos, tmp_path):
 def test_a_source_that_changed_is_another_request(minimal_net, videos, tmp_path):
     extract_features(minimal_net, videos, tmp_path / "out")
     os.utime(make_video(videos / "a.mp4", frames=3, seed=9), ns=(0, 12345))
-    with pytest.raises(OutputExistsError, match=r"1 of 3 outputs .*\n.*a.mp4.safetensors: source was .*12345"):
+    with pytest.raises(OutputExistsError, match=r"1 of 3 outputs .*\n.*a.mp4.safetensors: .*changed"):
         extract_features(minimal_net, videos, tmp_path / "out")
 
 

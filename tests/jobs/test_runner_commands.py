@@ -22,15 +22,14 @@ from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, open_video
+from midway_hub._utils.hashes import fingerprint_files
 from midway_hub.inference import read_metadata
 from midway_hub.inference.feature_files import load_features
 from midway_hub.inference.motion_files import load_motion
 from midway_hub.jobs.features import extract_features, extract_motion
-from midway_hub.jobs.flow_sources import find_flow_sources
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.flow import read_flow
-from midway_hub.media.identity import fingerprint_files
-from midway_hub.media.sources import CLIPS, find_clips
+from midway_hub.media.sources import CLIPS, PAIRS, find_clips
 
 COMMANDS = ["features", "motion", "flow", "segment"]
 FLOW_HEAD = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
@@ -141,7 +140,7 @@ def test_the_record_has_the_inputs_of_all_shards(run, videos, tmp_path, command,
     for name in "ab":
         write_clip(videos / f"{name}.mp4", frames=4)
     code, _, err = run(command, videos, "-o", tmp_path / "out")
-    assert (code, "a.mp4, b.mp4" in err) == (1, True)
+    assert (code, [f"{name}.mp4" in err for name in "abc"]) == (1, [True, True, False])
 
 
 def test_the_tasks_of_srun_split_a_shard(run, videos, tmp_path, monkeypatch):
@@ -168,7 +167,7 @@ def test_a_shard_needs_a_folder(run, videos, tmp_path, command):
 def test_a_changed_image_of_a_list_is_noticed(net, tmp_path, earlier_release):
     frames = write_frames(tmp_path / "frames", map(numbered_frame, range(3)))
     (tmp_path / "pairs.txt").write_text("frames/000.png frames/001.png\nframes/001.png frames/002.png\n")
-    sources = find_flow_sources(tmp_path / "pairs.txt")
+    sources = find_clips(tmp_path / "pairs.txt", PAIRS).items
     write_flow_folder(net, sources, tmp_path / "out")
     if earlier_release:
         record = tmp_path / "out" / "flow.json"
@@ -191,7 +190,7 @@ def test_a_changed_image_of_a_list_is_noticed(net, tmp_path, earlier_release):
 def test_the_pairs_of_one_list_are_shared(net, tmp_path):
     write_frames(tmp_path / "frames", map(numbered_frame, range(4)))
     (tmp_path / "pairs.txt").write_text("".join(f"frames/00{n}.png frames/00{n + 1}.png\n" for n in range(3)))
-    sources = find_flow_sources(tmp_path / "pairs.txt")
+    sources = find_clips(tmp_path / "pairs.txt", PAIRS).items
     assert write_flow_folder(net, sources, tmp_path / "out", rank=1, world_size=2).facts["pairs"] == 1
     assert list(outputs(tmp_path / "out")) == ["00001.flo"]
     rest = write_flow_folder(net, sources, tmp_path / "out")
@@ -251,7 +250,7 @@ def test_flow_leaves_no_thread_and_changes_no_setting(threads, tmp_path, monkeyp
     for write in (
         lambda: write_video_flow(net, clip, tmp_path / "out.mp4", workers=workers, progress=progress),
         lambda: write_flow_folder(
-            net, find_flow_sources(clip), tmp_path / "out", progress=lambda event: progress("", event.done, 0)
+            net, find_clips(clip, PAIRS).items, tmp_path / "out", progress=lambda event: progress("", event.done, 0)
         ),
     ):
         with pytest.raises(KeyboardInterrupt) if interrupted else nullcontext():

@@ -7,10 +7,9 @@ from pathlib import Path
 import pytest
 from PIL import Image, features
 
-from midway_hub.jobs.flow_sources import find_flow_sources
 from midway_hub.media.finding import files_in, kind_of
 from midway_hub.media.path_lists import read_list
-from midway_hub.media.sources import CLIPS, find_clips
+from midway_hub.media.sources import CLIPS, PAIRS, find_clips
 from midway_hub.media.splits import find_splits, split_folder
 from midway_hub.media.video import open_video
 from midway_hub.media.video.images import numbered_pictures
@@ -41,7 +40,7 @@ FINDERS = {
     "motion": ("a.mp4 day/b.mp4", lambda root: find_clips(root, CLIPS).items),
     "flow": (
         "a.mp4 day/0.png day/1.png",
-        lambda root: [(s.name, files_in(s.paths[0]) or s.paths) for s in find_flow_sources(root)],
+        lambda root: [(s.name, files_in(s.paths[0]) or s.paths) for s in find_clips(root, PAIRS).items],
     ),
     "propagation": ("0.png 1.png", numbered_pictures),
     "videos": ("a.mp4 day/b.mp4", find_videos),
@@ -93,7 +92,7 @@ def test_a_folder_that_is_reached_twice_counts_once_and_keeps_the_name_that_it_h
     (tmp_path / "latest").symlink_to("run_1")
     assert [source.name for source in find_clips(tmp_path).items] == ["latest/a.mp4"]
     make(tmp_path, "b.mp4")
-    assert [source.name for source in find_flow_sources(tmp_path)] == ["b.mp4", "run_1/a.mp4"]
+    assert [source.name for source in find_clips(tmp_path, PAIRS).items] == ["b.mp4", "run_1/a.mp4"]
 
 
 def test_what_cannot_be_read_is_named_and_the_rest_goes_on(tmp_path, monkeypatch, caplog):
@@ -184,7 +183,7 @@ def test_lists_are_read_as_people_and_systems_write_them(tmp_path, monkeypatch, 
 def test_pairs_are_parted_by_tabs_or_blanks_and_names_may_hold_blanks(tmp_path, line):
     make(tmp_path, "my frames/1.png", "my frames/#2.png")
     (tmp_path / "pairs.txt").write_text(f"#my pairs\n{line}\n")
-    (source,) = find_flow_sources(tmp_path / "pairs.txt")
+    (source,) = find_clips(tmp_path / "pairs.txt", PAIRS).items
     assert source.paths == (tmp_path / "my frames/1.png", tmp_path / "my frames/#2.png")
 
 
@@ -245,3 +244,11 @@ def test_reading_a_list_can_stop_at_the_first_missing_file(tmp_path):
     (tmp_path / "a.png").touch()
     (tmp_path / "list.txt").write_text("a.png\n# comment\nb.png\nc.png\n")
     assert read_list(tmp_path / "list.txt", until_missing=True) == ([(1, ["a.png"]), (3, ["b.png"])], 1)
+
+
+@pytest.mark.parametrize("kinds", [CLIPS, PAIRS])
+def test_written_flow_is_no_clip(tmp_path, kinds):
+    for name in ("a.mp4", "flow/flow.json", "flow/a.mp4/00000.png", "flow/a.mp4/00001.png"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
+    assert [source.paths for source in find_clips(tmp_path, kinds).items] == [(tmp_path / "a.mp4",)]

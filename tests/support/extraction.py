@@ -8,7 +8,10 @@ import av
 import numpy as np
 
 from midway_hub import MidwayImageProcessor
+from midway_hub._utils.files import differences
+from midway_hub._utils.hashes import fingerprint_files, sampled_hash
 from midway_hub.jobs.receipt_store import RECEIPTS, ReceiptStore
+from midway_hub.media.identity import InputFiles
 
 SMALL = {"processor": MidwayImageProcessor(fit="resize", size=(64, 96))}
 
@@ -46,12 +49,29 @@ def forget_cached_receipts(folder):
         ReceiptStore(each, {})._cache.unlink(missing_ok=True)
 
 
-def forget_receipts(folder):
-    """Make them look as releases without receipts left them."""
+def forget_receipts(folder, videos=Path("videos")):
+    """Make them look as releases without receipts left them, whose records had the times and samples of the inputs."""
+    for file in [*Path(folder).rglob("flow.json"), *Path(folder).rglob("classes.json")]:
+        record = json.loads(file.read_bytes())
+        store = ReceiptStore(file.parent, {}, file.name)
+        record.pop("format", None)
+        times = record.setdefault("sources", {})
+        samples = record["identity"].setdefault("files", {})
+        for name in record.pop("inputs", ()):
+            inputs = InputFiles([videos / name] if name else videos.glob("*.mp4"))
+            receipt = store.get(name)
+            if receipt.request or name not in times:
+                is_same = inputs.stamp and receipt.contents in (None, inputs.checksum)
+                times[name] = fingerprint_files(inputs.files) if is_same else "other"
+                samples[name] = sampled_hash(inputs.files) if is_same else "other"
+        if any(
+            differences(request, record["request"]).keys() - {"look", "identity"}
+            for request in store._requests.values()
+            if request
+        ):
+            record["overwritten"] = True
+        record.pop("receipts", None)
+        file.write_text(json.dumps(record))
     forget_cached_receipts(folder)
     for journals in [*Path(folder).rglob(RECEIPTS)]:
         shutil.rmtree(journals)
-    for file in Path(folder).rglob("*.json"):
-        record = json.loads(file.read_bytes())
-        if record.pop("receipts", None):
-            file.write_text(json.dumps(record))

@@ -16,6 +16,7 @@ import numpy as np
 
 from midway_hub._utils.files import some_of
 from midway_hub._utils.folders import entries
+from midway_hub._utils.hashes import fingerprint_files
 from midway_hub._utils.reuse import load_cached, store_cached
 from midway_hub._utils.urls import redact_urls
 from midway_hub.hub.cache import own_cache
@@ -25,7 +26,7 @@ from midway_hub.inference.actions.embedding import ClipEncoder, map_windows
 from midway_hub.media.clip import Clip, Reading, VideoClip
 from midway_hub.media.clip_lists import LABEL_COLUMNS
 from midway_hub.media.finding import kind_of
-from midway_hub.media.identity import files_identity, fingerprint_files
+from midway_hub.media.identity import files_identity
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.splits import SPLITS
 from midway_hub.models.identity import network_identity, network_request

@@ -15,8 +15,8 @@ import torch
 from PIL import Image, ImageOps
 from torch import Tensor
 
-from midway_hub.jobs.flow_sources import find_flow_sources
 from midway_hub.media.picture_files import read_picture
+from midway_hub.media.sources import PAIRS, find_clips
 from midway_hub.media.video import open_video
 from midway_hub.media.video.images import FOLDER_FPS, numbered_pictures
 from midway_hub.models.outputs import TensorRecord
@@ -162,7 +162,7 @@ def video_scenes(paths: Sequence[str | Path], count: int, size: int, *, reader: 
     Raises:
         ValueError: The paths contain no video or folder of frames, or one has fewer than five frames.
     """
-    clips = [source.paths[0] for source in find_flow_sources(paths) if source.kind == "video"]
+    clips = [source.paths[0] for source in find_clips(paths, PAIRS).items if source.kind == "video"]
     if not clips:
         raise ValueError("an audit needs videos or folders of frames, got images")
 
