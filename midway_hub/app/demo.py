@@ -23,7 +23,7 @@ from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import Model
 from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
 from midway_hub.inference.writers import tracked_frame
-from midway_hub.media.drawing import scale_bar, strip
+from midway_hub.media.drawing import strip
 from midway_hub.models.batching.workers import submit_or_defer
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
@@ -31,7 +31,7 @@ from midway_hub.registry import DEFAULT_CHECKPOINT
 OVERVIEW = overview.VIDEO_NAME
 FILE_NAMES = re.compile(
     r"index\.html|overview\.gif|(overview|flow|tracks)\.mp4"
-    r"|(segmentation|flow|tracks|latents|patches|scale|correspondence(_\d+)?|features_\d+)\.png"
+    r"|(segmentation|flow|tracks|latents|patches|correspondence|heatmaps|features_\d+)\.png"
 )
 MAX_FEATURE_FRAMES = 100
 
@@ -189,9 +189,8 @@ class _Results:
 
         if self.net.config.dynamics:
             numbers = range(self.clip.source, self.clip.source + self.clip.far + 1, self.clip.far)
-            pair = figures.Pair(self.net, list(self.clip.frames(numbers)), self.draws)
             self._latents(numbers)
-            self._correspondence(pair, numbers)
+            self._correspondence(numbers)
         self._features(feature_frames)
 
     def _save(self, image: Image.Image, name: str) -> str:
@@ -200,14 +199,18 @@ class _Results:
         self.files.append(name)
         return name
 
-    def _add_example(self, title: str, file: str, caption: str, task: str, **options: Any) -> None:
-        """Call a task on the clip, and show its plot beside that very call. Options that are None are left out."""
+    def _add_example(self, title: str, file: str, caption: str, task: str, **options: Any) -> Any:
+        """Call a task on the clip, show its plot beside that very call, and return the result.
+
+        Options that are None are left out.
+        """
         options["stretch"] = self.clip.stretched or None
         options = {name: value for name, value in options.items() if value is not None}
-        image = getattr(mh, task)(self.clip.path, **options, model=self.net, progress=False).plot()
+        result = getattr(mh, task)(self.clip.path, **options, model=self.net, progress=False)
         arguments = "".join(f"{name}={value!r}, " for name, value in options.items())
         code = f"mh.{task}(clip, {arguments}model=net).plot()"
-        self.examples.append(Example(title, self._save(image, file), caption, code))
+        self.examples.append(Example(title, self._save(result.plot(), file), caption, code))
+        return result
 
     def _segmentation(self, count: int) -> None:
         caption = f"Every pixel of frame {self.numbers[0]} gets one of {count} classes."
@@ -256,13 +259,8 @@ class _Results:
         options = {**_slice(numbers), "size": figures.INPUT_SIDE}
         self._add_example("Motion latents", "latents.png", caption, "motion", **options)
 
-    def _correspondence(self, pair: figures.Pair, numbers: range) -> None:
-        places = self.clip.queries or figures.corners(*pair.frames, grid=(2, 2))
-        rows, top = figures.correspondence(pair, places, self.progress)
-        for number, panels in enumerate(rows):
-            self._save(strip(panels), f"correspondence_{number}.png")
-        self._save(scale_bar(f"{top:.2f}"), "scale.png")
-
+    def _correspondence(self, numbers: range) -> None:
+        places = self.clip.queries or figures.corners(*self.clip.frames(numbers), grid=(2, 2))
         caption = (
             f"Frames {numbers[0]} and {numbers[1]}, one over the other. Each box is a small part of the first frame. "
             "Its ring marks where the network expects that part in the second. "
@@ -271,7 +269,8 @@ class _Results:
         points = _rounded(figures.to_pixels(places, self.clip.own_size))
         draws = None if self.net.config.has_warp_dynamics else self.draws  # their response is exact
         options = {"at": points, "pair": tuple(numbers), "size": figures.INPUT_SIDE, "draws": draws}
-        self._add_example("Correspondence", "correspondence.png", caption, "perturb", **options)
+        result = self._add_example("Correspondence", "correspondence.png", caption, "perturb", **options)
+        self._save(result.plot(heatmaps=True), "heatmaps.png")
 
     def _features(self, count: int) -> None:
         rows = figures.features(self.net, self.clip, count, self.progress, source=self.clip.source, gap=self.clip.gap)

@@ -12,7 +12,6 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from PIL import Image
-from torch import Tensor
 
 import midway_hub as mh
 from midway_hub._utils.progress import Progress, no_progress
@@ -21,9 +20,7 @@ from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, VideoClip
 from midway_hub.inference.drawing.flow import ColourScale, FlowStyle, common_length
 from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
-from midway_hub.inference.feature_pictures import FeatureLook
 from midway_hub.inference.writers import tracked_frame
-from midway_hub.media.drawing import mark_box, mark_ring, overlay_heat
 from midway_hub.media.flow import draw_arrows
 from midway_hub.media.labels import are_of_worlds
 from midway_hub.media.video.depth import evenly_spaced
@@ -34,9 +31,7 @@ from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ALL
 from midway_hub.models.heads.segmentation import SegmentationHeadConfig
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.outputs import Motion
 from midway_hub.registry import DEFAULT_CHECKPOINT, offline_flow_models
-from midway_hub.tracking.patch_tracker import PatchPlaces
 from midway_hub.tracking.point_options import TrackOptions
 from midway_hub.tracking.tracks import TrackedFrame, Tracks
 
@@ -252,96 +247,21 @@ def write_film(out: Path, images: Iterable[np.ndarray], clip: Clip, numbers: ran
     write_video(out, images, fps=len(numbers) / times[-1], shown_at=times, pixel_aspect=clip.pixel_aspect)
 
 
-# -- correspondence ----------------------------------------------------------------------------------------------------
-class Pair:
-    """A source and a target frame of one size, and `patches`, which cover them.
-
-    `draws` is how many random directions perturb a patch.
-    """
-
-    def __init__(self, net: MidwayNetwork, frames: Sequence[Image.Image], draws: int = DRAWS) -> None:
-        self.net, self.frames, self.draws = net, list(frames), draws
-        self._processor = net.image_processor.with_short_side(INPUT_SIDE, multiple=net.config.patch_size, pad=True)
-        inputs = self._processor(self.frames)
-        self._pixels, self._geometry = inputs["pixel_values"], inputs.geometry[:1]
-        self.patches = PatchPlaces.of(inputs.geometry, net.config.patch_size)
-
-    @functools.cached_property
-    def motion(self) -> Motion:
-        """The motion between them; a ValueError says that the network has no dynamics."""
-        source, target = self._pixels.to(self.net.device).split(1)
-        with torch.no_grad():
-            return self.net.infer_motion(source, target)
-
-    def patches_at(self, places: Sequence[Place]) -> list[int]:
-        """Return the patches at some points, counted row by row."""
-        return self.patches.tokens(self.patches.of_points(to_pixels(places, self.frames[0].size))).tolist()
-
-    def responses(self, places: Sequence[Place], progress: Progress = no_progress) -> dict[int, Tensor]:
-        """Perturb the patches at some points of the source frame.
-
-        Returns:
-            By level, coarse to fine, the responses of all target patches, (points, rows, columns).
-        """
-        progress("heatmaps", 0, 1)  # the encoder runs first
-        tokens, levels, by_level = self.patches_at(places), self.motion.levels, dict[int, Tensor]()
-
-        def told(done: int, total: int) -> None:
-            progress("heatmaps", len(by_level) * total + done, len(levels) * total)
-
-        for level in levels:
-            maps = perturbation_heatmaps(self.net, self.motion, tokens, level=level, draws=self.draws, progress=told)
-            by_level[level] = maps.cpu()
-        return by_level
-
-    def peak(self, heatmap: Tensor) -> tuple[float, float]:
-        """Return x and y in pixels of the centre of the patch with the highest value in a heatmap (h, w)."""
-        ((x, y),) = self.patches.to_points(self.patches.centres(heatmap.argmax()[None]))
-        return float(x), float(y)
-
-    def in_pixels(self, heatmaps: Tensor) -> np.ndarray:
-        """Resize heatmaps (..., h, w) to the frame, (..., height, width)."""
-        return self._processor.undo(heatmaps[None], self._geometry)[0].numpy()  # type: ignore[union-attr]
-
-    def coarse_flow(self, progress: Progress) -> np.ndarray:
-        """Return flow (height, width, 2) in pixels, constant in each patch, from the peaks of all heatmaps."""
-        level, told = self.net.config.levels[-1], functools.partial(progress, "heatmaps")
-        heatmaps = perturbation_heatmaps(self.net, self.motion, level=level, draws=COARSE_DRAWS, progress=told)
-        flow = coarse_flow(heatmaps.cpu(), patch_size=self.net.config.patch_size, rule="soft")
-        return self._processor.undo_flow(flow[None], self._geometry, mode="nearest")[0].movedim(0, -1).numpy()
+# -- correspondence and features ---------------------------------------------------------------------------------------
+def flow_from_heatmaps(net: MidwayNetwork, frames: Sequence[Image.Image], progress: Progress) -> np.ndarray:
+    """Return the flow (height, width, 2) between two frames, constant in each patch, from the peaks of all heatmaps."""
+    processor = net.image_processor.with_short_side(INPUT_SIDE, multiple=net.config.patch_size, pad=True)
+    inputs = processor(list(frames))
+    with torch.no_grad():
+        motion = net.infer_motion(*inputs["pixel_values"].to(net.device).split(1))
+    report = functools.partial(progress, "heatmaps")
+    heatmaps = perturbation_heatmaps(net, motion, level=net.config.levels[-1], draws=COARSE_DRAWS, progress=report)
+    flow = coarse_flow(heatmaps.cpu(), patch_size=net.config.patch_size, rule="soft")
+    return processor.undo_flow(flow[None], inputs.geometry[:1], mode="nearest")[0].movedim(0, -1).numpy()
 
 
-def correspondence(pair: Pair, places: Sequence[Place], progress: Progress = no_progress) -> tuple[list[Panels], float]:
-    """Show each query patch in the source frame, and the responses to it in the target frame, level by level.
-
-    Returns:
-        The panels of each point, and the largest response, which the colours of all share.
-    """
-    responses = pair.responses(places, progress)
-    top = max(0.01, *(float(maps.max()) for maps in responses.values()))
-    large = {level: pair.in_pixels(maps) for level, maps in responses.items()}
-    results = []
-    for number, box in enumerate(pair.patches.boxes(pair.patches_at(places))):
-        panels = [("Query patch", mark_box(pair.frames[0], box))]
-        for order, (level, maps) in enumerate(responses.items()):
-            x, y = pair.peak(maps[number])
-            end = {0: ", coarse", len(responses) - 1: ", fine"}.get(order, "") if len(responses) > 1 else ""
-            caption = f"Response at level {level}{end}: peak at {x:.0f}, {y:.0f}"
-            heat = overlay_heat(pair.frames[1], large[level][number], top=top)
-            panels.append((caption, mark_ring(heat, (x, y), (box[2] - box[0]) * 2 / 3)))
-        results.append(panels)
-    return results, top
-
-
-# -- features ----------------------------------------------------------------------------------------------------------
 def features(
-    net: MidwayNetwork,
-    clip: Clip,
-    count: int,
-    progress: Progress = no_progress,
-    *,
-    source: int = 0,
-    gap: int = 1,
+    net: MidwayNetwork, clip: Clip, count: int, progress: Progress = no_progress, *, source: int = 0, gap: int = 1
 ) -> list[Panels]:
     """Show `count` frames beside their features: three principal components as red, green and blue.
 
@@ -350,15 +270,10 @@ def features(
     """
     part = film_numbers(clip, source, gap, max(FILM_FRAMES, count - 1))
     numbers = [part[position] for position in evenly_spaced(len(part), count)]
-    look, frames, feature_maps = FeatureLook(net, size=INPUT_SIDE), [], []
-    for done, frame in enumerate(clip.frames(numbers)):
-        progress("features", done, len(numbers))
-        frames.append(reduced(frame))
-        feature_maps.append(look.read(frame))
-    progress("features", len(numbers), len(numbers))
-    look.settle(feature_maps)
-    rows = []
-    for number, frame, each in zip(numbers, frames, feature_maps, strict=True):
-        name, colours = f"{clip.times[number]:.2f} s", look.colours(each).resize(frame.size, Image.Resampling.NEAREST)
-        rows.append([(name, frame), (f"{name}, features", colours)])
-    return rows
+    frames = [*map(reduced, clip.frames(numbers))]
+    result = mh.features(frames, model=net, size=INPUT_SIDE, progress=progress)
+    captions = (f"{clip.times[number]:.2f} s" for number in numbers)
+    return [
+        [(caption, frame), (f"{caption}, features", row.plot())]
+        for caption, frame, row in zip(captions, frames, result, strict=True)
+    ]

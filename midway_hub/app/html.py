@@ -9,7 +9,6 @@ from urllib.parse import quote
 
 from PIL import Image
 
-from midway_hub.media.drawing import HEAT
 from midway_hub.media.video import open_video
 
 FAILURES = (OSError, ValueError, TypeError, RuntimeError, IndexError, ImportError)  # errors that are shown to users
@@ -74,6 +73,11 @@ def grid(panels: Iterable[tuple[str, Image.Image]]) -> str:
     return f'<div class="mw-grid">{"".join(figures)}</div>'
 
 
+def sheet(picture: Image.Image, alt: str) -> str:
+    """Return an image that has its own captions, at most at its size."""
+    return f'<div class="mw-sheet">{image(picture, alt)}</div>'
+
+
 def side_by_side(parts: Iterable[str]) -> str:
     """Return HTML fragments in columns, or below each other on a narrow page."""
     return f'<div class="mw-pair">{"".join(f"<div>{part}</div>" for part in parts)}</div>'
@@ -92,16 +96,6 @@ def status(text: str) -> str:
 def facts(values: dict[str, str]) -> str:
     rows = "".join(f"<dt>{escape(name)}</dt><dd>{escape(value)}</dd>" for name, value in values.items())
     return f'<dl class="mw-facts">{rows}</dl>'
-
-
-def heat_bar(top: float, what: str) -> str:
-    """Return the colour scale of heatmaps from 0 to `top`."""
-    stops = ", ".join(f"rgb({red:.0f} {green:.0f} {blue:.0f})" for red, green, blue in HEAT)
-    alt = f"colour scale from 0 (dark) to {top:.2f} (bright)"
-    return (
-        f'<div class="mw-bar">{escape(what)}: 0 <span role="img" aria-label="{alt}" '
-        f'style="background: linear-gradient(to right, {stops})"></span> {top:.2f}</div>'
-    )
 
 
 def legend(colours: Mapping[str, tuple[int, int, int]]) -> str:

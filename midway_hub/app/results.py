@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from PIL import Image
@@ -75,7 +76,7 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
     with session.uploads.result_folder("flow") as folder:
         frames = [figures.reduced(frame) for frame in clip.frames(numbers)]
         if estimator == COARSE:
-            flows = figures.Pair(model.net, frames).coarse_flow(progress)[None]
+            flows = figures.flow_from_heatmaps(model.net, frames, progress)[None]
             images, words = figures.draw_flow(frames, flows, np.ones(1, bool))
         else:
             used = model.net if estimator == HEAD else "dis"
@@ -209,15 +210,21 @@ def correspondence(session: Session, progress: Progress) -> str:
     with session.lock:
         settings, model = session.snapshot()
         place = session.place
-        pair, target = session.pair()
+        target = session.target
 
     with session.uploads.result_folder("correspondence") as folder:
-        (panels,), top = figures.correspondence(pair, [place], progress)
-        image = _save(strip(panels, width=pair.frames[0].width), folder / "correspondence.png")
+        source, later = settings.clip.frames([settings.start, target])
+        point = figures.to_pixels([place], source.size)
+        options: dict[str, Any] = {"size": figures.INPUT_SIDE, "level": "all", "draws": figures.DRAWS}
+        result = mh.perturb(source, later, at=point.round(), model=model.net, progress=progress, **options)
+        image = replace(result, _names=(f"frame {settings.start}", f"frame {target}")).plot(heatmaps=True)
+        files = {"Image": _save(image, folder / "correspondence.png")}
     words = f"From frame {settings.start} to frame {target}. {figures.synthetic_note(model.name)}"
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
     lines = settings.command("perturb", pair=numbers, at=points_text(settings.clip, [place]), size=figures.INPUT_SIDE)
-    return _result(model.name, words, html.grid(panels) + html.heat_bar(top, "Response"), {"Image": image}, lines)
+    return _result(
+        model.name, words, html.sheet(image, "The query patch, and the response to it at each level"), files, lines
+    )
 
 
 def features(session: Session, progress: Progress, count: float) -> str:

@@ -22,7 +22,7 @@ from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import Progress
 from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
 from midway_hub.app.commands import Settings
-from midway_hub.app.figures import Pair, Place, choose_moment, finest_classes, has_real_classes, segmentation_config
+from midway_hub.app.figures import Place, choose_moment, finest_classes, has_real_classes, segmentation_config
 from midway_hub.app.html import escape, jpeg, note
 from midway_hub.app.live import FrameSource, Live, PushedFrames, Recent, View, Watcher
 from midway_hub.app.live.recording import RecentScale, aligned, tinted
@@ -345,11 +345,10 @@ class Session:
     def put_place(self, place: Place) -> None:
         self.place = place
 
-    def pair(self) -> tuple[Pair, int]:
-        """Return the source and target frame for correspondence, and the target's number."""
-        with self.lock:
-            target = min(self.source + self.far, len(self.clip) - 1)
-            return Pair(self.model.net, list(self.clip.frames([self.source, target]))), target
+    @property
+    def target(self) -> int:
+        """The number of the frame that correspondence looks for the query point in."""
+        return min(self.source + self.far, len(self.clip) - 1)
 
     def _open(self, clip: Clip, film: Path | None) -> None:
         self.works.stop(but=UPLOAD)

@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 from typer import Argument, Option
 
+import midway_hub
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show
@@ -46,34 +47,39 @@ def perturb(
       midway-hub perturb a.jpg b.jpg --at 120,80
       midway-hub perturb clip.mp4 --pair 0,5 --at 120,80 --at 40,60
     """
-    from midway_hub.inference.inputs import read_one_pair
-    from midway_hub.inference.perturbation import write_perturbation
-    from midway_hub.inference.sizes import of_one_clip
-    from midway_hub.media.clip import Reading, size_of
-    from midway_hub.media.outputs import check_places
+    from midway_hub.media.outputs import check_places, checked_picture
 
     points = [_two_numbers(text, float, "--at must be X,Y in pixels, such as 120,80") for text in at]
-    if len(inputs) == 2:
-        if pair is not None:
-            raise ValueError("--pair selects two frames of a video; remove it when you give two images")
-        numbers, names = None, (Path(inputs[0]).name, Path(inputs[1]).name)
-    elif len(inputs) == 1:
-        numbers = _two_numbers(pair or "0,1", int, "--pair must be two frame numbers, such as 0,5")
-        names = (f"frame {numbers[0]}", f"frame {numbers[1]}")
-    else:
+    if len(inputs) > 2:
         raise ValueError(f"perturb takes two images, or one video with --pair I,J; got {len(inputs)} inputs")
+    if len(inputs) == 2 and pair is not None:
+        raise ValueError("--pair selects two frames of a video; remove it when you give two images")
+    numbers = None if pair is None else _two_numbers(pair, int, "--pair must be two frame numbers, such as 0,5")
     if level != "all" and not level.removeprefix("-").isdecimal():
         raise ValueError(f"--level must be an encoder block such as 2, or all; got {level!r}")
     files = opt.fetched(inputs)
-    check_places(files, [out])
-    target = files[1] if numbers is None else None
-    images = [*of_one_clip(read_one_pair(files[0], target, numbers, Reading(reader=reader, stretch=stretch)))]
-    side = opt.short_side(size, default=min(DEFAULT_SIDE, *size_of(images[0].pixels)))
+    check_places(files, [checked_picture(out)])
+
     name, net = runtime.model_for(model)
     with console.step_bars() as bars:
-        options: dict[str, Any] = {"names": names, "draws": draws, "exact": exact, "size": side, "progress": bars}
-        options["level"] = None if level == "all" else int(level)
-        facts = write_perturbation(net, images, points, out, **options)
+        result = midway_hub.perturb(
+            *files,
+            at=points,
+            pair=numbers,
+            model=net,
+            size=opt.size_value(size),
+            level="all" if level == "all" else int(level),
+            draws=draws,
+            exact=exact,
+            reader=reader,
+            stretch=stretch,
+            progress=bars,
+        )
+    result.save(out, heatmaps=True)
+
+    height, width = result.heatmaps.shape[1:]
+    facts: dict[str, Any] = {"out": str(out), "width": width, "height": height, "measured_by": result._method[1]}
+    facts["points"] = [query.facts() for query in result._queries]
     if as_json:
         console.print_json({"model": name, **facts})
         return
@@ -128,8 +134,11 @@ def pca(
       midway-hub pca dog.jpg cat.jpg
       midway-hub pca clip.mp4 --every 5 --attention
     """
-    from midway_hub.inference.feature_pictures import write_image_features, write_video_features
+    from midway_hub.inference.feature_pictures import FeatureSheets
+    from midway_hub.inference.inputs import SingleImage
+    from midway_hub.media.clip import Reading, VideoClip
     from midway_hub.media.finding import files_in
+    from midway_hub.media.outputs import check_places, checked_picture
     from midway_hub.media.sources import find_clips
     from midway_hub.media.video.writer import VIDEO_ENDINGS
 
@@ -151,18 +160,22 @@ def pca(
             raise ValueError(f"pca takes images, or one video; got {len(found)} inputs, so run it once per video")
     out = out or Path("pca.png" if clip is None else "pca.mp4")
 
-    side = opt.short_side(size)
-    if size is None:
-        largest = max(opt.original_side(path, frames.reader) for path in ([clip] if clip else images))
-        side = PCA_SIDE if largest > PCA_SIDE else None
+    paths_read = images if clip is None else [clip]
+    check_places(paths_read, [checked_picture(out) if clip is None else out])
+    side = opt.size_value(size)
+    if side is None:
+        is_large = any(opt.original_side(path, frames.reader) > PCA_SIDE for path in paths_read)
+        side = PCA_SIDE if is_large else "original"
     name, net = runtime.model_for(model)
 
+    sheets = FeatureSheets(net, layer=layer, size=side, attention=attention)
     with console.step_bars() as bars:
-        options: dict[str, Any] = {"layer": layer, "attention": attention, "size": side, "progress": bars}
-        if clip is None:
-            facts = write_image_features(net, images, out, stretch=frames.stretch, **options)
+        if clip is None:  # each image is stretched by its own values
+            pixels = [SingleImage(path, Reading(stretch=frames.stretch)).frame(0).pixels for path in images]
+            facts = sheets.write_images(pixels, [path.name for path in images], out, bars)
         else:
-            facts = write_video_features(net, clip, out, **vars(frames), **options)
+            with VideoClip.open(clip, Reading(**vars(frames))) as video:
+                facts = sheets.write_video(video, out, bars)
     show({"model": name, **facts}, as_json=as_json)
 
 
@@ -185,7 +198,7 @@ def trajectories(
     """
     from midway_hub.inference.trajectories import write_trajectories
 
-    side = opt.short_side(size, default=DEFAULT_SIDE)
+    side = opt.size_value(size)
     model, net = runtime.model_for(model)
     with console.step_bars() as bars:
         facts = write_trajectories(net, opt.fetched([video])[0], out, size=side, progress=bars, **vars(frames))

@@ -2,11 +2,13 @@
 
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
 from typer import Argument, Option
 
+import midway_hub
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import show, show_job
@@ -126,7 +128,7 @@ def flow(
     """
     from midway_hub.inference.comparison import Comparison
     from midway_hub.inference.drawing.flow import FlowStyle
-    from midway_hub.inference.flow import FlowOptions, predict, predict_ahead
+    from midway_hub.inference.flow import FlowOptions, computed_ahead
     from midway_hub.inference.inputs import first_frames, open_source
     from midway_hub.inference.loading import get_estimator
     from midway_hub.inference.stored_models import model_of_record
@@ -142,13 +144,13 @@ def flow(
         opt.check_last_input(inputs)
     sources = find_clips(opt.fetched(inputs), PAIRS).items
     source = sources[0]
-    clip = source.kind == "video"
+    is_video = source.kind == "video"
     several = len(sources) > 1
     if out is None:
-        needs_folder = several or shard or format != "flo" or (bidirectional and clip)
-        out = Path("flow" if needs_folder else "flow.mp4" if clip else "flow.png")
+        needs_folder = several or shard or format != "flo" or (bidirectional and is_video)
+        out = Path("flow" if needs_folder else "flow.mp4" if is_video else "flow.png")
     to_folder = not output_suffix(out)
-    if (kitti or preview) and (to_folder or clip):
+    if (kitti or preview) and (to_folder or is_video):
         raise ValueError(
             "--kitti and --preview apply only to two images written to a file; otherwise use -o FOLDER with "
             "--format kitti or --format flo,png"
@@ -157,7 +159,7 @@ def flow(
         raise ValueError(f"-o {out} is one file, but --shard {shard} needs a folder: -o {out.stem}")
     if several and not to_folder:
         raise ValueError(f"-o {out} is one file, but there are several videos or pairs; use a folder: -o {out.stem}")
-    if bidirectional and clip and not to_folder and compare is None:
+    if bidirectional and is_video and not to_folder and compare is None:
         raise ValueError(f"backward flow and occlusions are separate files, but {out} is one video; name a folder")
     changes_layout = bidirectional or kitti or preview or arrows or side_by_side is not None or not legend
     if compare is not None and (to_folder or changes_layout):
@@ -213,23 +215,19 @@ def flow(
         show_job(used, out, result, as_json=as_json)
         return
 
-    with console.step_bars() as bars:
-        if not clip:
-            pair = open_source(source, reading)
-            if compare is None:
-                files: dict[str, Any] = {"bidirectional": bidirectional, "kitti": kitti, "preview": preview}
-                facts = write_flow_pair(predict(net, pair, options), pair.files, out, look, **files)
-            else:
-                facts = Comparison(nets, options).write_pair(pair, out, largest=max_flow)
-        elif compare is None:
-            with (
-                open_source(source, reading) as video,
-                closing(predict_ahead(net, video, options)) as results,
-            ):
-                facts = write_flow_video(results, first_frames(video, "flow"), out, look, bars)
+    with open_source(source, reading) as clip, console.step_bars(enabled=is_video) as bars:
+        if compare is not None:
+            comparison = Comparison(nets, options)
+            write = partial(comparison.write_video, progress=bars) if is_video else comparison.write_pair
+            facts = write(clip, out, largest=max_flow)
+        elif is_video:
+            results = midway_hub.flow(clip, model=net, progress=bars, **opt.keywords(options))
+            with closing(computed_ahead(results, net, clip, options)) as ahead:
+                facts = write_flow_video(ahead, first_frames(clip, "flow"), out, look)
         else:
-            with open_source(source, reading) as video:
-                facts = Comparison(nets, options).write_video(video, out, largest=max_flow, progress=bars)
+            results = midway_hub.flow(clip, model=net, progress=False, **opt.keywords(options))
+            files: dict[str, Any] = {"bidirectional": bidirectional, "kitti": kitti, "preview": preview}
+            facts = write_flow_pair(results, clip.files, out, look, **files)
 
     compared = None if as_json else facts.pop("compared", None)
     show({**used, **facts}, as_json=as_json)

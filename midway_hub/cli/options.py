@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
@@ -267,6 +267,14 @@ def short_side(text: str | None, *, default: int | None = None) -> int | None:
 def size_value(text: str | None) -> int | Literal["original"] | None:
     """Parse the value of --size to that of the functions' `size`."""
     return None if text is None else short_side(text) or "original"
+
+
+def keywords(options: Any) -> dict[str, Any]:
+    """Return a task's dataclass of options as the keywords of its function, for a result that is streamed.
+
+    A command fills the dataclass first, so that it refuses a wrong option before it loads a model.
+    """
+    return {field.name: getattr(options, field.name) for field in fields(options)} | {"stream": True}
 
 
 def share_of(shard: str | None) -> dict[str, Any]:

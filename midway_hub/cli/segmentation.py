@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from typer import Option
 
+import midway_hub
 from midway_hub._utils import console
 from midway_hub._utils.console import PROTOCOL_PANEL
 from midway_hub.cli import options as opt
@@ -130,10 +131,12 @@ def segment(
       midway-hub segment other.mp4 --head my_head
     """
     from midway_hub.inference.drawing.labels import LabelStyle
+    from midway_hub.inference.inputs import open_source
+    from midway_hub.inference.keyframes import clip_keyframes
     from midway_hub.inference.labels import SegmentOptions
     from midway_hub.inference.loading import check_head_options, prepared_for, with_head
-    from midway_hub.inference.segmentation import write_segmentation
     from midway_hub.inference.stored_models import model_of_head, model_of_record
+    from midway_hub.inference.writers import write_label_image, write_label_video
     from midway_hub.jobs.segmentation import RECORD, run_segmentation_job
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_clips
@@ -197,9 +200,18 @@ def segment(
             )
         show_job(used, out, result, as_json=as_json)
         return
-    with console.step_bars() as bars:
-        facts = write_segmentation(net, sources[0], out, options, reading, outputs=outputs, progress=bars, **output)
-    show({**used, **facts}, as_json=as_json)
+
+    is_video = sources[0].kind == "video"
+    options = replace(options, confidence=bool(outputs), keyframes=keyframes if is_video else 1)
+    with open_source(sources[0], reading) as clip, console.step_bars(enabled=is_video) as bars:
+        outputs.check(clip.files, [out, labels])
+        results = outputs.writing(midway_hub.segment(clip, model=net, progress=bars, **opt.keywords(options)), clip)
+        if is_video:
+            facts = write_label_video(results, clip, out, **output)
+            facts["keyframes"] = clip_keyframes(net, clip, keyframes)
+        else:
+            facts = write_label_image(results, clip.files, out, **output)
+    show({**used, **facts, **outputs.facts()}, as_json=as_json)
 
 
 def propagate(
@@ -291,7 +303,7 @@ def propagate(
       midway-hub propagate clip.mp4 --mask first.png --box 1=60,30,200,160@90
     """
     from midway_hub.inference.drawing.labels import LabelStyle
-    from midway_hub.inference.masks import PropagateOptions, predict_propagated
+    from midway_hub.inference.masks import PropagateOptions
     from midway_hub.inference.prompts import split_mask_path
     from midway_hub.inference.writers import write_objects
     from midway_hub.media.clip import VideoClip
@@ -316,14 +328,15 @@ def propagate(
     outputs = masks.outputs()
     existing = [path for path in (outputs.cutout, *outputs.tracks) if path and path.exists()]
     check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *existing])
-    descriptions = [prompt.mask.description for prompt in options.all_prompts if prompt.mask is not None]
+    options = replace(options, mask=None, box=None, points=None, prompts=options.all_prompts)  # read them only once
+    descriptions = [prompt.mask.description for prompt in options.prompts if prompt.mask is not None]
     look = LabelStyle(opacity=opacity, legend=legend)
     with VideoClip.open(opt.fetched([source])[0], frames.reading()) as clip:
         is_tracked = options.protocol_mask(clip) is None
         name, net = runtime.model_for(model)
         with console.download_lines(), console.step_bars() as bars:
-            results = predict_propagated(net, clip, options, bars)
-            facts = write_objects(results, clip, out, look, outputs=outputs, fps=fps, progress=bars)
+            results = midway_hub.propagate(clip, model=net, progress=bars, **opt.keywords(options))
+            facts = write_objects(results, clip, out, look, outputs=outputs, fps=fps)
         if descriptions:
             facts["mask"] = "; ".join(descriptions)
         facts["protocol"] = "object tracker" if is_tracked else options.resolve_protocol(net, clip).name
@@ -372,8 +385,9 @@ def segment_motion(
     Examples:
       midway-hub segment-motion clip.mp4
     """
-    from midway_hub.inference.moving import get_motion_model, write_moving_objects
+    from midway_hub.inference.moving import get_motion_model
     from midway_hub.inference.moving_masks import MovingOptions
+    from midway_hub.inference.writers import write_moving_objects
     from midway_hub.media.clip import VideoClip
     from midway_hub.models.auxiliary import auxiliary_of
     from midway_hub.models.default_heads import name_with_default_heads
@@ -387,5 +401,6 @@ def segment_motion(
             flow = auxiliary_of(net).flow_model
         estimator = opt.with_flow_head(opt.load_estimator(flow, device=runtime.device, offline=runtime.offline))
         with console.step_bars() as bars:
-            facts = write_moving_objects(net, estimator, clip, out, options, bars, outputs)
+            segment = partial(midway_hub.segment_motion, clip, model=net, flow=estimator, progress=bars)
+            facts = write_moving_objects(partial(segment, **opt.keywords(options)), clip, out, outputs)
     show({"model": name, "flow_model": name_with_default_heads(estimator, flow), **facts}, as_json=as_json)

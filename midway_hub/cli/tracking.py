@@ -6,6 +6,7 @@ from typing import Annotated
 
 from typer import Option
 
+import midway_hub
 from midway_hub._utils import console
 from midway_hub._utils.console import PAPER_PANEL
 from midway_hub.cli import options as opt
@@ -132,11 +133,10 @@ def track(
     """
     from midway_hub.inference.drawing.tracks import TrackStyle
     from midway_hub.inference.loading import prepared_for
-    from midway_hub.inference.tracking import TrackingOptions, predict
+    from midway_hub.inference.tracking import TrackingOptions
     from midway_hub.inference.writers import write_tracks
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
-    from midway_hub.tracking.point_options import TrackOptions
     from midway_hub.tracking.queries import is_points_file, parse_queries
 
     if out is None and tracks is None:
@@ -146,16 +146,23 @@ def track(
     check_places([*filter(is_points_file, points or ()), *(mask or ())], (out, tracks))
     default_frame = frames.start if query_frame is None else query_frame
     queries = parse_queries(points, default_frame=default_frame) if points else None
-    tracker = TrackOptions(
-        method=method,  # type: ignore[arg-type]  # checked by TrackOptions
+    options = TrackingOptions(
+        points=queries,
+        size=opt.size_value(size),
+        grid=grid,
+        mask=mask,
+        query_frame=query_frame,
+        backward=backward,
+        method=method,  # type: ignore[arg-type]  # checked by TrackingOptions
+        keyframes=keyframes,
+        when_lost=when_lost,  # type: ignore[arg-type]
+        occlusion_threshold=occlusion_threshold,
+        refine=refine,
         level=level,
-        top=top_k,
+        top_k=top_k,
         draws=draws,
         seed=seed,
-        refine=refine,
-        when_lost=when_lost,  # type: ignore[arg-type]
-        occluded_beyond=occlusion_threshold,
-        keyframes=keyframes,
+        batch=batch,
     )
     look = TrackStyle(trail=trail)
     (source,) = opt.fetched([video])
@@ -183,10 +190,10 @@ def track(
     if runtime.dtype in opt.BEST:
         runtime = replace(runtime, dtype=opt.best_dtype(runtime.device, task="flow"))
     name, net = runtime.model_for(model, fallback=FLOW_MODEL)
-    if tracker.method == "flow":
+    if method == "flow":
         net, name = prepared_for("flow", net, name, warn=console.warning)
     encoder = None if features is None else runtime.load(features)
-    options = TrackingOptions(queries, grid, mask, query_frame, backward, opt.size_value(size), tracker, encoder, batch)
     with VideoClip.open(source, frames.reading()) as clip, console.step_bars() as bars:
-        facts = write_tracks(predict(net, clip, options), clip, out, look, tracks_out=tracks, progress=bars)
+        results = midway_hub.track(clip, model=net, features=encoder, progress=bars, **opt.keywords(options))
+        facts = write_tracks(results, clip, out, look, tracks_out=tracks)
     show({"model": name, **facts}, as_json=as_json)

@@ -1,8 +1,8 @@
 """Delivering the results of a task's function: frame by frame with progress, or stacked if they fit in memory."""
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast, overload
@@ -114,15 +114,16 @@ def total_memory() -> int:
     return min(limits)
 
 
-def reported(results: Iterable[T], clip: Clip, task: str, progress: bool | Progress) -> Iterator[T]:
-    """Pass on the results of a clip with progress, and close it after the last."""
-    with clip:
+def reported(results: Iterable[T], clip: Clip, task: str, progress: bool | Progress) -> Generator[T]:
+    """Pass on the results of a clip with progress. When that ends, their workers stop and the clip is closed."""
+    with clip, closing(results) if isinstance(results, Generator) else nullcontext():
         yield from with_progress(results, task, clip.count, progress)
 
 
-def with_model_name(results: Iterable[R], model: str) -> Iterator[R]:
+def with_model_name(results: Generator[R], model: str) -> Generator[R]:
     """Pass results on, with the name of their model."""
-    return (replace(result, model=model) for result in results)
+    with closing(results):
+        yield from (replace(result, model=model) for result in results)
 
 
 def collect_results(results: Iterable[R], clip: Clip, *, single: bool = False, budget: MemoryBudget | None = None) -> R:

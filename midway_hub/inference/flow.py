@@ -255,10 +255,11 @@ def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFA
     return results
 
 
-def predict_ahead(net: Estimator, clip: Clip, options: FlowOptions = DEFAULT_OPTIONS) -> Generator[FlowResult]:
-    """Do as `predict`, and compute the next batch while the caller writes one, with any estimator on any device."""
-    results = predict(net, clip, options)
-    if _suits_workers(net, options):
+def computed_ahead(
+    results: Generator[FlowResult], net: Estimator, clip: Clip, options: FlowOptions
+) -> Generator[FlowResult]:
+    """Compute the next batch of a clip's results while the caller writes one, with any estimator on any device."""
+    if _suits_workers(net, options):  # they do so already
         return results
     return ahead(results, max(2, Batcher(_device(net), options.batch).size(clip.size)))
 
@@ -266,7 +267,7 @@ def predict_ahead(net: Estimator, clip: Clip, options: FlowOptions = DEFAULT_OPT
 def predict_clips(
     net: Estimator, clips: Iterable[Iterable[Frame]], options: FlowOptions = DEFAULT_OPTIONS
 ) -> Generator[Iterator[FlowResult]]:
-    """Do as `predict_ahead` for many clips or pairs of files, with batches that span them; see `Batcher.map_clips`."""
+    """Do as `predict` for many clips or pairs of files, with batches that span them; see `Batcher.map_clips`."""
     options.check(net)
     name = model_name(net)
     batcher = Batcher(_device(net), options.batch, networks=[net], read_ahead=True)

@@ -195,7 +195,7 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
     """Open an image or a clip.
 
     Args:
-        source: As for `midway_hub.flow`.
+        source: As for `midway_hub.flow`; or a clip that a command has opened, with its own `reading`.
         reading: Which frames are read, and how.
         stream: Leave an iterator unread, instead of keeping its frames.
         collection: The images of a folder need not be the numbered frames of one video.
@@ -208,6 +208,8 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
         TypeError: The source is of an unsupported type.
         ValueError: It is empty, contains several videos, or ends before `reading.start`.
     """
+    if isinstance(source, Clip):
+        return source
     timing = IMAGE_TIMING
     if hasattr(source, "grab"):
         source, timing = read_opencv_capture(source)

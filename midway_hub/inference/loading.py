@@ -166,7 +166,7 @@ def get_model(
 
 
 def get_estimator(
-    model: Model | FlowPeer,
+    model: Model | Estimator,
     device: Device = None,
     *,
     dtype: Dtype = None,
@@ -174,6 +174,8 @@ def get_estimator(
     default: str = FLOW_MODEL,
 ) -> tuple[Estimator, str]:
     """Do as `get_model` for flow, whose default is the fast head, and where baselines such as DIS count too."""
+    if isinstance(model, PixelFlow):
+        return model, model.name
     if model is None and _precision(dtype, choose_device(device), "flow") == PixelFlow.dtype:
         for release in RELEASES.values():
             if release.flow_model == default:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
-from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.progress import Progress
 from midway_hub.inference.collecting import (
     collect_results,
     reported,
@@ -274,7 +274,7 @@ def propagate(
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
     net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     with reporter(progress) as report:
-        objects = predict_propagated(net, clip, options, report)
+        objects = _predict(net, clip, options, report)
     results = with_model_name(reported(objects, clip, "propagate", progress), name)
     return results if stream else collect_results(results, clip)
 
@@ -285,8 +285,8 @@ def _is_class_map(mask: ObjectMask) -> bool:
     return len(ids) > MAX_TRACKED or 0 not in mask.labels or all(is_scattered(mask.labels == each) for each in ids)
 
 
-def predict_propagated(
-    net: MidwayNetwork, clip: Clip, options: PropagateOptions, progress: Progress = no_progress
+def _predict(
+    net: MidwayNetwork, clip: Clip, options: PropagateOptions, progress: Progress
 ) -> Iterator[SegmentationResult]:
     """Yield the objects of the prompts in every frame; `progress` is called for the step `backward`.
 

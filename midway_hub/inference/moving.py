@@ -5,10 +5,9 @@ from __future__ import annotations
 import math
 import os
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice, pairwise
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,8 +15,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.weight_files import is_segmenter, segmenter_folder
@@ -27,8 +24,6 @@ from midway_hub.inference.collecting import (
     reporter,
     streams,
 )
-from midway_hub.inference.drawing.explained_flow import plot_explained
-from midway_hub.inference.drawing.labels import MOVING, LabelStyle
 from midway_hub.inference.flow import FlowOptions, predict_pairs
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.keyframes import carry_between, keyframe_interval, smooth_along_flow
@@ -41,23 +36,14 @@ from midway_hub.inference.loading import (
     is_network,
     model_for,
 )
-from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.inference.model_cache import warn_caller
 from midway_hub.inference.moving_masks import MotionSegmentation, MovingOptions
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.segmenter_clips import SegmenterClip
 from midway_hub.inference.sizes import Size, check_size, short_side
-from midway_hub.inference.writers import (
-    OVERLAY,
-    Facts,
-    joined_notes,
-    replacing_previews,
-    write_label_video,
-)
 from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.edits import first_full_frame
-from midway_hub.media.outputs import check_places, numbered_files, save_picture
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.batching import Batcher
 from midway_hub.models.batching.workers import with_workers
@@ -83,8 +69,6 @@ MAX_SECTION = 300  # frames
 STREAM_SECTION = 100  # the same for an iterator, whose results are late by so many
 MIN_SECTION = 24
 SECTION_PIXELS = 10**8  # that the frames of a longer section may have together
-MOVING_MASKS = "masks"
-EXPLAINED_PLOT = "explained.png"
 
 
 @streams(SegmentationResult)
@@ -158,7 +142,10 @@ def segment_motion(
     net, name = get_motion_model(model, options, device, dtype=dtype, offline=offline)
     estimator, _ = get_estimator(flow, device, offline=offline, default=auxiliary_of(net).flow_model)
     with reporter(progress) as report:
-        fitted = fit_segmentation(net, estimator, clip, options, report)
+        if isinstance(net, MidwayNetwork):
+            fitted: MotionSegmentation = SectionSegmentation(net, estimator, without_bars(clip), options, report)
+        else:
+            fitted = SegmenterClip(net, estimator, clip, options, report)
     results = reported(fitted.predict(name), clip, "segment_motion", progress)
     return results if stream else collect_results(results, clip)
 
@@ -169,7 +156,7 @@ def uses_segmenter(model: Model) -> bool:
 
 
 def get_motion_model(
-    model: Model,
+    model: Model | MotionSegmenter,
     options: MovingOptions,
     device: Device = None,
     *,
@@ -182,40 +169,18 @@ def get_motion_model(
     Raises:
         ValueError: The options or the dtype do not apply to a segmenter.
     """
+    if isinstance(model, MotionSegmenter):
+        return model, "built in memory"
     if not uses_segmenter(model):
         return model_for(model, device=device, dtype=dtype, offline=offline, warn=warn)
     if options.method is not None:
         raise ValueError(f"method={options.method!r} does not apply to a segmenter; leave it out")
+    if options.keyframes not in (None, 1):
+        raise ValueError(f"keyframes={options.keyframes} does not apply to a segmenter, which sees every frame")
     if dtype not in (None, "float32", torch.float32):
         raise ValueError(f"a segmenter runs in float32, got dtype={dtype!r}; leave it out")
     name = str(model)
     return load_segmenter(name).to(choose_device(device)), name
-
-
-def fit_segmentation(
-    net: MidwayNetwork | MotionSegmenter,
-    estimator: Estimator,
-    clip: Clip,
-    options: MovingOptions,
-    progress: Progress = no_progress,
-) -> MotionSegmentation:
-    """Start segmenting what moves in a clip.
-
-    Args:
-        net: A network or a segmenter, which is not changed.
-        estimator: Estimates the flow.
-        clip: The frames; for a segmenter, not an iterator.
-        options: The input size, the keyframes and the method.
-        progress: Called for the steps `flow` and `learning`; with a segmenter, `flow` and `masks`.
-
-    Raises:
-        NothingMovesError: The clip has one frame, or is short and all its frames are the same.
-    """
-    if isinstance(net, MidwayNetwork):
-        return SectionSegmentation(net, estimator, without_bars(clip), options, progress)
-    if options.keyframes not in (None, 1):
-        raise ValueError(f"keyframes={options.keyframes} does not apply to a segmenter, which sees every frame")
-    return SegmenterClip(net, estimator, clip, options, progress)
 
 
 class _ReadSection(NamedTuple):
@@ -234,7 +199,14 @@ def _divide(start: int, end: int, length: int) -> Iterator[tuple[int, int]]:
 
 
 class SectionSegmentation(MotionSegmentation):
-    """A clip as one `MovingSection` after the other, at constant memory; see `fit_segmentation`."""
+    """A clip as one `MovingSection` after the other, at constant memory.
+
+    Args:
+        progress: Called for the steps `flow` and `learning`.
+
+    Raises:
+        NothingMovesError: The clip has one frame, or is short and all its frames are the same.
+    """
 
     def __init__(
         self,
@@ -268,7 +240,7 @@ class SectionSegmentation(MotionSegmentation):
             progress=progress,
             refinement=refinement if can_refine(net) else None,
         )
-        self._explained: dict[int, dict[str, np.ndarray]] = {}
+        self._explained: dict[int, dict[str, float]] = {}
 
         self._sections = self._stream_sections() if clip.count is None else self._clip_sections(clip.count)
         self._current = next(self._sections, None)  # now, so that a clip without motion is refused at once
@@ -287,7 +259,8 @@ class SectionSegmentation(MotionSegmentation):
                     flows = section.cues[position].flows
                     moving = F.interpolate(soft, flows.shape[2:], mode="bilinear")[0] > 0.5
                     sides = torch.cat([moving, ~moving]).float()
-                    self._explained[frame.origin.frame] = shares_explained_by([(flows, sides)])
+                    shares = shares_explained_by([(flows, sides)])
+                    self._explained[frame.origin.frame] = {name: float(each[0]) for name, each in shares.items()}
                 whole, bars = uncropped(frame)
                 yield whole, bars.pad(F.interpolate(soft, self._size, mode="bilinear")[0, 0].detach().float().numpy())
             if section.is_doubtful and not has_warned:
@@ -299,11 +272,8 @@ class SectionSegmentation(MotionSegmentation):
             del frames, section, self._current  # before the next one is read
             self._current = next(self._sections, None)
 
-    def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
-        without_flow = {self._clip.numbers[0]: {"masks": np.zeros(1), "one motion": np.zeros(1)}}
-        by_frame = self._explained or without_flow
-        shares = [*by_frame.values()]
-        return [*by_frame], {name: np.concatenate([each[name] for each in shares]) for name in shares[0]}
+    def explained(self, number: int) -> Mapping[str, float] | None:
+        return self._explained.pop(number, None)
 
     def _clip_sections(self, count: int) -> Iterator[_ReadSection]:
         """Divide a clip into sections of one length, after any blank opening. Its frames are read again for masks."""
@@ -341,55 +311,3 @@ class SectionSegmentation(MotionSegmentation):
             if not np.isfinite(estimate.flow).any():
                 raise NothingMovesError("the estimated flow is NaN everywhere; choose another one with --flow")
             yield torch.from_numpy(estimate.flow).movedim(-1, 0)
-
-
-def write_moving_objects(
-    net: MidwayNetwork | MotionSegmenter,
-    estimator: Estimator,
-    clip: Clip,
-    out: str | Path,
-    options: MovingOptions,
-    progress: Progress = no_progress,
-    outputs: MaskOutputs = NO_OUTPUTS,
-) -> Facts:
-    """Segment the moving objects of a clip, and write overlay.mp4, masks/ and explained.png to a folder."""
-    folder = Path(out)
-    check_places(clip.files, [folder])
-    names = clip.names(MOVING.digits)
-    shares: list[float] = []
-
-    def measure(result: SegmentationResult) -> SegmentationResult:
-        shares.append(float(np.mean(result.labels)))
-        return result
-
-    previews = [folder / OVERLAY, folder / EXPLAINED_PLOT]
-    check_places(clip.files, [path for path in previews if path.exists()])
-    with no_empty_folder(folder / MOVING_MASKS), replacing_previews(previews, folder / MOVING_MASKS):
-        folder.mkdir(exist_ok=True)
-        numbered_files(folder / MOVING_MASKS, names, ".png", clip.files)
-        outputs.check(clip.files, [*previews, folder / MOVING_MASKS])
-        segmentation = fit_segmentation(net, estimator, clip, options, progress)
-        results = outputs.writing(map(measure, segmentation.predict()), clip)
-        write_label_video(
-            results,
-            clip,
-            folder / OVERLAY,
-            LabelStyle(),
-            labels_out=folder / MOVING_MASKS,
-            backup=Backup(folder),
-            names=names,
-            progress=progress,
-        )
-        numbers, explained = segmentation.explained()
-        save_picture(plot_explained(numbers, explained), folder / EXPLAINED_PLOT)
-    return {
-        "overlay": str(folder / OVERLAY),
-        "masks": str(folder / MOVING_MASKS),
-        "plot": str(folder / EXPLAINED_PLOT),
-        **outputs.facts(),
-        "frames": len(shares),
-        "moving_percent": round(100 * float(np.mean(shares)), 1),
-        "flow_explained_percent": round(100 * float(np.mean(explained["masks"])), 1),
-        "by_one_motion_percent": round(100 * float(np.mean(explained["one motion"])), 1),
-        **joined_notes(clip.note),
-    }

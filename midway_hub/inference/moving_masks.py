@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -44,8 +44,8 @@ class MotionSegmentation(ABC):
         return ((frame, probability > 0.5) for frame, probability in self.probabilities())
 
     @abstractmethod
-    def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
-        """After `masks`, return the numbers of some frames and their `explained_shares`."""
+    def explained(self, number: int) -> Mapping[str, float] | None:
+        """Return the `shares_explained_by` the masks of a frame that was yielded; None if its flow is unknown."""
 
     def predict(self, model: str = "") -> Iterator[SegmentationResult]:
         """Yield the moving pixels of every frame; `model` is the name that the results get."""
@@ -56,6 +56,7 @@ class MotionSegmentation(ABC):
                 model=model,
                 _head=MOVING,
                 _uncertainty=object_uncertainty(quantised(probability)),
+                _explained=self.explained(frame.origin.frame),
                 _source=frame,
                 _has_time_axis=False,
             )

@@ -42,6 +42,20 @@ class Query:
     box: tuple[float, float, float, float]  # left, top, right and bottom of the patch there, in pixels
     answers: tuple[Response, ...]  # A response per level that was asked, coarse to fine
 
+    def facts(self) -> dict[str, Any]:
+        """Return what the command prints of it."""
+        levels = [
+            {
+                "level": answer.level,
+                "peak": [round(value, 2) for value in answer.peak],
+                "displacement": [round(value, 2) for value in answer.displacement],
+                "score": round(answer.score, 5),
+                "confidence": round(answer.confidence, 4),
+            }
+            for answer in self.answers
+        ]
+        return {"at": list(self.at), "patch": [round(side, 2) for side in self.box], "levels": levels}
+
 
 @torch.no_grad()
 def query_patches(
@@ -125,6 +139,7 @@ def perturbation_picture(
         rows.append(drawing.strip(panels, width=PANEL_WIDTH))
     text = [
         f"Response of {names[1]} to the marked patch (by {how}); the ring is at the peak.",
+        *(["The levels go from coarse to fine."] if len(queries[0].answers) > 1 else []),
         "Confidence: 1 if the response to the peak leads back to the patch, 0.37 if it misses by a patch.",
     ]
     return drawing.captioned_sheet(drawing.stacked(rows), text, legend=drawing.scale_bar(f"{top:.2f}"))

@@ -13,7 +13,6 @@ from PIL import Image, ImageDraw
 
 from midway_hub._utils.array_files import save_npy
 from midway_hub.analysis.pca import PcaBasis
-from midway_hub.inference.feature_pictures import SAMPLES
 from midway_hub.inference.patch_queries import Query, perturbation_picture
 from midway_hub.inference.results import ArrayResult, Result
 from midway_hub.media.clip import Clip, Frame, as_pixels, size_of
@@ -23,6 +22,7 @@ from midway_hub.media.video import VideoError
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.models.processing.geometry import Size, nearest_from_model, place
 
+SAMPLES = 12  # frames of a clip that the colours are fitted on
 COMPANIONS = ("layers", "latents")  # arrays that have files of their own in a folder
 
 
@@ -173,6 +173,8 @@ class CorrespondenceResult(Result):
     heatmaps: np.ndarray
     _target: np.ndarray  # (H, W, 3) uint8
     _queries: tuple[Query, ...]
+    _names: tuple[str, str]  # of the frames, for captions
+    _method: tuple[str, str]  # what a response is, and how it was measured
 
     _ARRAYS = ("peaks", "points", "displacement", "confidence", "heatmaps")
 
@@ -184,7 +186,8 @@ class CorrespondenceResult(Result):
         source = Image.fromarray(self.frame)
         target = Image.fromarray(self._target)
         if look:
-            return perturbation_picture([source, target], self._queries, names=("source", "target"), how="perturbation")
+            method = ", ".join(filter(None, self._method))
+            return perturbation_picture([source, target], self._queries, names=self._names, how=method)
 
         image = Image.blend(source, target, 0.5)
         for query, (x, y) in zip(self._queries, self.peaks.tolist(), strict=True):

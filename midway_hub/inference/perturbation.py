@@ -1,13 +1,10 @@
 """Correspondence by forward feature perturbation: `midway_hub.perturb` and its command."""
 
-from collections.abc import Sequence
-from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
-from PIL import Image
 
-from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.progress import Progress
 from midway_hub.inference.collecting import reporter
 from midway_hub.inference.inputs import read_one_pair
 from midway_hub.inference.loading import (
@@ -15,12 +12,11 @@ from midway_hub.inference.loading import (
     Model,
     model_for,
 )
-from midway_hub.inference.patch_queries import Point, perturbation_picture, query_patches
+from midway_hub.inference.patch_queries import query_patches
 from midway_hub.inference.patch_results import CorrespondenceResult
 from midway_hub.inference.queries import query_points
 from midway_hub.inference.sizes import DEFAULT_SIDE, Size, of_one_clip, short_side
 from midway_hub.media.clip import Frame, Reading, size_of
-from midway_hub.media.outputs import check_places, checked_picture, save_picture
 from midway_hub.models.network import MidwayNetwork
 
 PERTURBED_GRID = 6  # points per row that `perturb` takes by default
@@ -34,7 +30,7 @@ def perturb(
     pair: tuple[int, int] | None = None,
     model: Model = None,
     size: Size = None,
-    level: int | None = None,
+    level: int | Literal["all"] | None = None,
     draws: int = 16,
     exact: bool = False,
     device: Device = None,
@@ -55,7 +51,8 @@ def perturb(
         pair: For a clip, the numbers of the two frames; default: (0, 1).
         model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: at most 224.
-        level: The level of the dynamics, named by its encoder block; default: the finest.
+        level: The level of the dynamics, named by its encoder block; default: the finest. With `"all"`,
+            `plot(heatmaps=True)` shows every level, and the arrays are those of the finest.
         draws: Random perturbations per point.
         exact: Use the full Jacobian instead of random perturbations.
 
@@ -79,9 +76,10 @@ def perturb(
 
     level = min(net.config.levels, default=None) if level is None else level
     with reporter(progress) as report:
-        options: dict[str, Any] = {"level": level, "draws": draws, "exact": exact, "size": side, "progress": report}
+        options: dict[str, Any] = {"draws": draws, "exact": exact, "size": side, "progress": report}
+        options["level"] = None if level == "all" else level
         answered = query_patches(net, [first.pixels, second.pixels], points.tolist(), **options)
-    responses = [query.answers[0] for query in answered]
+    responses = [query.answers[-1] for query in answered]
     return CorrespondenceResult(
         points=points.astype(np.float32),
         peaks=np.array([each.peak for each in responses], np.float32),
@@ -92,69 +90,25 @@ def perturb(
         _source=first,
         _target=second.rgb,
         _queries=tuple(answered),
+        _names=(_caption(first, is_of_clip=target is None), _caption(second, is_of_clip=target is None)),
+        _method=_method(net, draws, exact=exact),
         _has_time_axis=False,
     )
 
 
-def write_perturbation(
-    net: MidwayNetwork,
-    frames: Sequence[Frame],
-    points: Sequence[Point],
-    out: str | Path,
-    *,
-    names: Sequence[str] = ("source", "target"),
-    level: int | None = None,
-    draws: int = 16,
-    exact: bool = False,
-    size: int | None = None,
-    progress: Progress = no_progress,
-) -> dict[str, Any]:
-    """Write where every level responds in one frame to patches of another; other arguments are as for `query_patches`.
+def _caption(frame: Frame, *, is_of_clip: bool) -> str:
+    file = frame.origin.file
+    return f"frame {frame.origin.frame}" if is_of_clip or file is None else file.name
 
-    Args:
-        frames: Source and target of one size.
-        out: An image (.png .jpg .webp): a row per point, the heatmaps of all levels side by side on one scale.
-        names: What captions call the frames.
 
-    Returns:
-        What was written, and per point and level the peak, the displacement in pixels, score and confidence.
-    """
-    destination = checked_picture(out)
-    check_places([], [out])
-    queries = query_patches(
-        net,
-        [frame.pixels for frame in frames],
-        points,
-        level=level,
-        draws=draws,
-        exact=exact,
-        size=size,
-        progress=progress,
-    )
-    how = "full Jacobian" if exact else f"{draws} random directions"
-    score = f"cosine alignment, {how}"
+def _method(net: MidwayNetwork, draws: int, *, exact: bool) -> tuple[str, str]:
+    """Say what the responses are, and how they were measured."""
     if net.config.has_warp_dynamics:
-        how = score = "share of the patch warped there"
-    elif net.config.projection_dim is not None and not exact:
-        score = f"share of the perturbation that arrives, {how}"
-    shown = [Image.fromarray(frame.rgb) for frame in frames]
-    save_picture(perturbation_picture(shown, queries, names=names, how=score), destination)
-    summaries = [
-        {
-            "at": list(query.at),
-            "patch": [round(side, 2) for side in query.box],
-            "levels": [
-                {
-                    "level": answer.level,
-                    "peak": [round(value, 2) for value in answer.peak],
-                    "displacement": [round(value, 2) for value in answer.displacement],
-                    "score": round(answer.score, 5),
-                    "confidence": round(answer.confidence, 4),
-                }
-                for answer in query.answers
-            ],
-        }
-        for query in queries
-    ]
-    width, height = shown[0].size
-    return {"out": str(out), "width": width, "height": height, "measured_by": how, "points": summaries}
+        return "", "share of the patch warped there"
+    if exact:
+        return "cosine alignment", "full Jacobian"
+    is_projected = net.config.projection_dim is not None
+    return (
+        "share of the perturbation that arrives" if is_projected else "cosine alignment",
+        f"{draws} random directions",
+    )

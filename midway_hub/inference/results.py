@@ -333,6 +333,7 @@ class SegmentationResult(Result):
     confidence: np.ndarray | list[np.ndarray] | None = None
     _head: Classes
     _uncertainty: np.ndarray | list[np.ndarray] | None = None  # shaped like `labels`; see `soft_masks`
+    _explained: Mapping[str, float] | None = None  # of moving objects in some frames: `shares_explained_by` their masks
 
     _ARRAYS = ("labels", "confidence", "_uncertainty")
     _FORMATS = (".npz", *OBJECT_SUFFIXES, "")

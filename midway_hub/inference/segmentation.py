@@ -4,7 +4,6 @@ from collections.abc import Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, Literal
 
 from midway_hub._utils.progress import Progress
@@ -14,8 +13,8 @@ from midway_hub.inference.collecting import (
     streams,
     with_model_name,
 )
-from midway_hub.inference.drawing.labels import MOVING, Classes, LabelStyle
-from midway_hub.inference.inputs import SingleImage, open_clip, open_source
+from midway_hub.inference.drawing.labels import MOVING, Classes
+from midway_hub.inference.inputs import SingleImage, open_clip
 from midway_hub.inference.keyframes import Segmenter, clip_keyframes
 from midway_hub.inference.labels import Labelling, SegmentOptions, Slide
 from midway_hub.inference.loading import (
@@ -28,15 +27,13 @@ from midway_hub.inference.loading import (
     prepared_for,
     with_head,
 )
-from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.sizes import Size
 from midway_hub.inference.soft_masks import uncertainty_of
 from midway_hub.inference.stored_models import model_of_head
-from midway_hub.inference.writers import Facts, write_label_image, write_label_video
 from midway_hub.media.bars import CroppedImages, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
-from midway_hub.media.sources import Source, StrPath
+from midway_hub.media.sources import StrPath
 from midway_hub.models.batching import Batcher
 from midway_hub.models.batching.workers import map_with_workers, with_workers
 from midway_hub.models.heads.class_sets import OTHER, ClassSelection, ClassSet, ListedClasses
@@ -135,14 +132,14 @@ def segment(
     net, name = prepared_for("segmentation", net, name, offline=offline if offline or is_ours else None)
 
     # Listed classes can be cut out, which takes their probabilities.
-    labelled = predict(net, clip, replace(options, confidence=confidence or isinstance(options.classes, tuple)))
+    labelled = _predict(net, clip, replace(options, confidence=confidence or isinstance(options.classes, tuple)))
     if not confidence:
         labelled = (replace(result, confidence=None) for result in labelled)
     results = with_model_name(reported(labelled, clip, "segment", progress), name)
     return results if stream else collect_results(results, clip, single=isinstance(clip, SingleImage))
 
 
-def predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
+def _predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[SegmentationResult]:
     """Yield the segmentation of every frame; the errors are those of `Segmenter`."""
     options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
     clip = picture_to_segment(net, clip, options)
@@ -162,7 +159,7 @@ def picture_to_segment(net: MidwayNetwork, clip: Clip, options: SegmentOptions) 
 def predict_clips(
     net: MidwayNetwork, clips: Iterable[Iterable[Frame]], options: SegmentOptions
 ) -> Generator[Iterator[SegmentationResult]]:
-    """Do as `predict` for many clips or images, with batches that span them; see `Batcher.map_clips`."""
+    """Do as `segment` for many clips or images, with batches that span them; see `Batcher.map_clips`."""
     batcher = Batcher(net.device, options.batch, networks=[net], read_ahead=True)
     segmenter = Segmenter(net, options, batcher)
     name = model_name(net)
@@ -189,27 +186,3 @@ def _results(
             _source=frame,
             _has_time_axis=False,
         )
-
-
-def write_segmentation(
-    net: MidwayNetwork,
-    source: Source,
-    out: str | Path,
-    options: SegmentOptions,
-    reading: Reading,
-    *,
-    labels_out: str | Path | None,
-    look: LabelStyle,
-    progress: Progress,
-    outputs: MaskOutputs = NO_OUTPUTS,
-) -> Facts:
-    """Segment an image or a video, and write it as `write_label_image` or `write_label_video` does."""
-    options = replace(options, confidence=bool(outputs))
-    with open_source(source, reading) as clip:
-        outputs.check(clip.files, [out, labels_out])
-        if source.kind == "image":
-            results = outputs.writing(predict(net, clip, replace(options, keyframes=1)), clip)
-            return {**write_label_image(results, clip.files, out, look, labels_out=labels_out), **outputs.facts()}
-        results = outputs.writing(predict(net, clip, options), clip)
-        facts = write_label_video(results, clip, out, look, labels_out=labels_out, progress=progress)
-        return {**facts, **outputs.facts(), "keyframes": clip_keyframes(net, clip, options.keyframes)}

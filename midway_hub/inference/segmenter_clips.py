@@ -1,6 +1,6 @@
 """Masks of the moving objects in a clip, from a motion segmenter."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 
 import numpy as np
@@ -25,29 +25,33 @@ class SegmenterClip(MotionSegmentation):
     def __init__(
         self, net: MotionSegmenter, estimator: Estimator, clip: Clip, options: MovingOptions, progress: Progress
     ) -> None:
-        self._net = net
         self._clip = clip
         side = short_side(options.size, default=motion_masks.SHORT_SIDE) or min(clip.size)
         size = patch_aligned_size(clip.size, side, net.patch_size)
 
         # Estimate the flow of a few frames
         flow = _SampledFlow(estimator, clip, size)
-        self._moves = motion_masks.Moves.gathered(net, flow.frames, flow, size, progress=partial(progress, "flow"))
+        moves = motion_masks.Moves.gathered(net, flow.frames, flow, size, progress=partial(progress, "flow"))
 
         # Segment all frames, and merge their masks into what moves and what does not
         self._masks: list[motion_masks.Marked] = []
         for frame in clip:
-            self._masks.append(motion_masks.mark(self._net, frame.array, size))
+            self._masks.append(motion_masks.mark(net, frame.array, size))
             progress("masks", len(self._masks), len(clip.numbers))
-        self._moving = motion_masks.moving_sides(self._masks, motion_masks.sides_of(self._net, self._moves))
+        self._moving = motion_masks.moving_sides(self._masks, motion_masks.sides_of(net, moves))
+
+        shares = motion_masks.explained_shares(net, moves)
+        self._explained = {
+            clip.numbers[position]: {name: float(values[row]) for name, values in shares.items()}
+            for row, position in enumerate(motion_masks.chosen_frames(len(self._masks)))
+        }
 
     def probabilities(self) -> Iterator[tuple[Frame, np.ndarray]]:
         for frame, masks, moving in zip(self._clip, self._masks, self._moving, strict=True):
             yield frame, masks.moving(moving, size_of(frame.pixels)).astype(np.float32)
 
-    def explained(self) -> tuple[list[int], dict[str, np.ndarray]]:
-        numbers = [self._clip.numbers[position] for position in motion_masks.chosen_frames(len(self._masks))]
-        return numbers, motion_masks.explained_shares(self._net, self._moves)
+    def explained(self, number: int) -> Mapping[str, float] | None:
+        return self._explained.get(number)
 
 
 class _SampledFlow:

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from numbers import Integral
 from typing import Any
@@ -25,7 +25,7 @@ from midway_hub.inference.queries import query_points, spread_points
 from midway_hub.inference.results import TrackResult
 from midway_hub.inference.sizes import Size, short_side
 from midway_hub.media.bars import Bars, WithOpening, bars_of, uncropped, without_bars
-from midway_hub.media.clip import Clip, Frame, FrameSequence, Reading, with_frames
+from midway_hub.media.clip import Clip, Frame, FrameSequence, Reading, VideoClip, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
 from midway_hub.models.batching import Batcher, check_batch
@@ -43,27 +43,42 @@ logger = logging.getLogger("midway_hub")
 
 @dataclass(frozen=True)
 class TrackingOptions:
-    """Which points are tracked, and how.
-
-    Attributes:
-        tracker: The method and its hyperparameters.
-        encoder: A pretrained encoder that re-identifies points; default: the network's own.
-
-    `midway_hub.track` describes the other fields.
-    """
+    """Which points are tracked, and how; `midway_hub.track` describes the fields."""
 
     points: Any = None
+    size: Size = None
     grid: int | None = None
     mask: Any = None
     query_frame: int | None = None
     backward: bool = False
-    size: Size = None
-    tracker: TrackOptions = field(default_factory=TrackOptions)
-    encoder: MidwayNetwork | None = None
+    method: Method | None = None
+    keyframes: int | None = None
+    when_lost: WhenLost = TrackOptions.when_lost
+    occlusion_threshold: float | None = None
+    refine: bool = False
+    level: int | None = None
+    top_k: int = TrackOptions.top
+    draws: int = TrackOptions.draws
+    seed: int = TrackOptions.seed
     batch: int | None = None
 
     def __post_init__(self) -> None:
         check_batch(self.batch)
+        self.tracker()
+
+    def tracker(self) -> TrackOptions:
+        """Return the method and its hyperparameters; a ValueError refuses wrong ones."""
+        return TrackOptions(
+            method=self.method,
+            level=self.level,
+            top=self.top_k,
+            draws=self.draws,
+            seed=self.seed,
+            refine=self.refine,
+            when_lost=self.when_lost,
+            occluded_beyond=self.occlusion_threshold,
+            keyframes=self.keyframes,
+        )
 
 
 @streams(TrackResult)
@@ -152,19 +167,26 @@ def track(
         >>> mh.track("clip.mp4", [(120, 80), (300, 95)]).tracks.shape
         (250, 2, 2)
     """
-    tracker = TrackOptions(
+    options = TrackingOptions(
+        points=points,
+        size=size,
+        grid=grid,
+        mask=mask,
+        query_frame=query_frame,
+        backward=backward,
         method=method,
+        keyframes=keyframes,
+        when_lost=when_lost,
+        occlusion_threshold=occlusion_threshold,
+        refine=refine,
         level=level,
-        top=top_k,
+        top_k=top_k,
         draws=draws,
         seed=seed,
-        refine=refine,
-        when_lost=when_lost,
-        occluded_beyond=occlusion_threshold,
-        keyframes=keyframes,
+        batch=batch,
     )
     clip = open_clip(source, Reading(every, start, end, reader, stretch, bgr, skip_broken), stream=stream)
-    if clip.count == 1:
+    if clip.count == 1 and not isinstance(clip, VideoClip):
         raise ValueError("track needs a video or several frames, got one image")
     loading: dict[str, Any] = {"device": device, "dtype": dtype, "offline": offline, "precision_for": "flow"}
     net, name = model_for(model, fallback=FLOW_MODEL, **loading)
@@ -172,13 +194,14 @@ def track(
         net, name = prepared_for("flow", net, name)
     encoder = None if features is None else get_model(features, **loading)[0]
 
-    options = TrackingOptions(points, grid, mask, query_frame, backward, size, tracker, encoder, batch)
-    results = with_model_name(reported(predict(net, clip, options), clip, "track", progress), name)
+    results = with_model_name(reported(_predict(net, encoder, clip, options), clip, "track", progress), name)
     return results if stream else collect_results(results, clip)
 
 
-def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterator[TrackResult]:
-    """Yield the positions of the points in every frame.
+def _predict(
+    net: MidwayNetwork, encoder: MidwayNetwork | None, clip: Clip, options: TrackingOptions
+) -> Iterator[TrackResult]:
+    """Yield the positions of the points in every frame; `encoder` re-identifies them in place of the network's own.
 
     Raises:
         ValueError: A query frame is not among the clip's frames; and as `query_points` and `track_points`.
@@ -196,31 +219,32 @@ def predict(net: MidwayNetwork, clip: Clip, options: TrackingOptions) -> Iterato
         query_frames = checked_query_frames(default_frame, len(points))
     else:
         raise ValueError("pass either points or a mask, got both")
-    tracker = options.tracker.for_network(net)
+    asked = options.tracker()
+    tracker = asked.for_network(net)
     side = short_side(options.size)
     positions = query_positions(query_frames, clip)
 
     # A point that the user has put on a bar is on something there; those of a grid are not
     enough = np.any if _is_grid(options) else np.all
     clip = without_bars(clip, lambda bars: bool(enough(bars.contains(points, (height, width)))))
-    batcher = Batcher.for_frames(clip, net.device, options.batch, [net, options.encoder])
+    batcher = Batcher.for_frames(clip, net.device, options.batch, [net, encoder])
 
     def track(frames: Iterable[Any]) -> Iterator[TrackedFrame]:
         if options.backward and clip.count is not None:  # read in either direction, instead of keeping the frames
             frames = FrameSequence(clip, forward=frames)
-        shared: dict[str, Any] = {"encoder": options.encoder, "backward": options.backward, "batcher": batcher}
+        shared: dict[str, Any] = {"encoder": encoder, "backward": options.backward, "batcher": batcher}
         follow: Callable[..., Iterator[TrackedFrame]] = partial(
-            track_points, net, frames, size=side, **shared, **asdict(options.tracker)
+            track_points, net, frames, size=side, **shared, **asdict(asked)
         )
         if not any(bars := bars_of(clip)):
             return follow(points, query_frames=positions)
         return _between_bars(follow, points, np.array(positions), bars, (height, width), backward=options.backward)
 
     steps: Iterator[tuple[Frame, TrackedFrame]] = batcher.run_on_clip(lambda frames: with_frames(frames, track), clip)
-    if options.tracker.asks_for_patches:
+    if asked.asks_for_patches:
         steps = warning_of_transitions(steps)
     elif tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
-        steps = with_workers(steps, clip, net.device, [net, options.encoder])
+        steps = with_workers(steps, clip, net.device, [net, encoder])
 
     name = model_name(net)
     about = {

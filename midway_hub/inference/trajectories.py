@@ -1,38 +1,42 @@
 """The path of a video's motion latents over time: `midway-hub trajectories`."""
 
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
-from torch import Tensor
 
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.pca import MotionPath, motion_path
+from midway_hub.inference.collecting import with_progress
 from midway_hub.inference.drawing.latents import MOST_MOMENTS, plot_trajectories, similar_moments
-from midway_hub.inference.streaming import FramePairs
+from midway_hub.inference.features import feature_processor, motion_of_frames
+from midway_hub.inference.motion_files import LATENTS
+from midway_hub.inference.sizes import Size, of_one_clip
 from midway_hub.inference.writers import joined_notes
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places, checked_picture, save_picture
+from midway_hub.models.batching import Batcher
 from midway_hub.models.network import MidwayNetwork
 
 
-@torch.no_grad()
 def write_trajectories(
     net: MidwayNetwork,
     video: str | Path,
     out: str | Path,
     *,
     every: int = 1,
-    size: int | None = None,
+    size: Size = None,
     reader: str = "auto",
     stretch: bool = False,
     progress: Progress = no_progress,
 ) -> dict[str, Any]:
     """Plot the path of a video's motion latents, level by level, and which of its steps have similar motion.
 
-    A moment is the step from one kept frame to the next. `out` is an image (.png .jpg .webp), a row per level; `size`
-    is the short side of the network's input in pixels; default: the original size.
+    A moment is the step from one kept frame to the next. `out` is an image (.png .jpg .webp), a row per level; the
+    other arguments are those of `midway_hub.motion`, which returns only the finest of these levels.
 
     Returns:
         Per moment its frames and seconds; per level the moments' coordinates, each component's share of the variance,
@@ -43,23 +47,20 @@ def write_trajectories(
     """
     destination = checked_picture(out)
     check_places([video], [out])
-    processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size)
     with VideoClip.open(video, Reading(every, reader=reader, stretch=stretch)) as clip:
         total = len(clip.numbers) - 1
         if total < 2:
             raise ValueError(f"{video} gives {total + 1} frames; a trajectory needs at least 3")
         if total > MOST_MOMENTS:
             raise ValueError(f"{video} has {total} frame pairs, more than {MOST_MOMENTS}; use fewer with --every")
-        pairs, parts = FramePairs(net, latents_only=True), list[list[Tensor]]()
-        for frame in clip:
-            motion = pairs.push(processor(frame.pixels)["pixel_values"].to(net.device))[1]
-            if motion is not None:  # the first frame has none
-                parts.append([level.float().cpu() for level in motion.latents])
-                progress("motion", len(parts), total)
+        batcher = Batcher.for_frames(clip, net.device, None)
+        compute = partial(motion_of_frames, net, feature_processor(net, size), batcher)
+        pairs = (rows.latents for _, rows in batcher.map_clip(compute, of_one_clip(clip)) if rows.latents is not None)
+        latents = [*with_progress(pairs, "motion", total, progress)]
     seconds = clip.times[:-1].tolist()
     paths = {
-        level: motion_path(torch.cat(latents))
-        for level, latents in zip(net.config.levels, zip(*parts, strict=True), strict=True)
+        level: motion_path(torch.from_numpy(np.concatenate([pair[f"{LATENTS}{level}"] for pair in latents])))
+        for level in net.config.levels
     }
     save_picture(plot_trajectories(paths, seconds, clip.fps), destination)
     moments = [

@@ -6,7 +6,7 @@ Each checks its paths before it asks for the first result, and returns what the 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,9 +17,9 @@ from PIL import Image
 
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import no_empty_folder
-from midway_hub._utils.progress import Progress, no_progress
+from midway_hub.inference.drawing.explained_flow import plot_explained
 from midway_hub.inference.drawing.flow import ColourScale, FlowStyle, common_scale
-from midway_hub.inference.drawing.labels import LISTED, Classes, LabelPainter, LabelStyle, Objects
+from midway_hub.inference.drawing.labels import LISTED, MOVING, Classes, LabelPainter, LabelStyle, Objects
 from midway_hub.inference.drawing.tracks import TrackStyle
 from midway_hub.inference.mask_outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.media.checksums import can_replace_label_map, save_label_map
@@ -44,6 +44,9 @@ if TYPE_CHECKING:
 
 OVERLAY = "overlay.mp4"
 OBJECT_MAPS = "labels"
+MOVING_MASKS = "masks"
+EXPLAINED_PLOT = "explained.png"
+MOTION_MODELS = ("masks", "one motion")  # that `shares_explained_by` compares
 
 Facts = dict[str, Any]
 StrPath = str | Path
@@ -140,9 +143,7 @@ def write_flow_pair(
     }
 
 
-def write_flow_video(
-    results: Iterable[FlowResult], firsts: Clip, out: StrPath, look: FlowStyle, progress: Progress = no_progress
-) -> Facts:
+def write_flow_video(results: Iterable[FlowResult], firsts: Clip, out: StrPath, look: FlowStyle) -> Facts:
     """Write flow as a colour-coded video (.mp4 .webm .gif); `firsts` are the first frames of the pairs."""
     suffix = Path(out).suffix.lower()
     if suffix in FLOW_SUFFIXES and suffix not in PICTURE_SUFFIXES:
@@ -159,7 +160,7 @@ def write_flow_video(
         largest = scale.of(result.flow, reliable=bool(result.reliable))
         return np.asarray(look.picture(result.flow, largest, result.frame))
 
-    done = firsts.write_video(out, map(draw, results), lambda done: progress("flow", done, len(firsts.numbers)))
+    done = firsts.write_video(out, map(draw, results))
     return {"out": str(out), "pairs": done, "fps": round(firsts.fps, 3), **scale.facts(), **tally.facts(firsts.note)}
 
 
@@ -269,7 +270,7 @@ def write_label_video(
     labels_out: StrPath | None = None,
     names: Sequence[str] | None = None,
     fps: float | None = None,
-    progress: Progress = no_progress,
+    progress: Callable[[int], None] = lambda done: None,
     keep: Container[Path] = (),
     backup: Backup | None = None,
 ) -> Facts:
@@ -283,7 +284,7 @@ def write_label_video(
         labels_out: A folder for one label map per frame. It must not contain other .png files.
         names: The stems of the label maps; default: the frame numbers.
         fps: Frame rate of the video; default: the clip's timing.
-        progress: Called after every frame.
+        progress: Called with the number of frames that are done.
         keep: Files to leave as they are.
         backup: Takes the label maps that may have been corrected; default: one beside `labels_out`.
     """
@@ -296,9 +297,6 @@ def write_label_video(
         meaning.update(_meaning(result._head))
         return np.asarray(painter.draw(result.frame, np.asarray(result.labels), result._head))
 
-    def report(done: int) -> None:
-        progress("frames", done, len(clip.numbers))
-
     folder = Path(labels_out or Path(out).parent)
     with no_empty_folder(folder):
         if labels_out is not None:
@@ -307,11 +305,11 @@ def write_label_video(
         if Path(out) in keep:
             done = 0
             for done, _ in enumerate(results, start=1):
-                report(done)
+                progress(done)
         elif fps is None:
-            done = clip.write_video(out, map(draw, results), report)
+            done = clip.write_video(out, map(draw, results), progress)
         else:
-            done = write_video(out, map(draw, results), fps=fps, pixel_aspect=clip.pixel_aspect, progress=report)
+            done = write_video(out, map(draw, results), fps=fps, pixel_aspect=clip.pixel_aspect, progress=progress)
     written = {"out": str(out), "labels": _optional_path(labels_out), "frames": done, "fps": round(fps or clip.fps, 3)}
     return {**written, **joined_notes(clip.note), **meaning}
 
@@ -360,7 +358,6 @@ def write_objects(
     *,
     outputs: MaskOutputs = NO_OUTPUTS,
     fps: float | None = None,
-    progress: Progress = no_progress,
 ) -> Facts:
     """Write propagated objects as an .mp4, or to a folder as overlay.mp4 and labels/; see `write_label_video`."""
     video = Path(out)
@@ -391,12 +388,59 @@ def write_objects(
             labels_out=maps,
             names=names,
             fps=fps,
-            progress=progress,
             backup=Backup(video.parent),
         )
     (last,) = latest
     shares = {f"object {label}": _share(np.asarray(last.labels), label) for label in cast(Objects, last._head).ids}
     return {**facts, **outputs.facts(), "share_of_last_frame": shares}
+
+
+def write_moving_objects(
+    segment: Callable[[], Iterable[SegmentationResult]], clip: Clip, out: StrPath, outputs: MaskOutputs = NO_OUTPUTS
+) -> Facts:
+    """Write overlay.mp4, masks/ and explained.png to a folder. `segment` is called once the paths are checked."""
+    folder = Path(out)
+    check_places(clip.files, [folder])
+    names = clip.names(MOVING.digits)
+    shares: list[float] = []
+    by_frame: dict[int, Mapping[str, float]] = {}
+
+    def measure(result: SegmentationResult) -> SegmentationResult:
+        if result._explained is not None:
+            by_frame[result.origin.frame] = result._explained
+        shares.append(float(np.mean(result.labels)))
+        return result
+
+    previews = [folder / OVERLAY, folder / EXPLAINED_PLOT]
+    check_places(clip.files, [path for path in previews if path.exists()])
+    with no_empty_folder(folder / MOVING_MASKS), replacing_previews(previews, folder / MOVING_MASKS):
+        folder.mkdir(exist_ok=True)
+        numbered_files(folder / MOVING_MASKS, names, ".png", clip.files)
+        outputs.check(clip.files, [*previews, folder / MOVING_MASKS])
+        results = outputs.writing(map(measure, segment()), clip)
+        write_label_video(
+            results,
+            clip,
+            folder / OVERLAY,
+            LabelStyle(),
+            labels_out=folder / MOVING_MASKS,
+            backup=Backup(folder),
+            names=names,
+        )
+        by_frame = by_frame or {clip.numbers[0]: dict.fromkeys(MOTION_MODELS, 0.0)}  # no flow was estimated
+        explained = {name: np.array([each[name] for each in by_frame.values()]) for name in MOTION_MODELS}
+        save_picture(plot_explained([*by_frame], explained), folder / EXPLAINED_PLOT)
+    return {
+        "overlay": str(folder / OVERLAY),
+        "masks": str(folder / MOVING_MASKS),
+        "plot": str(folder / EXPLAINED_PLOT),
+        **outputs.facts(),
+        "frames": len(shares),
+        "moving_percent": round(100 * float(np.mean(shares)), 1),
+        "flow_explained_percent": round(100 * float(np.mean(explained["masks"])), 1),
+        "by_one_motion_percent": round(100 * float(np.mean(explained["one motion"])), 1),
+        **joined_notes(clip.note),
+    }
 
 
 def _share(labels: np.ndarray, label: int) -> float:
@@ -418,7 +462,6 @@ def write_tracks(
     look: TrackStyle,
     *,
     tracks_out: StrPath | None = None,
-    progress: Progress = no_progress,
 ) -> Facts:
     """Write tracks over their frames as a video at `out`, and their coordinates (.csv .npz .json) at `tracks_out`."""
     if out is None and tracks_out is None:
@@ -434,7 +477,6 @@ def write_tracks(
         rows.append(tracked_frame(result))
         times.append(result.origin.time)
         about.update(result._about)
-        progress("tracks", len(rows), len(clip.numbers))
         return result
 
     recorded = map(record, results)

@@ -199,8 +199,8 @@ class LabelJob(FolderJob[LabelTask]):
         outputs = self._outputs(task, clip.numbers)
         keep = set(filter(task.receipt.has, outputs.files))
 
-        def progress(step: str, done: int, total: int) -> None:
-            report(done=done, total=total)
+        def progress(done: int) -> None:
+            report(done=done, total=len(clip.numbers))
 
         missing = {path: "" for path in outputs.files if path not in keep}
         with task.receipt.writing(missing, Backup(self.folder, overwrite=self.overwrite)):

@@ -49,8 +49,8 @@ def test_page_has_a_video_and_one_picture_per_result(page):
 def test_page_links_to_every_file(page):
     linked = set(re.findall(r'href="([^"]+)"', page[0].read_text()))
     assert linked == {path.name for path in page[0].parent.iterdir()} - {"index.html"}
-    earlier = {"overview.mp4", "overview.gif", "flow.mp4", "tracks.mp4", "correspondence_3.png", "features_1.png"}
-    assert {*earlier, "scale.png"} <= linked
+    earlier = {"overview.mp4", "overview.gif", "flow.mp4", "tracks.mp4", "heatmaps.png", "features_1.png"}
+    assert earlier <= linked
 
 
 def code_blocks(html):
@@ -136,7 +136,7 @@ def test_the_page_says_what_ran_on_what(page):
 
 @pytest.mark.whole
 def test_progress_is_told_to_its_end(page):
-    assert {("flow", 3, 3), ("track", 4, 4), ("features", 2, 2), ("heatmaps", 24, 24)} <= set(page[1])
+    assert {("flow", 3, 3), ("track", 4, 4), ("features", 2, 2)} <= set(page[1])
 
 
 @pytest.mark.whole

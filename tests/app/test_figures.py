@@ -6,17 +6,18 @@ import torch
 from app_frames import textures
 from PIL import Image
 
+import midway_hub as mh
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip, VideoClip
-from midway_hub.app.figures import Pair, choose_moment, film_numbers
+from midway_hub.app.figures import choose_moment, film_numbers
 from midway_hub.media.video.writer import write_video
 
 pytestmark = pytest.mark.usefixtures("small_inputs")
 
 
-def noise_pair(net, size, seed=0):
+def noise_pair(size, seed=0):
     pixels = np.random.default_rng(seed).integers(0, 256, (2, size[1], size[0], 3), dtype=np.uint8)
-    return Pair(net, [Image.fromarray(frame) for frame in pixels])
+    return [Image.fromarray(frame) for frame in pixels]
 
 
 @pytest.mark.parametrize(("own", "size"), [((3840, 2160), (1280, 720)), ((640, 360), (640, 360))])
@@ -60,9 +61,10 @@ def test_corners_are_chosen_one_per_cell():
 
 @pytest.mark.parametrize("size", [(96, 64), (101, 67), (50, 90)])
 def test_a_place_lies_in_the_box_of_its_patch(tiny_net, size):
-    pair = noise_pair(tiny_net, size)
-    for place in [(0.0, 0.0), (0.31, 0.77), (0.999, 0.999), (1.0, 1.0)]:
-        ((left, top, right, bottom),) = pair.patches.boxes(pair.patches_at([place]))
+    places = [(0.0, 0.0), (0.31, 0.77), (0.999, 0.999), (1.0, 1.0)]
+    result = mh.perturb(*noise_pair(size), at=figures.to_pixels(places, size), model=tiny_net, size=64, draws=1)
+    for place, query in zip(places, result._queries, strict=True):
+        left, top, right, bottom = query.box
         x, y = (min(max(0, share * side - 0.5), side - 1) for share, side in zip(place, size, strict=True))
         assert left - 1e-4 <= x <= right + 1e-4
         assert top - 1e-4 <= y <= bottom + 1e-4
@@ -70,26 +72,21 @@ def test_a_place_lies_in_the_box_of_its_patch(tiny_net, size):
 
 @pytest.mark.parametrize("size", [(96, 64), (101, 67), (50, 90)])
 def test_an_enlarged_heatmap_is_hottest_in_the_box_of_its_hottest_patch(tiny_net, size):
-    pair = noise_pair(tiny_net, size)
-    heat = torch.zeros(pair.motion.grid)
-    heat[2, 1] = 1.0
-    large = pair.in_pixels(heat)
-    y, x = np.unravel_index(large.argmax(), large.shape)
-    assert pair.patches_at([((x + 0.5) / size[0], (y + 0.5) / size[1])]) == [int(heat.argmax())]
+    result = mh.perturb(*noise_pair(size), at=(20, 30), model=tiny_net, size=64, draws=1)
+    y, x = np.unravel_index(result.heatmaps.argmax(), size[::-1])
+    half_patch = 8 * min(size) / 64
+    assert (x, y) == pytest.approx(result.peaks[0], abs=half_patch)
 
 
 def test_the_bundled_models_heatmap_peaks_where_it_was_touched_at_every_level(pico):
-    pair = noise_pair(pico, (128, 64))
-    places = [(0.2, 0.3), (0.8, 0.7)]
-    responses = pair.responses(places)
-    assert list(responses) == list(pico.config.levels)
-    for maps in responses.values():
-        assert maps.flatten(1).argmax(dim=1).tolist() == pair.patches_at(places)
+    result = mh.perturb(*noise_pair((128, 64)), at=[(25, 19), (102, 44)], model=pico, level="all", draws=6)
+    for query in result._queries:
+        assert [answer.level for answer in query.answers] == list(pico.config.levels)
+        assert {answer.displacement for answer in query.answers} == {(0, 0)}
 
 
 def test_coarse_flow_is_in_pixels_of_the_frame(tiny_net, monkeypatch):
-    pair = noise_pair(tiny_net, (192, 128))  # seen at 96×64: a patch is 32 pixels of the frame
-    rows, columns = pair.motion.grid
+    rows, columns = 4, 6  # the frames are seen at 96×64: a patch is 32 pixels of the frame
 
     def one_to_the_right(net, motion, *, level, draws, progress):
         count = rows * columns
@@ -101,7 +98,7 @@ def test_coarse_flow_is_in_pixels_of_the_frame(tiny_net, monkeypatch):
 
     monkeypatch.setattr(figures, "perturbation_heatmaps", one_to_the_right)
     seen = []
-    flow = pair.coarse_flow(lambda *step: seen.append(step))
+    flow = figures.flow_from_heatmaps(tiny_net, noise_pair((192, 128)), lambda *step: seen.append(step))
     assert flow.shape == (128, 192, 2)
     assert np.allclose(flow[:, :160], (32, 0))
     assert np.allclose(flow[:, 160:], 0)

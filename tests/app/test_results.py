@@ -17,6 +17,7 @@ from midway_hub._utils.progress import no_progress
 from midway_hub.app import figures, results, selection
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, StoppedError, stoppable
+from midway_hub.media import drawing
 from midway_hub.media.labels import read_label_map
 from midway_hub.registry import TOY_MODEL
 from midway_hub.tracking.tracks import Tracks
@@ -103,19 +104,15 @@ def test_only_classes_of_real_scenes_are_shown(session, with_heads, pico):
     assert not Model(TOY_MODEL, pico).has_classes
 
 
-@pytest.mark.parametrize(
-    ("levels", "named"),
-    [
-        ((8, 5, 2), ["level 8, coarse:", "level 5:", "level 2, fine:"]),
-        ((9, 3), ["level 9, coarse:", "level 3, fine:"]),
-        ((1,), ["level 1:"]),
-    ],
-)
-def test_only_ends_of_several_levels_are_called_coarse_and_fine(session, levels, named):
+@pytest.mark.parametrize("levels", [(8, 5, 2), (9, 3), (1,)])
+def test_correspondence_shows_every_level(session, levels, monkeypatch):
+    captions = []
+    strip = drawing.strip
+    monkeypatch.setattr(drawing, "strip", lambda row, **options: captions.extend(dict(row)) or strip(row, **options))
     session.use(Model("/some/folder", make_deep_net(levels=levels)))
-    html = results.correspondence(session, no_progress)
-    assert all(words in html for words in named)
-    assert ("coarse:" in html, "fine:" in html) == (len(levels) > 1, len(levels) > 1)
+    assert "<img" in results.correspondence(session, no_progress)
+    assert [caption.partition(":")[0] for caption in captions[1:]] == [f"level {level}" for level in levels]
+    assert captions[0].startswith(f"frame {session.source}:")
 
 
 def test_features_of_every_frame_asked_for_are_shown_beside_it(with_heads):
@@ -253,15 +250,16 @@ def test_two_users_responses_at_once_are_what_each_would_see_alone(pico, uploads
     stoppable(pico)
     sessions = [Session(VideoClip(video(f"{n}.mp4"), "clip"), Model(TOY_MODEL, pico), uploads) for n in (0, 1)]
     sessions[1].choose_frames(0, 3)
-    alone = [session.pair()[0].responses([(0.3, 0.6)]) for session in sessions]
+
+    def responses(session):
+        return mh.perturb(*session.clip.frames([session.source, session.target]), at=(20, 30), model=pico).heatmaps
+
+    alone = [*map(responses, sessions)]
     with ThreadPoolExecutor(2) as users:
-        together = list(
-            users.map(lambda session: [session.pair()[0].responses([(0.3, 0.6)]) for _ in range(4)], sessions)
-        )
+        together = list(users.map(lambda session: [responses(session) for _ in range(4)], sessions))
     for one, many in zip(alone, together, strict=True):
         for seen in many:
-            for level, heat in one.items():
-                torch.testing.assert_close(seen[level], heat, rtol=0, atol=1e-5)
+            np.testing.assert_allclose(seen, one, rtol=0, atol=1e-5)
 
 
 def test_objects_follow_the_clicks_of_the_start_frame(with_heads, monkeypatch):

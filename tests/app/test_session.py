@@ -26,14 +26,14 @@ def test_a_session_starts_as_its_clip_says(video, uploads, pico):
     clip.source, clip.gap, clip.far = 3, 1, 4
     session = Session(clip, Model(TOY_MODEL, pico), uploads)
     assert (session.source, session.gap) == (3, 1)
-    assert session.pair()[1] == 7
+    assert session.target == 7
 
 
 def test_frames_beyond_the_clip_are_its_ends(session):
     session.choose_frames(99, 99)
-    assert (session.source, session.pair()[1]) == (8, 9)
+    assert (session.source, session.target) == (8, 9)
     session.choose_frames(-5, 0)
-    assert (session.source, session.pair()[1]) == (0, 1)
+    assert (session.source, session.target) == (0, 1)
 
 
 def test_a_broken_upload_leaves_the_session_as_it_was(session, tmp_path):
@@ -43,7 +43,7 @@ def test_a_broken_upload_leaves_the_session_as_it_was(session, tmp_path):
     with pytest.raises(RuntimeError, match=r"^broken\.mp4"):
         session.open_uploaded([broken], no_progress)
     assert session.clip is before
-    assert session.pair()[0].frames[0].size == SIZE
+    assert next(session.clip.frames([0])).size == SIZE
 
 
 def test_errors_name_the_users_file(session, video):

@@ -15,10 +15,11 @@ from PIL import Image
 from tiny_networks import make_deep_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
+import midway_hub as mh
 from midway_hub.analysis.pca import motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.inference.feature_pictures import FeatureLook
 from midway_hub.inference.patch_queries import perturbation_picture, query_patches
+from midway_hub.media import drawing
 from midway_hub.media.drawing import captioned_sheet
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
@@ -318,22 +319,32 @@ def test_images_share_one_basis(tmp_path, model, images):
     assert (panels[0] != panels[1]).any()
 
 
-def test_colours_are_those_of_the_layer_at_the_frames_size(images):
-    net = make_deep_net(**NARROW)
-    look = FeatureLook(net, layer=2)
-    found = look.read(Image.open(images[0]))
-    pixels = MidwayImageProcessor(fit="resize", size=(48, 64))([Image.open(images[0])])["pixel_values"]
-    torch.testing.assert_close(found.grid, net.encode(pixels, layers=[2]).layers[0][0])
-    assert found.attention is None
+@pytest.fixture
+def panels(monkeypatch):
+    """The captioned images that `pca` draws."""
+    drawn = []
+    strip = drawing.strip
+    monkeypatch.setattr(drawing, "strip", lambda row, **options: drawn.extend(row) or strip(row, **options))
+    return drawn
 
 
-def test_identical_frames_have_identical_colours_throughout_a_clip(model):
-    look = FeatureLook(model(make_deep_net(**NARROW)), attention=True)
-    still, other = (Image.fromarray(numbered_frame(number)) for number in (0, 30))
-    look.settle([look.read(still), look.read(other)])
-    drawn = [np.asarray(look.panels(frame, look.read(frame), "x")) for frame in (still, other, still)]
-    np.testing.assert_array_equal(drawn[0], drawn[2])
-    assert (drawn[0] != drawn[1]).any()
+def test_colours_are_those_of_the_function(tmp_path, model, images, panels):
+    net = model(make_deep_net(**NARROW))
+    facts_of("pca", images[0], "--layer", 2, "-o", tmp_path / "out.png")
+    _, (caption, colours) = panels
+    assert caption == "features of block 2"
+    np.testing.assert_array_equal(colours, mh.features(images[0], model=net, layer=2, size="original").plot())
+
+
+def test_identical_frames_have_identical_colours_throughout_a_clip(tmp_path, model, panels):
+    model(make_deep_net(**NARROW))
+    (tmp_path / "frames").mkdir()
+    for position, number in enumerate((0, 30, 0)):
+        Image.fromarray(numbered_frame(number)).save(tmp_path / "frames" / f"{position}.png")
+    facts_of("pca", tmp_path / "frames", "--attention", "-o", tmp_path / "out.mp4")
+    drawn = np.array([image for _, image in panels], int).reshape(3, 5, -1)[:, 1:]
+    np.testing.assert_allclose(drawn[0], drawn[2], atol=1)
+    assert (drawn[0] != drawn[1]).any(axis=1).all()
 
 
 def test_attention_adds_a_panel_per_head_on_one_scale(tmp_path, model, images):

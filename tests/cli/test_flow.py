@@ -5,10 +5,10 @@ import pytest
 import torch
 from commands import run_cli
 from PIL import Image
-from task_calls import flow_between, labels_of
 from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
+import midway_hub as mh
 from midway_hub import MidwayConfig
 from midway_hub.media.flow import flow_picture, read_flow
 from midway_hub.media.labels import WORLD_CLASSES, class_legend, classes_note
@@ -148,7 +148,7 @@ def test_flow_at_another_size_is_in_pixels_of_the_frames(net, frames):
     source, target = processor(double)["pixel_values"].split(1)
     with torch.no_grad():
         small = net.flow(source, target).flow.mean(dim=(0, 2, 3)).numpy()
-    assert flow_between(net, double, size=64).mean(axis=(0, 1)) == pytest.approx(2 * small, rel=1e-3)
+    assert mh.flow(*double, model=net, size=64).flow.mean(axis=(0, 1)) == pytest.approx(2 * small, rel=1e-3)
 
 
 # -- flow of a video -----------------------------------------------------------------------------------------------
@@ -184,7 +184,7 @@ def test_every_picture_of_the_video_is_that_of_its_own_pair(tmp_path, net, model
         frames = video.get_frames(range(9))
     with open_video(tmp_path / "out.mp4") as video:
         seen = video.get_frames(range(8)).astype(int)
-    pairs = [flow_picture(flow_between(net, frames[first : first + 2]), largest=30) for first in range(8)]
+    pairs = [flow_picture(mh.flow(*frames[first : first + 2], model=net).flow, largest=30) for first in range(8)]
     difference = np.array([[np.abs(picture - np.asarray(pair)).mean() for pair in pairs] for picture in seen])
     assert difference.argmin(axis=1).tolist() == list(range(8))
     assert difference.diagonal().max() < 8
@@ -268,7 +268,7 @@ def test_label_maps_of_another_run_are_neither_mixed_with_nor_deleted(tmp_path, 
 
 
 def test_labels_at_another_size_come_back_at_the_frames_own(net, frames):
-    labels = labels_of(net, frames[0], size=32)
+    labels = mh.segment(frames[0], model=net, size=32).labels
     assert (labels.shape, labels.dtype) == ((67, 101), np.uint8)
     assert labels.max() < len(CLASSES)
 

@@ -2,6 +2,7 @@
 
 import json
 import time
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -9,11 +10,13 @@ import torch
 from commands import run_cli
 from PIL import Image
 from small_heads import CORRELATION
-from task_calls import clip_flow, compare_video, flow_between, options_by_kind
 from tiny_networks import make_minimal_net
 from video_clips import write_clip
 
-from midway_hub.media.clip import VideoClip
+import midway_hub as mh
+from midway_hub.inference.comparison import Comparison
+from midway_hub.inference.flow import FlowOptions, estimate_flow
+from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video
 from midway_hub.models.flow_peers import DIS, is_peer, make_peer
@@ -25,6 +28,11 @@ pytest.importorskip("cv2")
 
 
 DPT = {"layer_dims": (8, 8, 8, 8), "feature_dim": 8, "last_dim": 4, "tile": (32, 48)}
+
+
+def compare(estimators, video, out, every=1):
+    with VideoClip.open(video, Reading(every)) as clip:
+        return Comparison(estimators).write_video(clip, out)
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +96,7 @@ def test_reading_frames_is_not_the_first_estimator_s_time(folder, tmp_path, monk
 
     monkeypatch.setattr(VideoClip, "iterate", slowly)
     dis = make_peer("dis")
-    facts = compare_video({"a": (dis, {}), "b": (dis, {})}, tmp_path / "clip.mp4", tmp_path / "c.gif")
+    facts = compare({"a": dis, "b": dis}, tmp_path / "clip.mp4", tmp_path / "c.gif")
     assert facts["compared"]["a"]["seconds"] < 0.08
 
 
@@ -116,7 +124,7 @@ def test_the_video_s_flow_starts_from_the_flow_before(folder, tmp_path):
     net = MidwayNetwork.from_pretrained(folder / "net")
     with open_video(tmp_path / "clip.mp4") as video:
         frames = list(video.get_frames(list(range(0, len(video), 8))))
-    estimates = list(clip_flow(net, frames))
+    estimates = list(estimate_flow(net, frames))
     written = sorted((tmp_path / "out").glob("*.flo"))
     assert len(written) == len(estimates) == len(frames) - 1
     for path, estimate in zip(written, estimates, strict=True):
@@ -132,7 +140,7 @@ def test_fast_is_half_the_size_and_half_the_precision_where_there_is_one(folder,
     from midway_hub import MidwayNetwork
 
     net = MidwayNetwork.from_pretrained(folder / "net", dtype=dtype)
-    expected = flow_between(net, [Image.open(path) for path in pair(folder)], size="half")
+    expected = mh.flow(*[Image.open(path) for path in pair(folder)], model=net, size="half").flow
     np.testing.assert_allclose(np.load(tmp_path / "fast.npy"), expected, atol=1e-3)
 
 
@@ -282,20 +290,18 @@ def test_heads_of_both_kinds_are_compared_each_with_the_options_of_its_own(folde
     from midway_hub import MidwayNetwork
 
     nets = {name: MidwayNetwork.from_pretrained(folder / name) for name in ("net", "dpt")} | {"dis": make_peer("dis")}
-    asked = {"size": "half", "tile": (32, 48), "overlap": 0.5, "updates": 3}
-    taken = {name: options for name, (_, options) in options_by_kind(nets, asked).items()}
-    assert taken == {
-        "net": {"size": "half", "updates": 3},
-        "dpt": {"size": "half", "tile": (32, 48), "overlap": 0.5},
-        "dis": {},
-    }
+    taken = []
+    with patch("midway_hub.inference.comparison._Contender", lambda net, options: taken.append(options)):
+        Comparison(nets, FlowOptions(size="half", tile=(32, 48), overlap=0.5, iterations=3))
+    assert taken == [FlowOptions("half", iterations=3), FlowOptions("half", tile=(32, 48), overlap=0.5), FlowOptions()]
+
     others = f"{folder / 'net'},{folder / 'dpt'}"
     command = (*pair(folder), "-o", tmp_path / "c.png", "-m", "dis", "--compare", others, "--fast", "--json")
     code, out, err = run(*command)
     assert code == 0, err
     assert len(json.loads(out)["compared"]) == 3
     with pytest.raises(ValueError, match=r"dpt.*iterations"):
-        options_by_kind({"dpt": nets["dpt"]}, {"size": None, "updates": 3})
+        Comparison({"dpt": nets["dpt"]}, FlowOptions(size="original", iterations=3))
 
 
 class Growing:
@@ -313,8 +319,8 @@ class Growing:
 
 def test_a_comparison_of_a_video_tells_the_means_of_all_its_pairs(tmp_path):
     write_clip(tmp_path / "clip.mp4", 4)
-    estimators = {"a": (Growing(), {}), "b": (Growing(longer=2), {})}
-    facts = compare_video(estimators, tmp_path / "clip.mp4", tmp_path / "c.gif")
+    estimators = {"a": Growing(), "b": Growing(longer=2)}
+    facts = compare(estimators, tmp_path / "clip.mp4", tmp_path / "c.gif")
     assert facts["pairs"] == 3
     assert facts["compared"]["a"]["mean_flow"] == pytest.approx((1 + 2 + 3) / 3)
     assert facts["compared"]["b"]["mean_flow"] == pytest.approx((3 + 4 + 5) / 3)
@@ -324,7 +330,7 @@ def test_a_comparison_of_a_video_tells_the_means_of_all_its_pairs(tmp_path):
 
 def test_a_comparison_says_that_a_video_is_cut_off(tmp_path, sample_videos):
     clip = sample_videos / "derived_truncated_faststart_udacity.mp4"
-    facts = compare_video({"dis": (make_peer("dis"), {})}, clip, tmp_path / "c.mp4", every=6)
+    facts = compare({"dis": make_peer("dis")}, clip, tmp_path / "c.mp4", every=6)
     assert facts["note"].startswith("only the first 13 frames can be read")
 
 

@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 import torch
 from commands import run_cli
+from network_commands import command_on
 from PIL import Image
-from task_calls import clip_flow, flow_between, write_pair_flow, write_video_flow
 from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.inference.drawing.flow import ColourScale, FlowStyle, moving_length, step_above
-from midway_hub.inference.flow import flow_size, max_displacement
+from midway_hub.inference.flow import FlowOptions, estimate_flow, flow_size, max_displacement
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
 from midway_hub.media.video.pyav_reader import PyAVReader
@@ -48,13 +48,13 @@ def numbered(count):
 
 @pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
-@pytest.mark.parametrize("options", [{}, {"size": 48}, {"size": None}, {"tile": (32, 32), "size": 64}])
+@pytest.mark.parametrize("options", [{}, {"size": 48}, {"size": "original"}, {"tile": (32, 32), "size": 64}])
 def test_flow_of_a_clip_is_the_flow_of_its_pairs(target_network, options):
     net, frames = make_minimal_net(target_network=target_network, flow_head=HEAD), numbered(4)
-    found = list(clip_flow(net, iter(frames), **options))
+    found = list(estimate_flow(net, iter(frames), FlowOptions(**options)))
     assert len(found) == 3
     for estimate, pair in zip(found, pairwise(frames), strict=True):
-        np.testing.assert_allclose(estimate.flow, flow_between(net, pair, **options), atol=2e-3, rtol=1e-4)
+        np.testing.assert_allclose(estimate.flow, mh.flow(*pair, model=net, **options).flow, atol=2e-3, rtol=1e-4)
         assert estimate.flow.shape == (HEIGHT, WIDTH, 2)
 
 
@@ -66,7 +66,7 @@ def test_a_video_is_read_once_and_every_frame_encoded_once(tmp_path, net, clip, 
     monkeypatch.setattr(
         net.student, "tokens", lambda images, layers: (encoded.extend(images), encode(images, layers))[1]
     )
-    facts = write_video_flow(net, clip, tmp_path / "out.mp4", reader="pyav")
+    _, facts, _ = command_on(net, monkeypatch, "flow")(clip, "-o", tmp_path / "out.mp4", "--reader", "pyav")
     assert facts["pairs"] == 6
     assert read == list(range(7))
     assert len(encoded) == 7
@@ -80,7 +80,7 @@ def test_flow_comes_as_the_frames_do(net):
             asked.append(number)
             yield numbered_frame(number)
 
-    found = clip_flow(net, coming())
+    found = estimate_flow(net, coming())
     next(found)
     assert len(asked) == 2
     next(found)
@@ -92,12 +92,12 @@ def test_frames_of_changing_size_are_named(net, sizes):
     frames = [np.zeros((*size, 3), np.uint8) for size in sizes]
     last = len(sizes) - 1
     with pytest.raises(ValueError, match=rf"must be of one size .*frame {last} is {sizes[-1][0]}×{sizes[-1][1]}"):
-        list(clip_flow(net, frames, size=None))
+        list(estimate_flow(net, frames, FlowOptions(size="original")))
 
 
 @pytest.mark.parametrize("count", [0, 1])
 def test_fewer_than_two_frames_have_no_flow(net, count):
-    assert list(clip_flow(net, numbered(count))) == []
+    assert list(estimate_flow(net, numbered(count))) == []
 
 
 # -- the scale of the colours --------------------------------------------------------------------------------------
@@ -173,7 +173,7 @@ def test_a_video_whose_motion_grows_says_from_where_on_its_colours_stand_for_wha
     lengths = iter([0.5, 0.5, 30, 30, 30, 30])
     monkeypatch.setattr("midway_hub.inference.drawing.flow.moving_length", lambda flow: next(lengths))
     monkeypatch.setattr("midway_hub.inference.flow.unreliable_pairs", lambda *pairs: [False] * len(pairs[0]))
-    facts = write_video_flow(net, clip, tmp_path / "out.mp4")
+    _, facts, _ = command_on(net, monkeypatch, "flow")(clip, "-o", tmp_path / "out.mp4")
     assert facts["colours_full_at"] == 30
     assert facts["colours_grew"] == {"from pair 0": 1.0, "from pair 3": 20.0, "from pair 4": 30.0}
 
@@ -189,8 +189,8 @@ def test_the_scale_may_be_fixed(tmp_path, clip):
 
 
 @pytest.mark.parametrize("name", ["out.mp4", "out.webm", "out.gif"])
-def test_the_frame_stands_beside_its_flow(tmp_path, net, clip, name):
-    facts = write_video_flow(net, clip, tmp_path / name)
+def test_the_frame_stands_beside_its_flow(tmp_path, net, clip, name, monkeypatch):
+    _, facts, _ = command_on(net, monkeypatch, "flow")(clip, "-o", tmp_path / name)
     assert facts["pairs"] == 6
     if name.endswith(".gif"):
         with Image.open(tmp_path / name) as picture:
@@ -203,11 +203,11 @@ def test_the_frame_stands_beside_its_flow(tmp_path, net, clip, name):
         assert np.abs(picture[:, :WIDTH].astype(int) - numbered_frame(number)).mean() < 12
 
 
-def test_a_picture_of_a_pair_may_have_its_frame_beside_it(tmp_path, net):
+def test_a_picture_of_a_pair_may_have_its_frame_beside_it(tmp_path, net, monkeypatch):
     for number in (0, 1):
         Image.fromarray(numbered_frame(number)).save(tmp_path / f"{number}.png")
     pair = [tmp_path / "0.png", tmp_path / "1.png"]
-    write_pair_flow(net, pair, tmp_path / "out.png", look=FlowStyle(beside=True))
+    command_on(net, monkeypatch, "flow")(*pair, "-o", tmp_path / "out.png", "--side-by-side")
     with Image.open(tmp_path / "out.png") as picture:
         assert picture.size == (2 * WIDTH, HEIGHT)
         assert np.array_equal(np.asarray(picture)[:, :WIDTH], numbered_frame(0))
@@ -284,7 +284,7 @@ def lost():
 @pytest.mark.whole
 @pytest.mark.parametrize("pixels", [12, 24, 40])
 def test_motion_within_reach_is_told_at_the_frames_own_size(pico, pixels):
-    (estimate,) = clip_flow(pico, shifted(pixels))
+    (estimate,) = estimate_flow(pico, shifted(pixels))
     assert estimate.reach == max_displacement(pico) > 2 * pixels
     assert not estimate.out_of_reach
     assert np.median(np.hypot(estimate.flow[..., 0] - pixels, estimate.flow[..., 1])) < 0.5
@@ -293,7 +293,7 @@ def test_motion_within_reach_is_told_at_the_frames_own_size(pico, pixels):
 @pytest.mark.whole
 def test_motion_beyond_reach_is_noted(lost):
     assert max_displacement(lost) == 8
-    (estimate,) = clip_flow(lost, shifted(60))
+    (estimate,) = estimate_flow(lost, shifted(60))
     assert estimate.reach == 8 * 320 / 128  # two windows of 64 to the short side
     assert np.allclose(estimate.flow, [25, 0], atol=0.1)
     assert estimate.out_of_reach
@@ -301,16 +301,18 @@ def test_motion_beyond_reach_is_noted(lost):
 
 @pytest.mark.whole
 def test_a_smaller_size_reaches_further(lost, pico):
-    near, far = (next(clip_flow(lost, shifted(60), size=size)) for size in (128, 64))
+    near, far = (next(estimate_flow(lost, shifted(60), FlowOptions(size=size))) for size in (128, 64))
     assert far.reach == 2 * near.reach
-    assert next(clip_flow(pico, shifted(60), size="half")).reach == pytest.approx(2 * max_displacement(pico), rel=0.02)
+    assert next(estimate_flow(pico, shifted(60), FlowOptions(size="half"))).reach == pytest.approx(
+        2 * max_displacement(pico), rel=0.02
+    )
 
 
 @pytest.mark.whole
 def test_noise_over_frames_that_stand_still_is_in_reach(pico):
     frame = np.asarray(shifted(1)[0])
     noisy = np.clip(frame + np.random.default_rng(0).normal(0, 4, frame.shape), 0, 255).astype(np.uint8)
-    (estimate,) = clip_flow(pico, [frame, noisy])
+    (estimate,) = estimate_flow(pico, [frame, noisy])
     assert not estimate.out_of_reach
 
 
@@ -338,7 +340,7 @@ def test_the_default_of_a_correlation_head_is_the_frames_own_size(pico):
     with torch.no_grad():
         flow = pico.flow(*inputs["pixel_values"].split(1)).flow.expand(2, -1, -1, -1)
     expected = pico.image_processor.undo_flow(flow, inputs.geometry)[0].movedim(0, -1).numpy()
-    np.testing.assert_allclose(flow_between(pico, pair), expected, atol=1e-3)
+    np.testing.assert_allclose(mh.flow(*pair, model=pico).flow, expected, atol=1e-3)
 
 
 @pytest.mark.whole
@@ -349,4 +351,4 @@ def test_the_default_is_that_of_a_processor_of_that_size(lost):
     with torch.no_grad():
         flow = lost.flow(*inputs["pixel_values"].split(1)).flow.expand(2, -1, -1, -1)
     expected = processor.undo_flow(flow, inputs.geometry)[0].movedim(0, -1).numpy()
-    np.testing.assert_allclose(flow_between(lost, pair), expected, atol=1e-3)
+    np.testing.assert_allclose(mh.flow(*pair, model=lost).flow, expected, atol=1e-3)

@@ -8,11 +8,12 @@ import numpy as np
 import pytest
 from locations import MODULES
 from small_heads import CORRELATION
-from task_calls import clip_flow, labels_of
 from tiny_networks import make_minimal_net
 from video_clips import numbered_frame
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork, MotionStream
+from midway_hub.inference.flow import estimate_flow
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.models.heads.base import MissingHeadError
 
@@ -37,8 +38,8 @@ def count_passes(net):
 @pytest.mark.parametrize("flow_head", [DPT, CORRELATION], ids=["dpt", "correlation"])
 def test_features_motion_flow_and_classes_share_one_pass_per_frame(target_network, flow_head):
     net = make_minimal_net(target_network=target_network, flow_head=flow_head, segmentation_head=CLASSES)
-    flows = list(clip_flow(net, iter(FRAMES)))
-    labels = [labels_of(net, frame) for frame in FRAMES]
+    flows = list(estimate_flow(net, iter(FRAMES)))
+    labels = [mh.segment(frame, model=net).labels for frame in FRAMES]
 
     passes = count_passes(net)
     stream = MotionStream(net, flow=True, segmentation=True)
@@ -59,7 +60,7 @@ def test_a_flow_head_that_reads_pixels_keeps_its_size_and_adds_no_pass():
     stream = MotionStream(net, net.image_processor.with_short_side(32), flow=True)
     *_, last = (stream.push(frame) for frame in FRAMES)
     assert max(passes.values()) == 3
-    np.testing.assert_allclose(last.flow, list(clip_flow(net, FRAMES))[-1].flow, atol=1e-3)
+    np.testing.assert_allclose(last.flow, list(estimate_flow(net, FRAMES))[-1].flow, atol=1e-3)
 
 
 def test_segmentation_needs_its_head():
@@ -82,27 +83,27 @@ def test_the_caller_may_reuse_its_buffer(model, dtype):
     if model == "dis":
         pytest.importorskip("cv2")
     net = make_peer(model) if model == "dis" else MidwayNetwork.from_pretrained(model)
-    wanted = [estimate.flow for estimate in clip_flow(net, iter(FRAMES))]  # one at a time, as from the camera
-    np.testing.assert_allclose([estimate.flow for estimate in clip_flow(net, camera(dtype))], wanted, atol=0.01)
+    wanted = [estimate.flow for estimate in estimate_flow(net, iter(FRAMES))]  # one at a time, as from the camera
+    np.testing.assert_allclose([estimate.flow for estimate in estimate_flow(net, camera(dtype))], wanted, atol=0.01)
     if model != "dis":
         stream = MotionStream(net, flow=True)
         np.testing.assert_allclose([stream.push(frame).flow for frame in camera(dtype)][1:], wanted, atol=0.01)
 
 
 def test_any_callable_is_a_baseline():
-    estimates = clip_flow(lambda first, second: np.full((2, *first.shape[:2]), 3, np.float32), FRAMES)
+    estimates = estimate_flow(lambda first, second: np.full((2, *first.shape[:2]), 3, np.float32), FRAMES)
     assert [estimate.flow.mean() for estimate in estimates] == [3, 3]
 
 
 UNFINISHED = """
 import numpy as np
 from midway_hub import MidwayNetwork, MotionStream
-from task_calls import clip_flow
+from midway_hub import flow
 net = MidwayNetwork.from_pretrained("midway_pico_fast")
 frames = list(np.random.default_rng(0).integers(0, 256, (3, 64, 64, 3), np.uint8))
 stream = MotionStream(net, flow=True)
 outputs = [stream.push(frame) for frame in frames]
-flows = clip_flow(net, frames)
+flows = flow(frames, model=net, stream=True)
 next(flows)
 """
 

@@ -6,12 +6,15 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from task_calls import clip_labels, write_label_folder
 from tiny_networks import make_minimal_net
 
+import midway_hub as mh
 from midway_hub import MidwayConfig, SegmentationOutput
 from midway_hub.inference import keyframes
+from midway_hub.inference.labels import SegmentOptions
 from midway_hub.jobs.records import OutputExistsError
+from midway_hub.jobs.segmentation import run_segmentation_job
+from midway_hub.media.clip import Reading
 from midway_hub.media.sources import find_clips
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.batching import Batcher
@@ -44,7 +47,7 @@ def net():
 
 def test_labels_follow_the_motion_between_keyframes(net):
     frames = pan(7)
-    labels = np.stack(list(clip_labels(net, frames, keyframes=4)))
+    labels = mh.segment(frames, model=net, keyframes=4).labels
     truth = np.stack(frames).argmax(-1)
     assert net.calls == 3  # frames 0 and 4, and the last
     assert labels.dtype == np.uint8
@@ -54,7 +57,7 @@ def test_labels_follow_the_motion_between_keyframes(net):
 
 def test_nothing_is_carried_across_a_cut(net):
     frames = [*pan(3), *pan(3, seed=1)]
-    labels = np.stack(list(clip_labels(net, frames, keyframes=10)))
+    labels = mh.segment(frames, model=net, keyframes=10).labels
     assert net.calls == 4
     assert (labels == np.stack(frames).argmax(-1)).mean((1, 2)).min() > 0.95
 
@@ -71,16 +74,16 @@ def test_frames_are_read_only_up_to_the_next_keyframe_and_may_share_a_buffer(net
             yield buffer
 
     ahead = []
-    for frame, labels in zip(frames, clip_labels(net, camera(), keyframes=2, size=48), strict=True):
+    for frame, result in zip(frames, mh.segment(camera(), model=net, keyframes=2, size=48, stream=True), strict=True):
         ahead.append(len(read))
-        assert (labels == frame.argmax(-1)).mean() > 0.9
+        assert (result.labels == frame.argmax(-1)).mean() > 0.9
     assert ahead == [1, 3, 3, 5, 5]
 
 
 @pytest.mark.parametrize("value", [0, -1, 2.5, True])
 def test_an_invalid_interval_is_refused_at_once(net, value):
     with pytest.raises(ValueError, match=f"keyframes.*{value}"):
-        clip_labels(net, [], keyframes=value)
+        mh.segment(pan(2), model=net, keyframes=value, stream=True)
 
 
 def test_keyframes_are_the_default_only_for_large_encoders_and_nearby_frames(net):
@@ -94,8 +97,11 @@ def test_a_folder_resumes_with_its_interval_and_gives_the_same_labels(net, tmp_p
     write_video(tmp_path / "clip.mp4", pan(4), fps=12)
     sources = find_clips(tmp_path / "clip.mp4").items
 
-    def run(**options):
-        write_label_folder(net, sources, tmp_path / "out", labels_out=tmp_path / "maps", **options)
+    def run(keyframes=None, **options):
+        out = tmp_path / "out"
+        run_segmentation_job(
+            net, sources, out, SegmentOptions(keyframes=keyframes), Reading(), labels_out=tmp_path / "maps", **options
+        )
         return [file.read_bytes() for file in sorted((tmp_path / "maps" / "clip").iterdir())]
 
     def interrupt(event):
@@ -115,13 +121,16 @@ def test_a_folder_resumes_with_its_interval_and_gives_the_same_labels(net, tmp_p
 def test_a_folder_of_an_earlier_release_stays_per_frame(net, tmp_path, monkeypatch):
     write_video(tmp_path / "clip.mp4", pan(3), fps=12)
     sources = find_clips(tmp_path / "clip.mp4").items
-    write_label_folder(net, sources, tmp_path / "out")
+    run_segmentation_job(net, sources, tmp_path / "out", SegmentOptions(), Reading())
     assert "keyframes" not in json.loads((tmp_path / "out" / "classes.json").read_text())["request"]
 
     (tmp_path / "out" / "clip.mp4").unlink()
     monkeypatch.setattr(keyframes, "MIN_ENCODER_WIDTH", 1)
     net.calls = 0
-    assert [each.source.name for each in write_label_folder(net, sources, tmp_path / "out").done] == ["clip.mp4"]
+    assert [
+        each.source.name
+        for each in run_segmentation_job(net, sources, tmp_path / "out", SegmentOptions(), Reading()).done
+    ] == ["clip.mp4"]
     assert net.calls == 3
 
 

@@ -5,10 +5,14 @@ import pytest
 import torch
 import torch.nn.functional as F
 from PIL import Image
-from task_calls import clip_flow, write_video_flow
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork, open_video
+from midway_hub.inference.drawing.flow import FlowStyle
+from midway_hub.inference.flow import estimate_flow
+from midway_hub.inference.inputs import first_frames, open_clip
 from midway_hub.inference.reliability import unexplained_share, unreliable_pairs
+from midway_hub.inference.writers import write_flow_video
 from midway_hub.media.samples import sample_clip
 from midway_hub.models.flow_peers import make_peer
 
@@ -76,7 +80,7 @@ def estimator(request):
 def test_a_real_cut_is_noted_and_its_neighbours_are_not(estimator):
     with open_video(sample_clip()) as video:
         frames = video.get_frames(range(185, 189))[:, ::2, ::2]  # frame 187 begins another scene
-    assert [estimate.out_of_reach for estimate in clip_flow(estimator, frames)] == [False, True, False]
+    assert [estimate.out_of_reach for estimate in estimate_flow(estimator, frames)] == [False, True, False]
 
 
 def test_a_black_or_unrelated_first_frame_does_not_make_the_video_pale(estimator, tmp_path):
@@ -89,7 +93,9 @@ def test_a_black_or_unrelated_first_frame_does_not_make_the_video_pale(estimator
         (tmp_path / name).mkdir()
         for number, frame in enumerate(first + frames):
             Image.fromarray(frame).save(tmp_path / name / f"{number}.png")
-        facts = write_video_flow(estimator, tmp_path / name, tmp_path / f"{name}.mp4")
+        with open_clip(tmp_path / name) as clip:
+            results = mh.flow(clip, model=estimator, stream=True)
+            facts = write_flow_video(results, first_frames(clip, "flow"), tmp_path / f"{name}.mp4", FlowStyle())
         assert ("note" in facts) == bool(first)
         scales[name] = facts["colours_full_at"]
     assert scales["black"] == scales["other"] == scales["plain"] <= 3

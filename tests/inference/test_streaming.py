@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from task_calls import flow_between
 from tiny_networks import WARPING, make_tiny_net
 
+import midway_hub as mh
 from midway_hub import MidwayImageProcessor, MotionStream
 from midway_hub.inference.streaming import FramePairs
 from midway_hub.models.heads.base import MissingHeadError
@@ -80,7 +80,7 @@ def test_flow_is_that_of_the_pair():
     flows = [stream.push(frame).flow for frame in clip]
     assert flows[0] is None
     for number in range(1, 4):
-        wanted = flow_between(net, clip[number - 1 : number + 1])
+        wanted = mh.flow(*clip[number - 1 : number + 1], model=net).flow
         np.testing.assert_allclose(flows[number], wanted, rtol=1e-3, atol=1e-4)
 
 
@@ -100,7 +100,7 @@ def test_a_frame_of_another_size_is_refused_and_the_stream_goes_on():
     stream.push(first)
     with pytest.raises(ValueError, match=r"frame 1 is 41×56, the first 40×56"):
         stream.push(frames(1, size=(41, 56))[0])
-    np.testing.assert_allclose(stream.push(second).flow, flow_between(net, [first, second]), rtol=1e-3, atol=1e-4)
+    np.testing.assert_allclose(stream.push(second).flow, mh.flow(first, second, model=net).flow, rtol=1e-3, atol=1e-4)
 
 
 def test_an_encoder_alone_gives_features_without_motion():

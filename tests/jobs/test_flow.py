@@ -10,12 +10,14 @@ import torch
 from commands import run_cli
 from network_commands import command_on
 from PIL import Image
-from task_calls import flow_between, write_flow_folder
 from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
+import midway_hub as mh
 from midway_hub.inference.drawing.flow import FlowStyle
-from midway_hub.jobs.flow import REVISION
+from midway_hub.inference.flow import FlowOptions
+from midway_hub.jobs.flow import REVISION, run_flow_job
+from midway_hub.media.clip import Reading
 from midway_hub.media.flow import read_flow
 from midway_hub.media.sources import PAIRS, find_clips
 from midway_hub.media.video import open_video
@@ -82,7 +84,7 @@ def test_a_video_becomes_a_file_of_numbers_per_pair(tmp_path, net, run, clip, su
     frames = frames_of(clip)
     for number in range(5):
         found = read_flow(tmp_path / "out" / f"{number:05d}.{suffix}").flow
-        np.testing.assert_allclose(found, flow_between(net, frames[number : number + 2]), atol=2e-3)
+        np.testing.assert_allclose(found, mh.flow(*frames[number : number + 2], model=net).flow, atol=2e-3)
 
 
 def test_every_other_frame_keeps_its_number_in_the_video(tmp_path, run, clip):
@@ -105,7 +107,7 @@ def test_a_folder_of_frames_is_a_clip_in_the_order_of_its_numbers(tmp_path, net,
     assert code == 0, err
     assert names(tmp_path / "out") == ["flow.json", "frame_1.flo", "frame_2.flo"]
     pair = [frames / "frame_2.png", frames / "frame_3.png"]
-    expected = flow_between(net, [np.asarray(Image.open(path)) for path in pair])
+    expected = mh.flow(*[np.asarray(Image.open(path)) for path in pair], model=net).flow
     np.testing.assert_allclose(read_flow(tmp_path / "out" / "frame_2.flo").flow, expected, atol=2e-3)
 
 
@@ -139,7 +141,9 @@ def test_a_list_of_pairs_is_numbered_by_its_lines(tmp_path, net, run):
     assert (code, facts["pairs"]) == (0, 2), err
     assert names(tmp_path / "out") == ["00000.flo", "00001.flo", "flow.json"]
     pair = [np.asarray(Image.open(frames / f"frame_{number}.png")) for number in (2, 1)]
-    np.testing.assert_allclose(read_flow(tmp_path / "out" / "00001.flo").flow, flow_between(net, pair), atol=2e-3)
+    np.testing.assert_allclose(
+        read_flow(tmp_path / "out" / "00001.flo").flow, mh.flow(*pair, model=net).flow, atol=2e-3
+    )
 
 
 def test_a_list_may_part_plain_names_by_spaces_and_name_videos(tmp_path, run, clip):
@@ -209,7 +213,7 @@ def test_an_interrupted_run_goes_on_where_it_was(tmp_path, net, run, clip):
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        write_flow_folder(net, find_clips([clip], PAIRS).items, tmp_path / "out", progress=stop)
+        run_flow_job(net, find_clips([clip], PAIRS).items, tmp_path / "out", FlowOptions(), Reading(), progress=stop)
     journal, *files = names(tmp_path / "out")
     assert journal.startswith(".receipts/")  # while the job is unfinished
     assert files == ["00000.flo", "00001.flo", "00002.flo", "flow.json"]
@@ -292,7 +296,7 @@ def test_the_scale_of_pictures_goes_on_after_an_interruption(tmp_path, net, clip
     monkeypatch.setattr("midway_hub.inference.drawing.flow.moving_length", lambda flow: next(lengths))
     counting(monkeypatch)  # which makes every pair reliable
     sources = find_clips([clip], PAIRS).items
-    write_flow_folder(net, sources, tmp_path / "out", formats=["png"])
+    run_flow_job(net, sources, tmp_path / "out", FlowOptions(), Reading(), formats=["png"])
     assert json.loads((tmp_path / "out" / "colours.json").read_text()) == {"00000": 1.0, "00001": 2.0, "00002": 3.0}
     drawn = []
     draw = FlowStyle.picture
@@ -303,7 +307,7 @@ def test_the_scale_of_pictures_goes_on_after_an_interruption(tmp_path, net, clip
 
     monkeypatch.setattr(FlowStyle, "picture", noting)
     (tmp_path / "out" / "00004.png").unlink()
-    write_flow_folder(net, sources, tmp_path / "out", formats=["png"])
+    run_flow_job(net, sources, tmp_path / "out", FlowOptions(), Reading(), formats=["png"])
     assert drawn == [3.0]
 
 
@@ -363,7 +367,7 @@ def test_what_cannot_be_done_is_said_and_nothing_is_written(tmp_path, monkeypatc
 
 def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, clip):
     with pytest.raises(MissingHeadError, match="this checkpoint has no flow head"):
-        write_flow_folder(make_minimal_net(), find_clips([clip], PAIRS).items, tmp_path / "out")
+        run_flow_job(make_minimal_net(), find_clips([clip], PAIRS).items, tmp_path / "out", FlowOptions(), Reading())
     assert not (tmp_path / "out").exists()
 
 

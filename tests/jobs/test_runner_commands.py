@@ -6,7 +6,6 @@ import os
 import sys
 import threading
 from codecs import BOM_UTF8
-from contextlib import nullcontext
 from pathlib import Path
 
 import av
@@ -17,17 +16,20 @@ from commands import run_cli
 from network_commands import command_on
 from PIL import Image
 from processes import Python
-from task_calls import write_flow_folder, write_video_flow
 from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
-from midway_hub import MidwayNetwork, open_video
+from midway_hub import open_video
 from midway_hub._utils.hashes import fingerprint_files
 from midway_hub.inference import read_metadata
 from midway_hub.inference.feature_files import load_features
+from midway_hub.inference.flow import FlowOptions
 from midway_hub.inference.motion_files import load_motion
+from midway_hub.inference.writers import Tally
 from midway_hub.jobs.features import extract_features, extract_motion
+from midway_hub.jobs.flow import run_flow_job
 from midway_hub.jobs.records import OutputExistsError
+from midway_hub.media.clip import Reading
 from midway_hub.media.flow import read_flow
 from midway_hub.media.sources import CLIPS, PAIRS, find_clips
 
@@ -168,7 +170,7 @@ def test_a_changed_image_of_a_list_is_noticed(net, tmp_path, earlier_release):
     frames = write_frames(tmp_path / "frames", map(numbered_frame, range(3)))
     (tmp_path / "pairs.txt").write_text("frames/000.png frames/001.png\nframes/001.png frames/002.png\n")
     sources = find_clips(tmp_path / "pairs.txt", PAIRS).items
-    write_flow_folder(net, sources, tmp_path / "out")
+    run_flow_job(net, sources, tmp_path / "out", FlowOptions(), Reading())
     if earlier_release:
         record = tmp_path / "out" / "flow.json"
         request = json.loads(record.read_text())["request"]
@@ -180,20 +182,27 @@ def test_a_changed_image_of_a_list_is_noticed(net, tmp_path, earlier_release):
                 }
             )
         )
-        assert write_flow_folder(net, sources, tmp_path / "out", rank=0, world_size=2).facts["finished_before"] == 1
+        assert (
+            run_flow_job(net, sources, tmp_path / "out", FlowOptions(), Reading(), rank=0, world_size=2).facts[
+                "finished_before"
+            ]
+            == 1
+        )
 
     Image.fromarray(numbered_frame(7)).save(frames / "002.png")
     with pytest.raises(OutputExistsError, match="have changed"):
-        write_flow_folder(net, sources, tmp_path / "out", rank=1, world_size=2)
+        run_flow_job(net, sources, tmp_path / "out", FlowOptions(), Reading(), rank=1, world_size=2)
 
 
 def test_the_pairs_of_one_list_are_shared(net, tmp_path):
     write_frames(tmp_path / "frames", map(numbered_frame, range(4)))
     (tmp_path / "pairs.txt").write_text("".join(f"frames/00{n}.png frames/00{n + 1}.png\n" for n in range(3)))
     sources = find_clips(tmp_path / "pairs.txt", PAIRS).items
-    assert write_flow_folder(net, sources, tmp_path / "out", rank=1, world_size=2).facts["pairs"] == 1
+    assert (
+        run_flow_job(net, sources, tmp_path / "out", FlowOptions(), Reading(), rank=1, world_size=2).facts["pairs"] == 1
+    )
     assert list(outputs(tmp_path / "out")) == ["00001.flo"]
-    rest = write_flow_folder(net, sources, tmp_path / "out")
+    rest = run_flow_job(net, sources, tmp_path / "out", FlowOptions(), Reading())
     assert (rest.facts["pairs"], rest.facts["finished_before"]) == (2, 1)
 
 
@@ -236,25 +245,21 @@ def test_two_processes_at_once_write_what_one_writes(net, run, videos, tmp_path)
 # -- the host program ----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("model", ["midway_pico_fast", "dis"])
 @pytest.mark.parametrize("interrupted", [False, True])
-def test_flow_leaves_no_thread_and_changes_no_setting(threads, tmp_path, monkeypatch, workers, interrupted):
-    def progress(step, done, total):
-        if interrupted and done == 2:
+def test_flow_leaves_no_thread_and_changes_no_setting(threads, tmp_path, monkeypatch, model, interrupted):
+    def add(tally, result, add=Tally.add):
+        add(tally, result)
+        if interrupted and tally.pairs == 2:
             raise KeyboardInterrupt
 
-    net = MidwayNetwork.from_pretrained("midway_pico_fast")
     clip = write_clip(tmp_path / "clip.mp4", frames=8)
+    monkeypatch.setattr(Tally, "add", add)
     monkeypatch.setattr(torch, "set_num_threads", lambda count: pytest.fail(f"set to {count} threads"))
     before = set(threading.enumerate())
-    for write in (
-        lambda: write_video_flow(net, clip, tmp_path / "out.mp4", workers=workers, progress=progress),
-        lambda: write_flow_folder(
-            net, find_clips(clip, PAIRS).items, tmp_path / "out", progress=lambda event: progress("", event.done, 0)
-        ),
-    ):
-        with pytest.raises(KeyboardInterrupt) if interrupted else nullcontext():
-            write()
+    for out in ("out.mp4", "out"):
+        ran = run_cli("flow", clip, "-o", tmp_path / out, "-m", model, "--device", "cpu")
+        assert ran.exit_code == (130 if interrupted else 0)
         assert [
             thread for thread in set(threading.enumerate()) - before if thread.name.startswith(("worker", "ahead"))
         ] == []

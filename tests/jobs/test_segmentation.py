@@ -5,12 +5,15 @@ import pytest
 import torch
 from network_commands import command_on
 from PIL import Image
-from task_calls import labels_of, write_label_folder, write_video_labels
 from tiny_networks import make_minimal_net
 from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork
+from midway_hub.inference.labels import SegmentOptions
 from midway_hub.jobs.records import OutputExistsError
+from midway_hub.jobs.segmentation import run_segmentation_job
+from midway_hub.media.clip import Reading
 from midway_hub.media.sources import find_clips
 from midway_hub.media.video import open_video
 from midway_hub.models.heads.base import MissingHeadError
@@ -49,7 +52,7 @@ def test_a_tree_of_images_and_videos_is_mirrored(tmp_path, net, run, tree):
     assert names(tmp_path / "out") == ["a.png", "b.png", "classes.json", "day/c.png", "day/clip.mp4"]
     maps = ["a.png", "b.png", "day/c.png", *(f"day/clip/{number:06d}.png" for number in range(4))]
     assert names(tmp_path / "maps") == maps
-    expected = labels_of(net, numbered_frame(1))
+    expected = mh.segment(numbered_frame(1), model=net).labels
     assert (np.asarray(Image.open(tmp_path / "maps" / "b.png")) == expected).mean() > 0.999
 
 
@@ -74,12 +77,15 @@ def test_label_maps_may_lie_inside_the_output_folder_but_not_replace_its_overlay
 def test_a_folder_does_not_resume_with_other_settings_of_an_attached_head(tmp_path, net, tree):
     net.save_pretrained(tmp_path / "net")
     loaded, sources = MidwayNetwork.from_pretrained(tmp_path / "net"), find_clips(tree / "b.png").items
-    write_label_folder(loaded, sources, tmp_path / "out")
+    run_segmentation_job(loaded, sources, tmp_path / "out", SegmentOptions(), Reading())
     loaded.attach_head(tmp_path / "net", task="segmentation", settings={"slide": (64, 32)})
     with pytest.raises(OutputExistsError, match="slide"):
-        write_label_folder(loaded, sources, tmp_path / "out")
-    write_label_folder(loaded, sources, tmp_path / "out", overwrite=True)
-    assert [each.source.name for each in write_label_folder(loaded, sources, tmp_path / "out").skipped] == ["b.png"]
+        run_segmentation_job(loaded, sources, tmp_path / "out", SegmentOptions(), Reading())
+    run_segmentation_job(loaded, sources, tmp_path / "out", SegmentOptions(), Reading(), overwrite=True)
+    assert [
+        each.source.name
+        for each in run_segmentation_job(loaded, sources, tmp_path / "out", SegmentOptions(), Reading()).skipped
+    ] == ["b.png"]
 
 
 def test_new_images_are_added_and_changed_ones_refused(tmp_path, run, tree):
@@ -130,7 +136,7 @@ def test_several_inputs_need_a_folder(tmp_path, run, tree):
 
 def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, tree):
     with pytest.raises(MissingHeadError, match="this checkpoint has no segmentation head"):
-        write_label_folder(make_minimal_net(), find_clips(tree).items, tmp_path / "out")
+        run_segmentation_job(make_minimal_net(), find_clips(tree).items, tmp_path / "out", SegmentOptions(), Reading())
     assert not (tmp_path / "out").exists()
 
 
@@ -141,11 +147,11 @@ def test_no_frame_of_a_video_is_segmented_twice(tmp_path, net, monkeypatch):
     monkeypatch.setattr(
         net, "segment", lambda pixels, **options: segmented.extend(pixels) or segment(pixels, **options)
     )
-    write_video_labels(net, clip, tmp_path / "out.mp4", labels_out=tmp_path / "maps")
+    command_on(net, monkeypatch, "segment")(clip, "-o", tmp_path / "out.mp4", "--labels", tmp_path / "maps")
     assert len(segmented) == 9
     for number in (0, 4, 8):
         with open_video(clip) as video, torch.inference_mode():
-            expected = labels_of(net, video.get_frames([number])[0])
+            expected = mh.segment(video.get_frames([number])[0], model=net).labels
         assert (np.asarray(Image.open(tmp_path / "maps" / f"{number:06d}.png")) == expected).mean() > 0.999
 
 

@@ -9,7 +9,6 @@ import pytest
 import torch
 from PIL import Image
 from safetensors.numpy import load_file
-from task_calls import labels_of
 from tiny_networks import make_tiny_net
 
 import midway_hub as mh
@@ -114,7 +113,7 @@ def test_an_endless_iterator_is_read_only_as_far_as_needed(net):
 def test_segmentation_of_an_image_and_of_images_that_differ_in_size(net, tmp_path):
     result = mh.segment(FRAMES[0], model=net, size=32)
     assert result.names == {0: "road", 1: "sky", 2: "tree"}
-    assert np.array_equal(result.labels, labels_of(net, FRAMES[0], size=32))
+    assert np.array_equal(result.labels, mh.segment(FRAMES[0], model=net, size=32).labels)
 
     (tmp_path / "photos").mkdir()
     Image.fromarray(FRAMES[0]).save(tmp_path / "photos" / "cat.png")

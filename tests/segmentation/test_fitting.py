@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from task_calls import labels_of
 from tiny_networks import make_minimal_net
 
+import midway_hub as mh
 from midway_hub.segmentation import fit_examples, fitting
 from midway_hub.segmentation.crops import crop_loss
 from midway_hub.segmentation.examples import read_examples
@@ -56,12 +56,12 @@ def test_a_fitted_head_labels_another_image_and_can_be_attached_again(tmp_path, 
     fitted = fit_examples(net, folder, save=tmp_path / "head", progress=lambda *count: counts.append(count))
 
     image, truth = scene(70)
-    labels = labels_of(fitted, image)
+    labels = mh.segment(image, model=fitted).labels
     assert (labels == truth).mean() > 0.9
     assert fitted.segmentation_head.config.classes == ("left", "right")
     assert counts == [(1, 2), (2, 2)]
     assert not net.has_segmentation_head
-    np.testing.assert_array_equal(labels_of(net.attach_head(tmp_path / "head"), image), labels)
+    np.testing.assert_array_equal(mh.segment(image, model=net.attach_head(tmp_path / "head")).labels, labels)
 
 
 def test_fitting_repeats_exactly_in_any_gradient_mode_and_keeps_the_random_state(tmp_path):

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 import torch
+from network_commands import command_on
 from PIL import Image
-from task_calls import write_video_tracks
 from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
@@ -134,9 +134,10 @@ def test_ambiguous_csv_files_are_refused_with_the_cause(tmp_path, text, cause):
         read_queries(tmp_path / "points.csv")
 
 
-def test_a_clip_of_one_frame_gets_a_warning(net, tmp_path, caplog):
+def test_a_clip_of_one_frame_gets_a_warning(net, tmp_path, caplog, monkeypatch):
     Image.fromarray(FRAMES[0]).save(tmp_path / "photo.png")
-    written = write_video_tracks(net, tmp_path / "photo.png", None, tracks_out=tmp_path / "tracks.csv", **OPTIONS)
+    track = command_on(net, monkeypatch, "track")
+    _, written, _ = track(tmp_path / "photo.png", "--tracks", tmp_path / "tracks.csv", "--method", "similarity")
     assert written["frames"] == 1
     assert "photo.png has only one frame" in caplog.text
 

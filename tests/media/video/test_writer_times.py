@@ -2,29 +2,20 @@
 
 import numpy as np
 import pytest
+from commands import run_cli
 from PIL import Image
-from task_calls import (
-    compare_video,
-    write_moving,
-    write_propagated,
-    write_video_flow,
-    write_video_labels,
-    write_video_tracks,
-)
 from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.inference.feature_pictures import write_video_features
 from midway_hub.inference.retrieval.curation import Judged, cut_out
 from midway_hub.media.video import open_video
-from midway_hub.models.flow_peers import make_peer
-from midway_hub.tracking.propagation import network_features
-from midway_hub.tracking.propagation_protocols import DINO, adjusted
-from midway_hub.tracking.segmenter_masks import load_segmenter
 
 TICKS = [0, 1, 2, 15, 60, 75, 90]
 """When frames are shown, in thirtieths of a second."""
-HEADS = {"segmentation_head": {"classes": ["a", "b"], "palette": [[0, 0, 0], [255, 255, 255]]}}
+HEADS = {
+    "flow_head": {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4},
+    "segmentation_head": {"classes": ["a", "b"], "palette": [[0, 0, 0], [255, 255, 255]]},
+}
 
 
 @pytest.fixture(scope="module")
@@ -32,49 +23,33 @@ def clip(tmp_path_factory):
     return write_clip(tmp_path_factory.mktemp("uneven") / "screen.mp4", 7, times=TICKS, options={"bf": "0"})
 
 
-def flow(clip, out, **options):
-    write_video_flow(make_peer("dis"), clip, out, **options)
-
-
-def compared(clip, out, **options):
-    compare_video({"one": (make_peer("dis"), {}), "other": (make_peer("dis"), {})}, clip, out, **options)
-
-
-def tracks(clip, out, **options):
-    write_video_tracks(make_tiny_net(), clip, out, grid=2, size=32, method="similarity", **options)
-
-
-def features(clip, out, **options):
-    write_video_features(make_tiny_net(), clip, out, size=32, **options)
-
-
-def classes(clip, out, **options):
-    write_video_labels(make_tiny_net(target_network="shared", **HEADS), clip, out, size=32, **options)
-
-
-def objects(clip, out, **options):
-    mask = np.zeros((HEIGHT, WIDTH), np.uint8)
-    mask[:40, :40] = 1
-    Image.fromarray(mask).save(out.with_suffix(".png"))
-    encode = network_features(make_tiny_net(), "teacher")
-    write_propagated(
-        encode, clip, out.with_suffix(".png"), out, protocol=adjusted(DINO, {"size": "short:64"}), **options
-    )
-
-
-def moving(clip, out, **options):
-    net = load_segmenter("motion_segmenter_pico")
-    write_moving(net, clip, out.with_suffix(""), estimator=make_peer("dis"), short_side=64, **options)
-    (out.with_suffix("") / "overlay.mp4").rename(out)
+COMMANDS = {
+    "flow": "flow -m dis -o out.mp4",
+    "compared": "flow -m dis --compare tiny -o out.mp4",
+    "tracks": "track -m tiny --grid 2 --size 32 --method similarity -o out.mp4",
+    "features": "pca -m tiny --size 32 -o out.mp4",
+    "classes": "segment -m tiny --size 32 -o out.mp4",
+    "objects": "propagate -m tiny --mask mask.png --protocol dino --size 64 -o out.mp4",
+    "moving": "segment-motion -m motion_segmenter_pico --flow dis --size 64 -o .",
+}
 
 
 @pytest.mark.matrix(keep=3)
 @pytest.mark.parametrize("every", [1, 2])
-@pytest.mark.parametrize("write", [flow, compared, tracks, features, classes, objects, moving])
-def test_pictures_made_of_frames_are_shown_when_these_are(clip, tmp_path, write, every):
-    write(clip, tmp_path / "out.mp4", every=every)
+@pytest.mark.parametrize("name", COMMANDS)
+def test_pictures_made_of_frames_are_shown_when_these_are(clip, tmp_path, monkeypatch, name, every):
+    monkeypatch.chdir(tmp_path)
+    net = make_tiny_net(target_network="shared", **HEADS)
+    monkeypatch.setattr("midway_hub.cli.options.load_network", lambda name, **options: net)
+    mask = np.zeros((HEIGHT, WIDTH), np.uint8)
+    mask[:40, :40] = 1
+    Image.fromarray(mask).save("mask.png")
+
+    ran = run_cli(*COMMANDS[name].split(), clip, "--every", every)
+    assert ran.exit_code == 0, ran.output
+    (written,) = tmp_path.glob("*.mp4")
     times = [tick / 30 for tick in TICKS[::every]]
-    with open_video(tmp_path / "out.mp4") as video:
+    with open_video(written) as video:
         assert video.timestamps == pytest.approx(times[: len(video)], abs=0.002)
         assert len(video) >= len(times) - 1
 

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from task_calls import flow_between
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork, open_video
@@ -32,7 +31,7 @@ def pair():
 @pytest.mark.parametrize("level", [None, *(pytest.param(level, marks=pytest.mark.whole) for level in (0, 128, 255))])
 def test_two_equal_frames_give_no_flow(bundled, pair, level):
     frame = pair.first[:360, :480] if level is None else np.full((360, 480, 3), level, np.uint8)
-    assert np.linalg.norm(flow_between(bundled, [frame, frame]), axis=2).mean() < 0.1
+    assert np.linalg.norm(mh.flow(frame, frame, model=bundled).flow, axis=2).mean() < 0.1
 
 
 def test_strong_expansion_is_followed_also_where_pixels_leave_the_frame(bundled, pair):
@@ -40,7 +39,7 @@ def test_strong_expansion_is_followed_also_where_pixels_leave_the_frame(bundled,
     zoomed = np.array(Image.fromarray(frame).resize((480, 240), box=(40, 20, 440, 220)))
     y, x = np.mgrid[:240, :480]
     truth = 0.2 * np.stack([x - 239.5, y - 119.5], axis=2)
-    errors = np.linalg.norm(flow_between(bundled, [frame, zoomed]) - truth, axis=2)
+    errors = np.linalg.norm(mh.flow(frame, zoomed, model=bundled).flow - truth, axis=2)
     assert errors[20:220, 40:440].mean() < 1.5
     assert errors[:, :40].mean() < 0.25 * np.linalg.norm(truth[:, :40], axis=2).mean()
 
@@ -48,7 +47,7 @@ def test_strong_expansion_is_followed_also_where_pixels_leave_the_frame(bundled,
 @pytest.mark.matrix(keep=2)
 def test_a_road_with_shadows_moves_down_to_the_bonnet(bundled, sample_videos):
     with open_video(sample_videos / "udacity_highway_720p.mp4") as video:
-        down = flow_between(bundled, list(video.get_frames([25, 26])))[:, 400:900, 1]
+        down = mh.flow(*list(video.get_frames([25, 26])), model=bundled).flow[:, 400:900, 1]
     assert 20 < np.median(down[560:600]) < 32
     assert 35 < np.median(down[620:660]) < 65
     assert abs(np.median(down[700:])) < 3
@@ -58,7 +57,7 @@ def test_it_beats_dis_on_photographs_and_its_uncertainty_ranks_its_errors(bundle
     frames = torch.from_numpy(np.stack([pair.first, pair.second])).permute(0, 3, 1, 2) / 255
     output = bundled.flow(*bundled.image_processor.normalisation(frames).split(1))
     errors = np.linalg.norm(output.flow[0].permute(1, 2, 0).numpy() - pair.flow, axis=2)[pair.valid]
-    dis_errors = np.linalg.norm(flow_between(DIS(), [pair.first, pair.second]) - pair.flow, axis=2)[pair.valid]
+    dis_errors = np.linalg.norm(mh.flow(pair.first, pair.second, model=DIS()).flow - pair.flow, axis=2)[pair.valid]
     assert errors.mean() < 0.9 * dis_errors.mean()
 
     uncertainty = output.uncertainty[0].numpy()[pair.valid]

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from task_calls import labels_of
 from tiny_networks import make_tiny_net
 from transformers import AutoModel
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.checkpoints import resolve
 from midway_hub.models.heads.guided import refine
@@ -48,7 +48,7 @@ def test_midway_dinov2_segments_real_photographs(real_data):
     folder = real_data("real/coco/val")
     dataset = build_segmentation_dataset("folder", folder, classes="coco_stuff", encoding="coco_stuff")
     samples = [dataset[index] for index in range(4)]
-    correct = [(labels_of(net, each.image) == each.labels)[each.labels != 255] for each in samples]
+    correct = [(mh.segment(each.image, model=net).labels == each.labels)[each.labels != 255] for each in samples]
     assert np.concatenate(correct).mean() > 0.65
 
 

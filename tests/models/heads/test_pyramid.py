@@ -4,11 +4,10 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from task_calls import clip_flow, flow_between
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.inference.flow import predict_ahead
-from midway_hub.inference.inputs import ImageClip
+from midway_hub.inference.flow import estimate_flow
 from midway_hub.models.flow_inference import flow_sequence, predict_flow
 from midway_hub.models.flow_peers import DIS
 from midway_hub.models.layers.candidates import SHARPNESS, soft_peak
@@ -65,14 +64,14 @@ def test_training_both_ways_pairs_every_level_with_the_other_frame(net):
 @pytest.mark.parametrize("shift", [0, 3, 30])
 def test_shifts_up_to_its_reach_are_found(pair, shift, dtype):
     frames = [pair.first[150:278, left : left + 168] for left in (300, 300 - shift)]
-    (found,) = clip_flow(MidwayNetwork.from_pretrained("midway_pico_fast", dtype=dtype), frames)
+    (found,) = estimate_flow(MidwayNetwork.from_pretrained("midway_pico_fast", dtype=dtype), frames)
     assert (found.reach, found.out_of_reach) == (32, False)
     visible = found.flow[:, : 168 - shift]
     assert np.median(np.linalg.norm(visible - (shift, 0), axis=2)) < 0.3
 
 
 def test_it_is_more_accurate_than_dis_on_photographs(net, pair):
-    flows = (flow_between(each, [pair.first, pair.second]) for each in (net, DIS()))
+    flows = (mh.flow(pair.first, pair.second, model=each).flow for each in (net, DIS()))
     ours, theirs = (np.linalg.norm(flow - pair.flow, axis=2)[pair.valid].mean() for flow in flows)
     assert ours < 0.9 * theirs
 
@@ -86,9 +85,9 @@ def test_encoder_and_dynamics_are_those_of_midway_pico(net):
 def test_pairs_that_are_computed_side_by_side_come_in_order_with_their_frames(threads, net, pair, count):
     frames = [pair.first[200:264, left : left + 64] for left in 300 + np.cumsum(np.arange(count) % 5)]
     for found, frame, wanted in zip(
-        predict_ahead(net, ImageClip(dict(enumerate(frames)))),
+        mh.flow(frames, model=net, stream=True),
         frames[:-1],
-        [*clip_flow(net, frames)],
+        [*estimate_flow(net, frames)],
         strict=True,
     ):
         np.testing.assert_array_equal(found.frame, frame)
@@ -97,4 +96,4 @@ def test_pairs_that_are_computed_side_by_side_come_in_order_with_their_frames(th
 
 def test_among_them_a_frame_of_another_size_is_named_by_its_place_in_the_clip(threads, net, pair):
     with pytest.raises(ValueError, match="frame 6 is 64×72, the first 64×64"):
-        list(predict_ahead(net, ImageClip(dict(enumerate([pair.first[:64, :width] for width in [64] * 6 + [72] * 2])))))
+        list(mh.flow([pair.first[:64, :width] for width in [64] * 6 + [72] * 2], model=net, stream=True))

@@ -19,7 +19,7 @@ from midway_hub import MidwayBackbone, MidwayImageProcessor, MidwayNetwork, regi
 from midway_hub.analysis.perturbation import without_gates
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.demo import run_demo
-from midway_hub.app.figures import Pair, features
+from midway_hub.app.figures import features, flow_from_heatmaps
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.jobs.features import extract_features
 from midway_hub.media.video.writer import write_video
@@ -279,7 +279,7 @@ def black_pair():
             )
         ),
         lambda net: list(track_points(net, [np.zeros((*SIZE, 3), np.uint8)] * 2, [[9, 9]], draws=2, size=None)),
-        lambda net: Pair(net, [Image.new("RGB", (SIZE[1], SIZE[0]))] * 2).motion,
+        lambda net: flow_from_heatmaps(net, [Image.new("RGB", (SIZE[1], SIZE[0]))] * 2, lambda *step: None),
     ],
 )
 def test_evaluations_and_the_page_normalise_as_the_checkpoint_says(seen, net, look):

@@ -9,10 +9,10 @@ import pytest
 import torch
 from commands import run_cli, run_training
 from PIL import Image
-from task_calls import flow_between, labels_of
 from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
+import midway_hub as mh
 from midway_hub._utils import console as _console
 from midway_hub.analysis.pca import cls_attention, motion_path
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
@@ -180,9 +180,9 @@ def infer(net):
 @pytest.mark.parametrize(
     ("what", "compute"),
     [
-        ("the flow", lambda net: flow_between(net, [frame(1), frame(2)])),
+        ("the flow", lambda net: mh.flow(frame(1), frame(2), model=net).flow),
         ("the flow", lambda net: net.flow(torch.randn(2, 3, 50, 70), torch.randn(2, 3, 50, 70))),
-        ("the segmentation", lambda net: labels_of(net, frame())),
+        ("the segmentation", lambda net: mh.segment(frame(), model=net).labels),
         ("the segmentation", lambda net: net.segment(torch.randn(2, 3, 50, 70), slide=(32, 16))),
         ("a heatmap", lambda net: perturbation_heatmaps(net, infer(net), [0, 3], draws=2)),
         ("a heatmap", lambda net: jacobian_heatmaps(net, infer(net), [2])),

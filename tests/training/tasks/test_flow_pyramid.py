@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 from small_scenes import SHIFTING
-from task_calls import flow_between
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork, sample_clip
 from midway_hub.models.layers.flow import warp
 from midway_hub.training.methods.optimization import Muon
@@ -58,6 +58,6 @@ def test_teacher_labels_confident_pixels(max_scale, counts):
     data = FlowData(world=SHIFTING, teacher={"videos": sample_clip(), "share": 1, "max_scale": max_scale})
     found = data.examples().example(5, np.random.default_rng(0))
     frames = [found[name].transpose(1, 2, 0) for name in ("source", "target")]
-    expected = flow_between(MidwayNetwork.from_pretrained("midway_pico"), frames)
+    expected = mh.flow(*frames, model=MidwayNetwork.from_pretrained("midway_pico")).flow
     assert np.abs(found["flow"].transpose(1, 2, 0) - expected).mean() < 0.01
     assert (found["valid"] == counts).all()

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 import yaml
 from PIL import Image
-from task_calls import labels_of
 from tiny_networks import make_minimal_net
 from training_runs import command
 
+import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.training.data.segmentation import cached
 from midway_hub.training.recipes.configuration import ConfigError
@@ -54,7 +54,7 @@ def test_chain_encodes_each_view_once(tmp_path, monkeypatch):
 
     net = MidwayNetwork.from_pretrained(tmp_path / "out/export")
     image, right = scene(70)
-    names = np.array(net.segmentation_head.config.classes)[labels_of(net, image)]
+    names = np.array(net.segmentation_head.config.classes)[mh.segment(image, model=net).labels]
     assert (names == np.where(right, "sky", "person")).mean() > 0.85
 
     monkeypatch.delattr(cached, "encode_labelled")
