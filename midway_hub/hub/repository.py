@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import threading
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -27,7 +26,7 @@ from huggingface_hub.utils import tqdm
 
 from midway_hub._utils.caches import writable_cache
 from midway_hub._utils.progress import download_watcher
-from midway_hub._utils.retries import PASSING, asked_to_wait
+from midway_hub._utils.retries import PASSING, Failure, RetryPolicy, asked_to_wait
 from midway_hub._utils.version import __version__
 from midway_hub.hub.cache import digest, key_of, own_cache, read_note, write_note
 from midway_hub.hub.errors import (
@@ -41,8 +40,8 @@ from midway_hub.hub.errors import (
 from midway_hub.hub.weight_files import read_header, shard_names
 from midway_hub.registry import FLOW_MODEL
 
-BACKOFF = (1.0, 2.0, 4.0, 8.0, 8.0)  # seconds before each further request to a busy Hub that names no delay
-LONGEST_WAIT = 30.0  # seconds in all, per file
+RETRIES = 5  # of a request to a busy Hub, for a file that is not cached
+PATIENCE = 30.0  # seconds of waiting in all, per file
 REFUSALS = (401, 403)  # HTTP statuses
 
 _COMMIT = re.compile(r"[0-9a-f]{40}")
@@ -121,7 +120,7 @@ class Repository:
     def _download(self, filename: str, cached: Any) -> Any:
         """Download a file unless `cached` is up to date or the Hub does not answer; the result is as for `_cached`."""
         try:
-            metadata = self._ask(filename, waits=BACKOFF if cached is None else ())
+            metadata = self._ask(filename, retries=RETRIES if cached is None else 0)
         except errors.EntryNotFoundError:
             pass  # `hf_hub_download` records this in the cache, for offline use
         except errors.RevisionNotFoundError:
@@ -148,24 +147,14 @@ class Repository:
                 **_progress_options(filename),
             )
 
-    def _ask(self, filename: str, waits: Sequence[float]) -> HfFileMetadata:
+    def _ask(self, filename: str, retries: int) -> HfFileMetadata:
         """Request a file's commit and checksum.
 
         huggingface_hub would retry for half a minute without a connection, and wait as long as a busy Hub asks it to.
         """
         url = hf_hub_url(self.repo_id, filename, revision=self.revision)
         request = partial(get_hf_file_metadata, url, token=self._token, timeout=constants.HF_HUB_ETAG_TIMEOUT)
-        waited = 0.0
-        for backoff in waits:
-            try:
-                return request()
-            except errors.HfHubHTTPError as error:
-                wait = asked_to_wait(error.response.status_code, error.response.headers) or backoff
-                waited += wait
-                if error.response.status_code not in PASSING or waited > LONGEST_WAIT:
-                    raise
-                time.sleep(wait)
-        return request()
+        return RetryPolicy(retries, PATIENCE, _classify).run(request)
 
     def _verify(self, path: Path, filename: str) -> None:
         """Compare a file with the checksum that the Hub gave at its download, and remove it if it is damaged."""
@@ -252,6 +241,14 @@ def _progress_options(filename: str) -> dict[str, Any]:
 
 
 # Errors
+
+
+def _classify(error: Exception) -> Failure | None:
+    """Retry only if the Hub is busy; without a connection, fail at once."""
+    if not isinstance(error, errors.HfHubHTTPError) or error.response.status_code not in PASSING:
+        return None
+    status = error.response.status_code
+    return Failure(f"the Hub returned HTTP {status}", asked_to_wait(status, error.response.headers))
 
 
 @contextmanager

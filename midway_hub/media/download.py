@@ -1,10 +1,12 @@
 """Downloads over HTTP, with a deadline and a limit of size. Their content is checked while it arrives."""
 
 import io
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 from urllib.parse import urljoin, urlsplit
@@ -14,18 +16,17 @@ from urllib3.exceptions import HTTPError, ProtocolError
 from urllib3.exceptions import TimeoutError as SocketTimeout
 
 from midway_hub._utils.progress import download_watcher
-from midway_hub._utils.retries import PASSING, asked_to_wait
+from midway_hub._utils.retries import PASSING, Failure, RetryPolicy, asked_to_wait
 from midway_hub._utils.urls import redact_urls, without_secrets
 from midway_hub.media.signatures import HEAD_BYTES, signature_of
 
 MAX_BYTES = 64 * 2**20
 MAX_REDIRECTS = 5
-LONGEST_WAIT = 30.0  # longest wait in seconds that a busy server may ask for; it counts towards the timeout
-TRIES = 5
 _SOCKET_TIMEOUT = 10.0
 _CHUNK_BYTES = 64 * 2**10
 _ANY_FILE_TYPES = ("", "application/octet-stream", "binary/octet-stream", "application/x-binary")
 _LFS_POINTER = b"version https://git-lfs"
+_ADVICE = "download the file and pass its path"
 
 _session: ContextVar[requests.Session | None] = ContextVar("session", default=None)
 
@@ -39,15 +40,24 @@ class UnreachableError(FetchError):
 
 
 class TransientError(FetchError):
-    """The server failed, or broke off its answer; a later request may succeed."""
-
-
-class RateLimitError(FetchError):
-    """The server asks for fewer requests; `wait` is for how many seconds, if it says so."""
+    """The server failed, or broke off its answer; a later request may succeed, in `wait` seconds if it says so."""
 
     def __init__(self, message: str, wait: float | None = None) -> None:
         super().__init__(message)
         self.wait = wait
+
+
+class RateLimitError(TransientError):
+    """The server asks for fewer requests."""
+
+
+def _classify_busy(error: Exception) -> Failure | None:
+    if isinstance(error, TransientError) and error.wait is not None:
+        return Failure(str(error), error.wait)
+    return None
+
+
+_WHILE_BUSY = RetryPolicy(retries=4, patience=30.0, classify=_classify_busy)
 
 
 @contextmanager
@@ -57,6 +67,7 @@ def reused_connections() -> Iterator[requests.Session]:
         yield outer
         return
     with requests.Session() as session:
+        session.max_redirects = MAX_REDIRECTS
         token = _session.set(session)
         try:
             yield session
@@ -64,23 +75,30 @@ def reused_connections() -> Iterator[requests.Session]:
             _session.reset(token)
 
 
-def fetch(url: str, *, max_bytes: int = MAX_BYTES, timeout: float = 60.0, accept: Sequence[str] = ("image/",)) -> bytes:
+def fetch(
+    url: str,
+    *,
+    max_bytes: int = MAX_BYTES,
+    timeout: float = 60.0,
+    accept: Sequence[str] = ("image/",),
+    retry: RetryPolicy | None = None,
+) -> bytes:
     """Return the content of an http or https URL.
-
-    A busy server is asked again after as many seconds as it says, up to 30.
 
     Args:
         max_bytes: Largest body, counted on the bytes that arrive.
         timeout: Seconds for the whole transfer. A silent server is given up after 10 seconds.
         accept: Prefixes of accepted content types, such as `"image/"`. The first bytes decide, not the server's header;
             what they do not tell is left to the decoder, unless it is text.
+        retry: Which failures to retry; each attempt then gets the full `timeout`. By default, only a server that
+            names a delay is asked again, for up to 30 seconds of the `timeout`.
 
     Raises:
         FetchError: No connection, an error status, a web page or another wrong type, a body that is too large, too
             slow, cut short or empty, or too many redirects.
     """
     buffer = io.BytesIO()
-    transfer(url, buffer, max_bytes=max_bytes, timeout=timeout, accept=accept)
+    Download(url, max_bytes, timeout, accept, retry).write_to(buffer)
     return buffer.getvalue()
 
 
@@ -93,10 +111,10 @@ def download_file(url: str, path: Path, *, max_bytes: int, timeout: float, accep
     path.parent.mkdir(parents=True, exist_ok=True)
     with partial.open("ab") as file:
         file.seek(file.truncate(max(0, file.tell() - 1)))  # a range that starts at the end of a file is an error
-        watch = download_watcher(path.name)
+        download = Download(url, max_bytes, timeout, accept, watch=download_watcher(path.name))
         while True:  # a server may answer with only a part of the range
             start = file.tell()
-            headers, _ = transfer(url, file, max_bytes=max_bytes, timeout=timeout, accept=accept, watch=watch)
+            headers, _ = download.write_to(file)
             total = headers.get("content-range", "").rpartition("/")[2]
             if not total.isdecimal() or file.tell() >= int(total):
                 break
@@ -105,95 +123,127 @@ def download_file(url: str, path: Path, *, max_bytes: int, timeout: float, accep
     partial.replace(path)
 
 
-# Transfers
-def transfer(
-    url: str,
-    file: IO[bytes],
-    *,
-    max_bytes: int,
-    timeout: float,
-    accept: Sequence[str],
-    conditions: Mapping[str, str] | None = None,
-    watch: Callable[[int, int], None] | None = None,
-) -> tuple[dict[str, str], bool]:
-    """Download to a file, from its current position if the server supports ranges.
+@dataclass(repr=False)  # the URL may contain secrets
+class Download:
+    """A URL with the limits of `fetch`. `watch` is called with the number of bytes so far, and 0 for the total."""
 
-    Returns:
-        The headers by lower-case name, and False if `conditions` hold and nothing changed.
-    """
-    if not isinstance(url, str):
-        raise TypeError(f"url must be a string, got {type(url).__name__}")
-    if max_bytes <= 0 or timeout <= 0:
-        raise ValueError(f"max_bytes and timeout must be positive, got {max_bytes} and {timeout}")
-    check_address(url)
-    shown, silence, deadline = without_secrets(url), min(_SOCKET_TIMEOUT, timeout), time.monotonic() + timeout
+    url: str
+    max_bytes: int
+    timeout: float
+    accept: Sequence[str]
+    retry: RetryPolicy | None = None
+    watch: Callable[[int, int], None] | None = None
 
-    def check_time() -> None:
-        if time.monotonic() > deadline:
-            raise UnreachableError(
-                f"downloading {shown} timed out after {timeout:g} seconds; try again, or download the file and pass "
-                "its path"
+    def __post_init__(self) -> None:
+        if not isinstance(self.url, str):
+            raise TypeError(f"url must be a string, got {type(self.url).__name__}")
+        if self.max_bytes <= 0 or self.timeout <= 0:
+            raise ValueError(f"max_bytes and timeout must be positive, got {self.max_bytes} and {self.timeout}")
+        check_address(self.url)
+        self._shown = without_secrets(self.url)
+
+    def write_to(self, file: IO[bytes], conditions: Mapping[str, str] | None = None) -> tuple[Mapping[str, str], bool]:
+        """Download to a file, from its current position if the server supports ranges.
+
+        Returns:
+            The headers, whose names are case-insensitive, and False if `conditions` hold and nothing changed.
+        """
+        start = file.tell()
+        deadline = math.inf if self.retry else time.monotonic() + self.timeout
+
+        def attempt() -> tuple[Mapping[str, str], bool]:
+            self._deadline = min(deadline, time.monotonic() + self.timeout)
+            file.seek(file.truncate(min(start, file.tell())))  # the content may have changed since the last attempt
+            with self._get(file.tell(), conditions or {}) as response:
+                if conditions and response.status_code == requests.codes.not_modified:
+                    return response.headers, False
+                if not (file.tell() and response.headers.get("content-range", "").startswith(f"bytes {file.tell()}-")):
+                    self._check_headers(response)
+                    file.seek(file.truncate(0))
+                self._copy_body(response, file)
+                return response.headers, True
+
+        return (self.retry or _WHILE_BUSY).run(attempt, deadline)
+
+    @contextmanager
+    def _get(self, start: int, conditions: Mapping[str, str]) -> Iterator[requests.Response]:
+        """Request the content from byte `start` on. Errors of the connection become a `FetchError` without secrets."""
+        kinds = [f"{kind}*" if kind.endswith("/") else kind for kind in self.accept]
+        headers = {
+            "User-Agent": "midway-hub",
+            "Accept": ", ".join([*kinds, "*/*;q=0.5"]),
+            "Accept-Encoding": "identity",
+            **conditions,
+        }
+        if start:
+            headers["Range"] = f"bytes={start}-"
+
+        def check_redirect(response: requests.Response, **_: object) -> None:
+            if target := session.get_redirect_target(response):
+                response.close()  # or requests would read its body, of any size
+                session.close()  # reconnect: the server may be about to close the connection that it kept
+                check_address(urljoin(response.url, target))
+                self._check_time()
+
+        shown = self._shown
+        silence = min(_SOCKET_TIMEOUT, self.timeout)
+        hooks = {"response": check_redirect}
+        try:
+            with (
+                reused_connections() as session,
+                session.get(self.url, headers=headers, stream=True, timeout=silence, hooks=hooks) as response,
+            ):
+                yield response
+        except requests.TooManyRedirects:
+            raise FetchError(f"{shown} redirects more than {MAX_REDIRECTS} times; use a direct link") from None
+        except (requests.Timeout, SocketTimeout):
+            raise UnreachableError(f"{shown} sent no data for {silence:g} seconds; check the connection") from None
+        except ProtocolError as error:
+            raise TransientError(f"the download of {shown} was interrupted ({_root(error)}); try again") from None
+        except (requests.RequestException, HTTPError) as error:
+            kind = UnreachableError if isinstance(error, requests.ConnectionError) else FetchError
+            raise kind(f"{shown} could not be downloaded ({_root(error)}); check the URL and the connection") from None
+
+    def _copy_body(self, response: requests.Response, file: IO[bytes]) -> None:
+        """Write the result of each read: waiting for full chunks would let a trickle outlast the timeout."""
+        kind = response.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+        is_resumed = file.tell() > 0
+        head = b""
+        while chunk := response.raw.read1(_CHUNK_BYTES, decode_content=True):
+            self._check_size(file.tell() + len(chunk))
+            self._check_time()
+            if not is_resumed and len(head) < HEAD_BYTES:
+                head += chunk
+                if len(head) >= HEAD_BYTES:
+                    _check_type(head, kind, self._shown, self.accept)
+            file.write(chunk)
+            if self.watch is not None:
+                self.watch(file.tell(), 0)
+        if not is_resumed and len(head) < HEAD_BYTES:
+            _check_type(head, kind, self._shown, self.accept)
+
+    def _check_headers(self, response: requests.Response) -> None:
+        status = response.status_code
+        if status != requests.codes.ok:
+            wait = asked_to_wait(status, response.headers)
+            delay = f"; retry after {wait:.0f} seconds" if wait else ""
+            message = f"{self._shown} returned HTTP {status} {response.reason or ''}".rstrip() + delay
+            if wait or status == requests.codes.too_many_requests:
+                raise RateLimitError(message, wait)
+            raise TransientError(message, wait) if status in PASSING else FetchError(message)
+        length = response.headers.get("Content-Length", "")
+        if length.isdecimal():
+            self._check_size(int(length))
+
+    def _check_size(self, size: int) -> None:
+        if size > self.max_bytes:
+            raise FetchError(
+                f"{self._shown} has at least {size:,} bytes, above the limit of {self.max_bytes:,} bytes; {_ADVICE}"
             )
 
-    asked = {
-        "User-Agent": "midway-hub",
-        "Accept": ", ".join([*(f"{kind}*" if kind.endswith("/") else kind for kind in accept), "*/*;q=0.5"]),
-        "Accept-Encoding": "identity",
-        **(conditions or {}),
-        **({"Range": f"bytes={file.tell()}-"} if file.tell() else {}),
-    }
-    try:
-        with reused_connections() as session:
-            for attempt in range(1, TRIES + 1):
-                with _follow(session, url, asked, silence, check_time) as response:
-                    wait = asked_to_wait(response.status_code, response.headers)
-                    late = wait is None or wait > LONGEST_WAIT or time.monotonic() + wait > deadline
-                    if late or attempt == TRIES:
-                        headers = {name.lower(): value for name, value in response.headers.items()}
-                        if conditions and response.status_code == requests.codes.not_modified:
-                            return headers, False
-                        if not (file.tell() and headers.get("content-range", "").startswith(f"bytes {file.tell()}-")):
-                            _check_headers(response, shown, max_bytes)
-                            file.seek(file.truncate(0))
-                        _copy_body(response, file, shown, max_bytes, accept, check_time, watch)
-                        return headers, True
-                time.sleep(max(wait or 0.0, 0.1))
-    except (requests.Timeout, SocketTimeout):
-        raise UnreachableError(
-            f"{shown} sent no data for {silence:g} seconds; check the connection and try again"
-        ) from None
-    except ProtocolError as error:
-        raise TransientError(f"the download of {shown} was interrupted ({_root(error)}); try again") from None
-    except requests.ConnectionError as error:
-        raise UnreachableError(
-            f"{shown} could not be downloaded ({_root(error)}); check the URL and the connection"
-        ) from None
-    except (requests.RequestException, HTTPError) as error:
-        raise FetchError(
-            f"{shown} could not be downloaded ({_root(error)}); check the URL and the connection"
-        ) from None
-    raise AssertionError
-
-
-def _follow(
-    session: requests.Session, url: str, headers: Mapping[str, str], silence: float, check_time: Callable[[], None]
-) -> requests.Response:
-    """Follow redirects by hand, so that every address is checked and no redirect's body is read."""
-    start = without_secrets(url)
-    for _ in range(MAX_REDIRECTS + 1):
-        check_address(url)
-        check_time()
-        response = session.get(url, headers=headers, stream=True, timeout=silence, allow_redirects=False)
-        target = session.get_redirect_target(response)
-        if target is None:
-            return response
-        response.close()
-        session.close()  # reconnect: the server may be about to close the connection that it kept
-        url = urljoin(url, target)
-    raise FetchError(
-        f"{start} redirects more than {MAX_REDIRECTS} times (last to {without_secrets(url)}); use a direct link to "
-        "the file"
-    )
+    def _check_time(self) -> None:
+        if time.monotonic() > self._deadline:
+            raise UnreachableError(f"{self._shown} timed out after {self.timeout:g} seconds; try again, or {_ADVICE}")
 
 
 def check_address(url: str) -> None:
@@ -201,7 +251,7 @@ def check_address(url: str) -> None:
     shown = without_secrets(url)
     scheme = url.partition(":")[0].lower()
     if scheme not in ("http", "https"):
-        advice = "pass the path itself" if scheme == "file" else "download the file and pass its path"
+        advice = "pass the path itself" if scheme == "file" else _ADVICE
         raise ValueError(f"cannot download {shown}: only http and https URLs are supported; {advice}")
     try:
         parts = urlsplit(url)
@@ -212,55 +262,11 @@ def check_address(url: str) -> None:
         raise ValueError(f"cannot download {shown}: the URL has no host name")
 
 
-def _check_headers(response: requests.Response, shown: str, max_bytes: int) -> None:
-    if response.status_code != 200:
-        wait = asked_to_wait(response.status_code, response.headers)
-        asks = f"; retry after {wait:.0f} seconds" if wait else ""
-        message = f"{shown} returned HTTP {response.status_code} {response.reason or ''}".rstrip() + asks
-        if wait or response.status_code == requests.codes.too_many_requests:
-            raise RateLimitError(message, wait)
-        raise TransientError(message) if response.status_code in PASSING else FetchError(message)
-    length = response.headers.get("Content-Length", "")
-    if length.isdigit() and int(length) > max_bytes:
-        raise FetchError(
-            f"{shown} is {int(length):,} bytes, above the limit of {max_bytes:,}; download the file and pass its path"
-        )
-
-
-def _copy_body(
-    response: requests.Response,
-    file: IO[bytes],
-    shown: str,
-    max_bytes: int,
-    accept: Sequence[str],
-    check_time: Callable[[], None],
-    watch: Callable[[int, int], None] | None,
-) -> None:
-    """Write what each read of the socket brings: waiting for full chunks would let a trickle outlast the timeout."""
-    kind = response.headers.get("Content-Type", "").partition(";")[0].strip().lower()
-    start = total = file.tell()
-    head = b""
-    while chunk := response.raw.read1(_CHUNK_BYTES, decode_content=True):
-        total += len(chunk)
-        if total > max_bytes:
-            raise FetchError(f"{shown} exceeds the limit of {max_bytes:,} bytes; download the file and pass its path")
-        check_time()
-        if not start and len(head) < HEAD_BYTES:
-            head += chunk
-            if len(head) >= HEAD_BYTES:
-                _check_type(head, kind, shown, accept)
-        file.write(chunk)
-        if watch is not None:
-            watch(total, 0)
-    if total == 0:
-        raise FetchError(f"{shown} is empty; check the URL")
-    if not start and total < HEAD_BYTES:
-        _check_type(head, kind, shown, accept)
-
-
 def _check_type(head: bytes, kind: str, shown: str, accept: Sequence[str]) -> None:
-    """Refuse content whose first bytes show another type, and text that the server calls another type."""
+    """Refuse an empty body, first bytes of another type, and text that the server calls another type."""
     wanted = "expected " + " or ".join(each.rstrip("/") for each in accept)
+    if not head:
+        raise FetchError(f"{shown} is empty; check the URL")
     if head.startswith(_LFS_POINTER):
         raise FetchError(f"{shown} is a pointer of Git LFS; {wanted}. Use the link that downloads the file")
     signature = signature_of(head)

@@ -19,25 +19,26 @@ from huggingface_hub import constants
 from midway_hub._utils.caches import writable_cache
 from midway_hub._utils.files import fitting, write_json
 from midway_hub._utils.progress import download_watcher
-from midway_hub._utils.retries import seconds_until
+from midway_hub._utils.retries import RetryPolicy, seconds_until
 from midway_hub._utils.urls import without_secrets
-from midway_hub.media.download import FetchError, UnreachableError, check_address, transfer
+from midway_hub.media.download import Download, FetchError, UnreachableError, check_address
 from midway_hub.media.finding import kind_of
 from midway_hub.media.signatures import HEAD_BYTES, signature_of
 
 logger = logging.getLogger("midway_hub")
 
 MAX_CACHED_BYTES = 2 * 2**30
+TIMEOUT = 600.0  # seconds
 UNSAFE = re.compile(r'[\x00-\x1f<>:"/\\|?*]')  # characters that some file systems do not allow in names
 _VALIDATORS = {"etag": "If-None-Match", "last-modified": "If-Modified-Since"}
 
 
-def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES) -> Path:
+def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES, retry: RetryPolicy | None = None) -> Path:
     """Return a local copy of an image or a video, named as the last part of its URL.
 
     A copy is used for as long as the server allows (RFC 9111: `Cache-Control`, `Expires`), and then revalidated
     (`ETag`, `Last-Modified`). If the server cannot be reached, a stale copy is used with a warning, unless it forbids
-    that. An ending that contradicts the content is followed by the right one.
+    that. An ending that contradicts the content is followed by the right one. `retry` is as in `fetch`.
 
     Raises:
         ValueError: Not an http(s) URL.
@@ -55,17 +56,10 @@ def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES) -> Path:
         return folder / copy.name
     folder.mkdir(parents=True, exist_ok=True)
     incoming = folder / f"{uuid4().hex}.incoming"
+    download = Download(url, max_bytes, TIMEOUT, ("video/", "image/"), retry, download_watcher(_file_name(url)))
     try:
         with incoming.open("xb") as file:
-            headers, changed = transfer(
-                url,
-                file,
-                max_bytes=max_bytes,
-                timeout=600.0,
-                accept=("video/", "image/"),
-                conditions=copy.validators if copy else {},
-                watch=download_watcher(_file_name(url)),
-            )
+            headers, changed = download.write_to(file, copy.validators if copy else None)
         if copy is None or changed:
             name = _adopt(incoming, folder, url)
             _Copy.of(name, headers).write(folder)

@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -14,6 +15,7 @@ from hub_server import Hub
 from huggingface_hub import hf_hub_url
 from transformers import Dinov2Config, Dinov2Model
 
+from midway_hub._utils import retries
 from midway_hub.hub import WeightsUnavailableError, repository
 
 
@@ -275,7 +277,7 @@ def test_busy_hub_is_asked_again_for_half_a_minute(hub: Hub, tmp_path: Path, mon
     hub.faults.status["org/tiny"] = (429, {"Retry-After": "9"})
     waits: list[float] = []
     monkeypatch.setattr(repository, "hf_hub_url", partial(hf_hub_url, endpoint=hub.url))
-    monkeypatch.setattr(repository, "time", SimpleNamespace(sleep=waits.append))
+    monkeypatch.setattr(retries, "time", SimpleNamespace(sleep=waits.append, monotonic=time.monotonic))
     with pytest.raises(WeightsUnavailableError, match="429"):
         repository.Repository("org/tiny", cache_dir=tmp_path, token=False).fetch("config.json")
     assert waits == [9, 9, 9]

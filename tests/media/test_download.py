@@ -123,6 +123,10 @@ class Site(BaseHTTPRequestHandler):
         while True:
             self.wfile.write(BODY)
 
+    def serve_endless_redirect(self) -> None:
+        self.send(b"", PNG, 302, {"Content-Length": None, "Location": "/good"})
+        self.drip(b"x" * 100, pause=0.05)
+
     def serve_silent(self) -> None:
         time.sleep(3)
 
@@ -232,6 +236,10 @@ def test_a_server_that_is_busy_for_longer_is_given_up_with_what_it_asked_for(sit
         fetch(f"{site}/busy?after=3600")
     with pytest.raises(FetchError, match="retry after 9 seconds"):
         fetch(f"{site}/busy?after=9", timeout=8)
+
+
+def test_body_of_a_redirect_is_not_read(site: str) -> None:
+    assert fetch(f"{site}/endless_redirect", timeout=2) == BODY
 
 
 def test_a_silent_server_is_given_up(site: str) -> None:

@@ -1,7 +1,6 @@
 """Download files through fsspec or from a shell command, with retries and a size-limited disk cache."""
 
 import hashlib
-import logging
 import os
 import random
 import subprocess
@@ -14,22 +13,20 @@ from typing import IO, Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 from filelock import FileLock, Timeout
+from huggingface_hub import get_session
+from huggingface_hub.utils import build_hf_headers, hf_raise_for_status
 
 from midway_hub._utils.files import delete_oldest
 from midway_hub._utils.plugins import explained
-from midway_hub.hub.connection import limited_waits
-from midway_hub.media.download import PASSING, asked_to_wait
+from midway_hub._utils.retries import PASSING, Failure, RetryPolicy, asked_to_wait
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.shards.addresses import PIPE, expanded, redacted
-
-logger = logging.getLogger("midway_hub")
 
 BLOCK = 8 * 2**20  # bytes per request
 MAX_REQUESTS = 4  # concurrent requests for one file, if the file system supports them
 HTTP_TIMEOUT = 20.0  # seconds without data after which a request fails
 FIRST_WAIT = 1.0  # seconds before the first retry; the wait doubles with each attempt
-MAX_WAIT = 30.0  # seconds; upper limit of that wait
-MAX_RETRY_AFTER = 300.0  # seconds; if a server asks for a longer wait, the request fails
+PATIENCE_PER_RETRY = 300.0  # seconds; the Hub's rate limits are reset every five minutes
 _PERMANENT_ERRORS = (FileNotFoundError, PermissionError, IsADirectoryError, ValueError, ImportError)  # never retried
 
 T = TypeVar("T")
@@ -134,37 +131,43 @@ def with_retries(address: str, ask: Callable[[], T], retries: int) -> T:
     Raises:
         ShardError: The failure is permanent, or the last attempt failed.
     """
-    for attempt in range(retries + 1):
-        try:
-            with limited_waits(0):  # otherwise huggingface_hub adds its own waits
-                return ask()
-        except ShardError:  # a problem of the content, not of the connection
-            raise
-        except Exception as raised:  # every file system has its own exception types
-            # fsspec reports refused connections and busy servers as missing files, so look for the cause
-            error: BaseException = raised
-            while isinstance(error, FileNotFoundError) and error.__cause__ is not None:
-                error = error.__cause__
+    attempts = 0
 
-            # Fail at once if retrying cannot help
-            status, headers = _http_response(error)
-            refused = 400 <= status < 500 and status not in PASSING
-            if refused or isinstance(error, _PERMANENT_ERRORS) or "Credentials" in type(error).__name__:
-                raise ShardError(redacted(address), _describe_error(error)) from None
+    def attempt() -> T:
+        nonlocal attempts
+        attempts += 1
+        return ask()
 
-            # Give up after the last attempt, or if the server asks for too long a wait
-            retry_after = asked_to_wait(status, headers) or 0.0
-            if attempt == retries or retry_after > MAX_RETRY_AFTER:
-                attempts = f" ({attempt + 1} attempts)" if attempt else ""
-                hint = f"; the server asked to retry after {retry_after:.0f} seconds" if retry_after else ""
-                raise ShardError(
-                    redacted(address), f"could not be downloaded{attempts}: {_describe_error(error)}{hint}"
-                ) from None
+    policy = RetryPolicy(retries, retries * PATIENCE_PER_RETRY, lambda error: _classify(address, error))
+    try:
+        return policy.run(attempt)
+    except ShardError:
+        raise
+    except Exception as error:  # every file system has its own exception types
+        reason = _describe_error(_cause(error))
+        if failure := _classify(address, error):
+            count = f" ({attempts} attempts)" if attempts > 1 else ""
+            hint = f"; the server asked to retry after {failure.retry_after:.0f} seconds" if failure.retry_after else ""
+            reason = f"could not be downloaded{count}: {reason}{hint}"
+        raise ShardError(redacted(address), reason) from None
 
-            # Back off, with jitter
-            logger.info("%s: %s; retrying", redacted(address), _describe_error(error))
-            time.sleep(max(retry_after, min(MAX_WAIT, FIRST_WAIT * 2**attempt) * random.uniform(0.5, 1.0)))
-    raise AssertionError
+
+def _classify(address: str, raised: Exception) -> Failure | None:
+    """Retry everything but refusals and problems of the content."""
+    error = _cause(raised)
+    status, headers = _http_response(error)
+    is_refused = 400 <= status < 500 and status not in PASSING
+    if is_refused or isinstance(error, (ShardError, *_PERMANENT_ERRORS)) or "Credentials" in type(error).__name__:
+        return None
+    backoff = FIRST_WAIT * random.uniform(0.5, 1.0)  # so that workers do not all retry at once
+    return Failure(f"{redacted(address)}: {_describe_error(error)}", asked_to_wait(status, headers), backoff)
+
+
+def _cause(error: BaseException) -> BaseException:
+    """Unwrap an error: fsspec reports refused connections and busy servers as missing files."""
+    while isinstance(error, FileNotFoundError) and error.__cause__ is not None:
+        error = error.__cause__
+    return error
 
 
 def _request(address: str, operation: Callable[[Any, str], T], retries: int) -> T:
@@ -180,7 +183,10 @@ def _read_blocks(address: str, size: int | None, retries: int) -> Iterator[bytes
         return
 
     def read_ranges(starts: list[int], ends: list[int]) -> list[bytes]:
-        parts = fs.cat_ranges([path] * len(starts), starts, ends, on_error="raise")
+        if fs.protocol == "hf":
+            parts = [_read_hub_range(fs.url(path), start, end) for start, end in zip(starts, ends, strict=True)]
+        else:
+            parts = fs.cat_ranges([path] * len(starts), starts, ends, on_error="raise")
         for part, start, end in zip(parts, starts, ends, strict=True):
             if len(part) < end - start:
                 raise ConnectionError(f"the connection closed after {len(part)} of {end - start} bytes")
@@ -194,6 +200,14 @@ def _read_blocks(address: str, size: int | None, retries: int) -> Iterator[bytes
         parts = with_retries(address, lambda s=starts, e=ends: read_ranges(s, e), retries)  # type: ignore[misc]
         yield from parts
         offset += sum(map(len, parts))
+
+
+def _read_hub_range(url: str, start: int, end: int) -> bytes:
+    """Make a single request. The Hub's file system would retry by itself, and wait as long as the Hub asks it to."""
+    headers = {**build_hf_headers(), "Range": f"bytes={start}-{end - 1}"}
+    response = get_session().get(url, headers=headers, timeout=HTTP_TIMEOUT)
+    hf_raise_for_status(response)
+    return response.content
 
 
 def _read_command(address: str) -> Iterator[bytes]:

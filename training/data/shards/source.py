@@ -20,7 +20,6 @@ from huggingface_hub import constants
 
 from midway_hub._utils.files import read_json, write_json
 from midway_hub._utils.folders import files_below
-from midway_hub.hub.connection import limited_waits
 from midway_hub.media import finding
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.path_lists import read_list
@@ -384,8 +383,7 @@ def find_dataset_files(place: str, split: str, subset: str | None = None) -> lis
         raise FileNotFoundError(f"data.path: folder {place} not found; for a dataset on the Hub, use org/name")
     name, _, revision = (place, "", "") if is_folder else place.partition("@")
     try:
-        with limited_waits():
-            builder = load_dataset_builder(name, subset, revision=revision or None)
+        builder = load_dataset_builder(name, subset, revision=revision or None)
     except (DatasetNotFoundError, FileNotFoundError) as error:
         raise FileNotFoundError(f"data.path: dataset {redacted(place)} not found: {_first_line(error)}") from None
     except ValueError as error:

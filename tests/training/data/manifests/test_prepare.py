@@ -4,6 +4,7 @@ import functools
 import shlex
 import shutil
 import threading
+import time
 from collections import Counter
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -17,11 +18,12 @@ from training_runs import command
 from video_clips import numbers_of, write_clip
 
 from midway_hub import open_video, sample_clip
+from midway_hub._utils import retries
 from midway_hub.media.download import FetchError, UnreachableError
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.storage.cards import card_of
 from midway_hub.training.data import manifests
-from midway_hub.training.data.manifests import fetching, list_manifests, prepare, read_manifest, urls_of
+from midway_hub.training.data.manifests import list_manifests, prepare, read_manifest, urls_of
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint, timeline
 from midway_hub.training.data.manifests.fingerprints import fingerprint as fingerprint_of
 from midway_hub.training.data.manifests.prepare import prepare_manifest
@@ -45,6 +47,9 @@ class Handler(SimpleHTTPRequestHandler):
         self.server.connections += 1
 
     def do_GET(self):
+        if self.server.stalls:
+            self.server.stalls -= 1
+            return None
         if self.server.errors:
             return self.send_error(self.server.errors.pop(0))
         if self.server.waits:
@@ -88,6 +93,7 @@ def server(tmp_path, monkeypatch):
         server.serves_ranges = True
         server.protocol = "HTTP/1.0"  # which closes every connection
         server.connections = 0
+        server.stalls = 0  # number of the next requests that get no response
         server.errors = []  # statuses of the next responses
         server.waits = []  # seconds that the next responses ask for; 0: they do not say
         server.cuts = {}  # bytes after which the next response ends, by path
@@ -184,16 +190,8 @@ def test_unreachable_source_stops_at_once(server):
         prepare_manifest("photographs", Path("data"))
 
 
-def test_stalled_request_is_repeated(server, monkeypatch):
-    stalls = [UnreachableError("no data")] * 2
-    fetch = prepare.fetch
-
-    def stalling(url):
-        if stalls:
-            raise stalls.pop()
-        return fetch(url)
-
-    monkeypatch.setattr(prepare, "fetch", stalling)
+def test_stalled_request_is_repeated(server):
+    server.stalls = 2
     assert prepare_manifest("photographs", Path("data")) == {}
 
 
@@ -316,9 +314,21 @@ def test_nano_data_resume(nano_server):
     assert Path("data/camvid/classes.txt").read_text().split()[3] == "road"
 
 
-def test_rate_limit_is_waited_out(nano_server, monkeypatch):
-    waited = []
-    monkeypatch.setattr(fetching, "time", SimpleNamespace(sleep=waited.append))
+@pytest.fixture
+def waited(monkeypatch):
+    """The seconds of each wait before a retry, which takes no time."""
+    waits = []
+    monkeypatch.setattr(retries, "time", SimpleNamespace(sleep=waits.append, monotonic=time.monotonic))
+    return waits
+
+
+def test_hourly_rate_limit_is_waited_out(server, waited):
+    server.waits = [0] * 12
+    assert prepare_manifest("clips", Path("data")) == {}
+    assert sum(waited) > 3600
+
+
+def test_rate_limit_is_waited_out(nano_server, waited):
     nano_server.waits = [0, 0, 600]
     assert prepare_manifest("streets", Path("data")) == {}
     assert waited == [15, 30, 600]
@@ -334,9 +344,7 @@ def test_nano_data_share_one_connection(nano_server):
     assert (len(nano_server.requests), nano_server.connections) == (5, 1)
 
 
-def test_server_errors_are_retried(nano_server, monkeypatch):
-    waited = []
-    monkeypatch.setattr(fetching, "time", SimpleNamespace(sleep=waited.append))
+def test_server_errors_are_retried(nano_server, waited):
     nano_server.errors = [503, 500, 502]
     nano_server.cuts["/clip.mp4"] = 600
     assert prepare_manifest("streets", Path("data")) == {}
@@ -346,8 +354,7 @@ def test_server_errors_are_retried(nano_server, monkeypatch):
     assert "503" in prepare_manifest("camvid", Path("data"))["val/a"]
 
 
-def test_outage_stops_the_preparation(nano_server, monkeypatch):
-    monkeypatch.setattr(fetching, "time", SimpleNamespace(sleep=lambda seconds: None))
+def test_outage_stops_the_preparation(nano_server, waited, monkeypatch):
     rows = 20 * [*manifests.read_manifest("camvid")]
     monkeypatch.setattr("midway_hub.training.data.manifests.prepare.read_manifest", lambda name: rows)
     nano_server.errors = [503] * 100

@@ -1,18 +1,23 @@
 """Hugging Face video datasets, stored as Parquet files, tar shards or folders of videos."""
 
+import io
 import os
 import subprocess
 import sys
+import time
+from functools import partial
 
 import numpy as np
 import pytest
 from hub_server import running_hub
+from huggingface_hub import HfFileSystem
 from locations import MODULES, ROOT
 from shard_server import write_shards
 from video_clips import number_of, write_clip
 
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.settings import DataSettings
+from midway_hub.training.data.shards import remote
 from midway_hub.training.data.sources import build_source
 
 pa = pytest.importorskip("pyarrow")
@@ -132,3 +137,21 @@ def test_hub_dataset_is_read_by_name(clips, tmp_path):
             check=False,
         )
     assert ran.stdout.splitlines() == ["sha256 hf://datasets/org/clips", "[0, 1, 2]"], ran.stderr
+
+
+def test_busy_hub_does_not_stall_a_download(monkeypatch):
+    content = bytes(range(256))
+    facts = remote.Facts(size=len(content))
+    with running_hub() as hub:
+        hub.put("org/clips", {"a.tar": content})
+        file_system = HfFileSystem(endpoint=hub.url, token=False, skip_instance_cache=True)
+        monkeypatch.setattr(remote, "_file_system", lambda address: (file_system, "datasets/org/clips/a.tar"))
+        download = partial(remote.download, "hf://datasets/org/clips/a.tar", facts=facts, retries=1, reserve=int)
+        file = io.BytesIO()
+        download(file)
+        assert file.getvalue() == content
+
+        hub.faults.status["org/clips"] = (429, {"Retry-After": "86400"})
+        monkeypatch.setattr(time, "sleep", lambda seconds: seconds and pytest.fail(f"waited for {seconds} seconds"))
+        with pytest.raises(remote.ShardError, match="86400"):
+            download(io.BytesIO())
