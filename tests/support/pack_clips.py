@@ -62,7 +62,7 @@ if __name__ == "__main__":
 def pack_in_process(
     videos: Path, out: Path, *, kill_after: int = 0, file_size: int = 0, **settings: object
 ) -> subprocess.CompletedProcess:
-    """Pack in another process, which dies after so many frames (with workers: a shard), or writes no larger files."""
+    """Pack in another process, which dies after so many frames (with workers: the first), or writes no larger files."""
     job = {"videos": str(videos), "out": str(out), "kill_after": kill_after, "file_size": file_size}
     script = out.parent / "pack_job.py"  # a file, so that its own processes can import it
     script.write_text(_JOB)

@@ -45,7 +45,7 @@ def pack(
         console.say(packs.forecast(videos, out, wanted).text)
         return
     with console.step_bars() as bars:
-        report = packs.pack(videos, out, wanted, progress=lambda done, total: bars("packing", done, total))
+        report = packs.pack(videos, out, wanted, progress=lambda done, total: bars("packing frames", done, total))
     console.say(
         f"{report.folder}: {report.videos} videos, {report.frames} frames, {report.bytes / 1e6:.1f} MB, "
         f"{report.shards_made} shards written, {report.shards_kept} reused, {report.seconds:.0f} s"

@@ -32,9 +32,16 @@ class DamagedFrameError(RuntimeError):
 
 
 def write_video(
-    path: Path, name: str, reader: FrameReader, numbers: np.ndarray, settings: layout.PackSettings
+    path: Path,
+    name: str,
+    reader: FrameReader,
+    numbers: np.ndarray,
+    settings: layout.PackSettings,
+    progress: Callable[[int], None] = lambda count: None,
 ) -> tuple[np.ndarray, str]:
     """Store some frames of a video: append them to an unfinished tar file, or write an MP4.
+
+    `progress` is called with 1 after each frame.
 
     Returns:
         Their index rows, and the H.264 decoder's configuration as hex, which is empty for JPEG.
@@ -43,13 +50,15 @@ def write_video(
         VideoError: A frame cannot be decoded. The frames before it stay in the file.
     """
     size = layout.packed_size(reader.width, reader.height, settings)
-    frames = _decode_resized(reader, numbers, size)
+    frames = _decode_resized(reader, numbers, size, progress)
     if settings.form == "h264":
         return _write_h264(path, frames, size, settings)
     return _append_jpegs(path, name, frames, settings.jpeg_quality), ""
 
 
-def _decode_resized(reader: FrameReader, numbers: np.ndarray, size: tuple[int, int]) -> Iterator[DecodedFrame]:
+def _decode_resized(
+    reader: FrameReader, numbers: np.ndarray, size: tuple[int, int], progress: Callable[[int], None]
+) -> Iterator[DecodedFrame]:
     """Decode frames at a width and height. A video of more than 8 bits is stretched if it needs that."""
     reader.stretch = reader.stretch or needs_stretch(reader)
     for start in range(0, len(numbers), _DECODE_BATCH):
@@ -57,6 +66,7 @@ def _decode_resized(reader: FrameReader, numbers: np.ndarray, size: tuple[int, i
         for number, image in zip(batch.tolist(), reader.get_frames(batch), strict=True):
             resized = Image.fromarray(image).resize(size, Image.Resampling.BICUBIC)
             yield number, float(reader.timestamps[number]), np.asarray(resized)
+            progress(1)
 
 
 def read_frame(

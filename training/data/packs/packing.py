@@ -40,7 +40,7 @@ from midway_hub.training.data.packs.layout import (
     frames_to_keep,
     packed_size,
 )
-from midway_hub.training.data.packs.workers import run_tasks
+from midway_hub.training.data.packs.workers import report_progress, run_tasks
 
 logger = logging.getLogger("midway_hub")
 
@@ -77,7 +77,8 @@ def pack(
     Args:
         videos: Anything that `midway_hub.media.sources.find_clips` accepts.
         out: The pack's folder.
-        progress: Called at the start and after every shard, with the number of finished videos and their total.
+        progress: Called at the start and after every frame, with the number of finished frames and their total. The
+            total is estimated from the videos' headers, until the last call.
 
     Raises:
         PackError: The folder contains a different pack or other files, another process is packing into it, the disk is
@@ -95,23 +96,33 @@ def pack(
         ordered = [(name, paths[name]) for name, _ in info.videos]
         tasks = [(number, ordered[number * per_shard : (number + 1) * per_shard]) for number in range(info.shards)]
 
+        # Count the frames of all processes
+        headers, _ = read_headers([path for _, path in files], settings)
+        frames_expected = sum(header.kept for header in headers) * len(files) // max(1, len(headers))
+        frames_done = 0
+
+        def advance(frames: int) -> None:
+            nonlocal frames_done
+            frames_done += frames
+            progress(frames_done, max(frames_done, frames_expected))
+
         # Write the shards, and stop as soon as too many videos are rejected
         manifests = []
         rejected: list[Rejected] = []
         num_packed = 0
         shards_kept = 0
-        progress(0, len(files))
+        advance(0)
         work = partial(_make_shard, folder, settings)
-        with closing(run_tasks(work, tasks, settings.processes or usable_cores())) as results:
+        with closing(run_tasks(work, tasks, settings.processes or usable_cores(), advance)) as results:
             for manifest, is_kept in results:
                 manifests.append(manifest)
                 rejected += manifest.rejected
                 num_packed += len(manifest.videos)
                 shards_kept += is_kept
-                progress(num_packed + len(rejected), len(files))
                 reasons = [f"{video.file}: {video.reason}" for video in rejected]
                 advice = "raise the limit to resume, or fix or remove them and choose another folder"
                 _check_rejected(reasons, len(files), settings, advice)
+        progress(frames_done, frames_done)
 
     return PackReport(
         folder=folder.path,
@@ -249,6 +260,7 @@ def _make_shard(
     with suppress(PackError):  # the manifest is missing or damaged
         existing = folder.manifest(number)
         if not any(folder.check_files(existing)):
+            report_progress(existing.frames)
             return existing, True
 
     # The manifest marks a shard as finished, so it is deleted first and written last
@@ -283,7 +295,7 @@ def _write_videos(folder: PackFolder, shard: int, videos: list[tuple[str, str]],
                     raise VideoError(
                         f"a pair needs two frames, but these settings keep {runs.size} of its {len(reader)}"
                     )
-                rows, extradata = write_video(part, name, reader, runs.ravel(), settings)
+                rows, extradata = write_video(part, name, reader, runs.ravel(), settings, report_progress)
         except VideoError as error:
             os.truncate(part, size_before)
             rejected.append(Rejected(name, str(error).removeprefix(f"{path}: ")))

@@ -1,13 +1,17 @@
 """Work on the shards of a pack in several processes."""
 
+from __future__ import annotations
+
 import os
 import signal
 import threading
 from collections.abc import Callable, Generator, Sequence
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent import futures
 from concurrent.futures.process import BrokenProcessPool
+from contextvars import ContextVar, copy_context
 from multiprocessing import get_context
 from multiprocessing.connection import Connection, wait
+from multiprocessing.queues import SimpleQueue
 from typing import TypeVar
 
 from midway_hub.training.data.packs.layout import PackError
@@ -15,27 +19,47 @@ from midway_hub.training.data.packs.layout import PackError
 Task = TypeVar("Task")
 Result = TypeVar("Result")
 
+POLL_INTERVAL = 0.1  # seconds between looks at the progress of the workers
 
-def run_tasks(work: Callable[[Task], Result], tasks: Sequence[Task], processes: int) -> Generator[Result, None, None]:
+_progress: ContextVar[Callable[[int], None]] = ContextVar("progress")
+
+
+def run_tasks(
+    work: Callable[[Task], Result],
+    tasks: Sequence[Task],
+    processes: int,
+    progress: Callable[[int], None] = lambda count: None,
+) -> Generator[Result, None, None]:
     """Run `work` on every task in worker processes, and yield the results as they arrive.
 
     With one process or one task, the work runs in the calling process. Workers exit at once when the iterator is
-    closed, a task fails, or the calling process dies.
+    closed, a task fails, or the calling process dies. `progress` gets what `work` passes to `report_progress`.
 
     Raises:
         PackError: A worker died.
     """
     processes = min(processes, len(tasks))
     if processes <= 1:
-        yield from map(work, tasks)
+        variables = copy_context()
+        variables.run(_progress.set, progress)
+        yield from (variables.run(work, task) for task in tasks)
         return
 
     context = get_context("spawn")  # a forked decoder may hang
     workers_end, own_end = context.Pipe(duplex=False)
-    with workers_end, ProcessPoolExecutor(processes, context, _start_worker, (workers_end,)) as pool, own_end:
+    counts: SimpleQueue[int] = context.SimpleQueue()
+    with (
+        workers_end,
+        futures.ProcessPoolExecutor(processes, context, _start_worker, (workers_end, counts)) as pool,
+        own_end,
+    ):
         try:
-            for future in as_completed([pool.submit(work, task) for task in tasks]):
-                yield future.result()
+            pending = {pool.submit(work, task) for task in tasks}
+            while pending:
+                finished, pending = futures.wait(pending, POLL_INTERVAL, futures.FIRST_COMPLETED)
+                while not counts.empty():
+                    progress(counts.get())
+                yield from (future.result() for future in finished)
         except BrokenProcessPool:
             raise PackError(
                 "a worker process died: it ran out of memory, or the video decoder crashed. Finished shards are kept; "
@@ -43,12 +67,18 @@ def run_tasks(work: Callable[[Task], Result], tasks: Sequence[Task], processes: 
             ) from None
 
 
-def _start_worker(pipe: Connection) -> None:
+def report_progress(count: int) -> None:
+    """From within a task, tell the caller of `run_tasks` that `count` more items are done."""
+    _progress.get()(count)
+
+
+def _start_worker(pipe: Connection, counts: SimpleQueue[int]) -> None:
     """Leave Ctrl-C to the parent, and exit when its end of the pipe closes."""
 
     def exit_on_close() -> None:
         wait([pipe])
         os._exit(0)
 
+    _progress.set(counts.put)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     threading.Thread(target=exit_on_close, daemon=True).start()

@@ -86,9 +86,22 @@ def test_workers_exit_when_parent_is_killed(clips, undisturbed, tmp_path, form):
 @pytest.mark.whole
 def test_two_processes_write_same_pack(clips, undisturbed, tmp_path):
     done = []
-    pack(clips, tmp_path / "pack", PackSettings(processes=2), progress=lambda *counts: done.append(counts))
+    report = pack(clips, tmp_path / "pack", PackSettings(processes=2), progress=lambda *counts: done.append(counts))
     assert contents(tmp_path / "pack") == contents(undisturbed["jpeg"])
-    assert done == [(count, 4) for count in range(5)]
+    assert [count for count, _ in done] == [*range(report.frames + 1), report.frames]
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_progress_counts_frames(tmp_path, form):
+    write_clip(tmp_path / "long.mp4", 20)
+    calls = []
+    settings = PackSettings(form=form, every=2)
+    pack(tmp_path / "long.mp4", tmp_path / "pack", settings, progress=lambda *counts: calls.append(counts))
+    assert calls == [(count, 10) for count in (*range(11), 10)]
+
+    calls.clear()
+    pack(tmp_path / "long.mp4", tmp_path / "pack", settings, progress=lambda *counts: calls.append(counts))
+    assert calls == [(0, 10), (10, 10), (10, 10)]  # the shard is kept
 
 
 @pytest.mark.whole
