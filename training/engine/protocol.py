@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal, Protocol, runtime_checkable
+from typing import Any, ClassVar, Literal, Protocol, runtime_checkable
 
 import torch
 from lightning_fabric import Fabric
@@ -43,10 +43,12 @@ class Trainable(ABC):
             dict, including buffers, is saved in checkpoints.
         detached_steps: Number of initial steps in which a part of the network deliberately gets no gradient. The
             engine checks the gradients of the losses after them.
+        unit: The name of a sample in logs, such as "pairs".
     """
 
     network: nn.Module
     detached_steps: int = 0
+    unit: ClassVar[str] = "pairs"
 
     def has_independent_samples(self) -> bool:
         """Return whether no loss relates the samples of a micro-batch, so that it may be divided to fit a GPU."""

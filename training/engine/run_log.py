@@ -50,7 +50,7 @@ class RunLog:
 
         self._interval_start = time.perf_counter()
         self._interval_steps = 0
-        self._progress = ProgressReport(run.run_length, done, shown=settings.progress)
+        self._progress = ProgressReport(run.run_length, done, unit=run.trainable.unit, shown=settings.progress)
 
     def step(self, done: int) -> None:
         """Count a completed step, and update the progress bar and the heartbeat."""
@@ -217,8 +217,9 @@ def check_writers(settings: EngineSettings) -> None:
 class ProgressReport:
     """Shows step, loss, throughput and remaining time: as a progress bar on a terminal, otherwise as log lines."""
 
-    def __init__(self, run_length: RunLength, done: int, *, shown: bool) -> None:
+    def __init__(self, run_length: RunLength, done: int, *, shown: bool, unit: str = "pairs") -> None:
         self._run_length = run_length
+        self._unit = unit
         self._bar = Progress(
             TextColumn("{task.description}"),
             BarColumn(),
@@ -243,7 +244,7 @@ class ProgressReport:
     def figures(self, done: int, values: dict[str, float]) -> None:
         """Show the loss and throughput of a logging interval."""
         text = (
-            f"loss {values.get('loss', float('nan')):.4g}, {values['pairs_per_second']:.4g} pairs/s, "
+            f"loss {values.get('loss', float('nan')):.4g}, {values['pairs_per_second']:.4g} {self._unit}/s, "
             f"{values['data_wait']:.0%} waiting for data"
         )
         self._bar.update(self._task, figures=text)

@@ -54,7 +54,6 @@ class Method(Trainable):
         settings: The class of its settings.
         views: The class of its `views` section.
         oddities: The class of its `compat` section, the quirks of released code that it can reproduce.
-        unit: The name of a sample in logs, such as "pairs".
         dynamics: Whether it trains dynamics.
         trains_conv_encoder: Whether it can train a convolutional encoder.
         collapsed_spread: Its features count as collapsed below this fraction of their initial spread. It is 0 if
@@ -75,7 +74,6 @@ class Method(Trainable):
     settings: ClassVar[type[optimization.MethodSettings]]
     views: ClassVar[type[Views]]
     oddities: ClassVar[type[Oddities]] = Oddities
-    unit: ClassVar[str] = "pairs"
     dynamics: ClassVar[bool] = False
     trains_conv_encoder: ClassVar[bool] = False
     collapsed_spread: ClassVar[float] = 0.6

@@ -160,6 +160,7 @@ class SegmentationTask(Task):
     """Training of a segmentation head, on a frozen or finetuned backbone."""
 
     network: SegmentationNetwork
+    unit = "images"
 
     def __init__(
         self,

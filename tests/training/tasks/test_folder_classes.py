@@ -196,6 +196,16 @@ def test_head_runs_at_the_scale_of_its_training():
 
 
 @pytest.mark.whole
+def test_throughput_is_logged_in_images(caplog):
+    write_folder([0, 1], ["table", "brick"])
+    make_minimal_net().save_pretrained("net")
+    with caplog.at_level("INFO", logger="midway_hub"):
+        open_run(*ROOTS, "start.weights=./net", "steps=1", "data.batch_size=2", "task.head.layers=[0]").run()
+    assert "images/s" in caplog.text
+    assert "pairs/s" not in caplog.text
+
+
+@pytest.mark.whole
 def test_other_initial_weights_are_refused():
     write_folder([0, 1], ["table", "brick"])
     net = make_minimal_net().requires_grad_(False)
