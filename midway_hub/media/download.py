@@ -114,8 +114,7 @@ def download_file(url: str, path: Path, *, max_bytes: int, timeout: float, accep
         download = Download(url, max_bytes, timeout, accept, watch=download_watcher(path.name))
         while True:  # a server may answer with only a part of the range
             start = file.tell()
-            headers, _ = download.write_to(file)
-            total = headers.get("content-range", "").rpartition("/")[2]
+            total = download.write_to(file).headers.get("content-range", "").rpartition("/")[2]
             if not total.isdecimal() or file.tell() >= int(total):
                 break
             if file.tell() <= start:
@@ -135,33 +134,27 @@ class Download:
     watch: Callable[[int, int], None] | None = None
 
     def __post_init__(self) -> None:
-        if not isinstance(self.url, str):
-            raise TypeError(f"url must be a string, got {type(self.url).__name__}")
         if self.max_bytes <= 0 or self.timeout <= 0:
             raise ValueError(f"max_bytes and timeout must be positive, got {self.max_bytes} and {self.timeout}")
         check_address(self.url)
         self._shown = without_secrets(self.url)
 
-    def write_to(self, file: IO[bytes], conditions: Mapping[str, str] | None = None) -> tuple[Mapping[str, str], bool]:
-        """Download to a file, from its current position if the server supports ranges.
-
-        Returns:
-            The headers, whose names are case-insensitive, and False if `conditions` hold and nothing changed.
-        """
+    def write_to(self, file: IO[bytes], conditions: Mapping[str, str] | None = None) -> requests.Response:
+        """Download to a file, from its current position if the server supports ranges; return the closed response."""
         start = file.tell()
         deadline = math.inf if self.retry else time.monotonic() + self.timeout
 
-        def attempt() -> tuple[Mapping[str, str], bool]:
+        def attempt() -> requests.Response:
             self._deadline = min(deadline, time.monotonic() + self.timeout)
             file.seek(file.truncate(min(start, file.tell())))  # the content may have changed since the last attempt
             with self._get(file.tell(), conditions or {}) as response:
                 if conditions and response.status_code == requests.codes.not_modified:
-                    return response.headers, False
+                    return response
                 if not (file.tell() and response.headers.get("content-range", "").startswith(f"bytes {file.tell()}-")):
                     self._check_headers(response)
                     file.seek(file.truncate(0))
                 self._copy_body(response, file)
-                return response.headers, True
+                return response
 
         return (self.retry or _WHILE_BUSY).run(attempt, deadline)
 
@@ -248,6 +241,8 @@ class Download:
 
 def check_address(url: str) -> None:
     """Raise a ValueError for anything but a well-formed http or https URL."""
+    if not isinstance(url, str):
+        raise TypeError(f"url must be a string, got {type(url).__name__}")
     shown = without_secrets(url)
     scheme = url.partition(":")[0].lower()
     if scheme not in ("http", "https"):

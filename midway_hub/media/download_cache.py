@@ -9,6 +9,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from http import HTTPStatus
 from pathlib import Path, PurePosixPath
 from typing import Self
 from urllib.parse import unquote, urlparse
@@ -59,14 +60,14 @@ def cached_download(url: str, *, max_bytes: int = MAX_CACHED_BYTES, retry: Retry
     download = Download(url, max_bytes, TIMEOUT, ("video/", "image/"), retry, download_watcher(_file_name(url)))
     try:
         with incoming.open("xb") as file:
-            headers, changed = download.write_to(file, copy.validators if copy else None)
-        if copy is None or changed:
+            response = download.write_to(file, copy.validators if copy else None)
+        if copy is None or response.status_code != HTTPStatus.NOT_MODIFIED:
             name = _adopt(incoming, folder, url)
-            _Copy.of(name, headers).write(folder)
+            _Copy.of(name, response.headers).write(folder)
             if copy is not None and copy.name != name:
                 (folder / copy.name).unlink(missing_ok=True)
             return folder / name
-        copy.revalidated(headers).write(folder)
+        copy.revalidated(response.headers).write(folder)
     except UnreachableError as error:
         if copy is None or not copy.may_be_stale:
             raise

@@ -131,24 +131,19 @@ def with_retries(address: str, ask: Callable[[], T], retries: int) -> T:
     Raises:
         ShardError: The failure is permanent, or the last attempt failed.
     """
-    attempts = 0
-
-    def attempt() -> T:
-        nonlocal attempts
-        attempts += 1
-        return ask()
-
     policy = RetryPolicy(retries, retries * PATIENCE_PER_RETRY, lambda error: _classify(address, error))
     try:
-        return policy.run(attempt)
+        return policy.run(ask)
     except ShardError:
         raise
     except Exception as error:  # every file system has its own exception types
         reason = _describe_error(_cause(error))
-        if failure := _classify(address, error):
-            count = f" ({attempts} attempts)" if attempts > 1 else ""
-            hint = f"; the server asked to retry after {failure.retry_after:.0f} seconds" if failure.retry_after else ""
-            reason = f"could not be downloaded{count}: {reason}{hint}"
+        failure = _classify(address, error)
+        if failure and failure.retry_after:
+            reason = f"could not be downloaded: {reason}; retry after {failure.retry_after:.0f} seconds"
+        elif failure:
+            count = f" ({retries + 1} attempts)" if retries else ""
+            reason = f"could not be downloaded{count}: {reason}"
         raise ShardError(redacted(address), reason) from None
 
 
