@@ -18,11 +18,9 @@ from midway_hub._utils.backups import Backup
 from midway_hub._utils.files import no_empty_folder, whole_file, write_text
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.shared_paths import with_relative_paths
-from midway_hub.app import figures, latents, overview, pages
+from midway_hub.app import figures, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import Model
-from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
-from midway_hub.inference.writers import tracked_frame
 from midway_hub.media.drawing import strip
 from midway_hub.models.batching.workers import submit_or_defer
 from midway_hub.models.network import MidwayNetwork
@@ -182,7 +180,7 @@ class _Results:
                 if predictions.segmentation is not None:
                     self._segmentation(len(predictions.segmentation.names))
                 if predictions.flow is not None:
-                    self._flow(predictions.flow, predictions.frames)
+                    self._flow(predictions.flow)
                 if predictions.tracks is not None:
                     self._tracks(predictions.tracks, predictions.frames)
             self.files += [path.name for path in paths()]
@@ -217,8 +215,8 @@ class _Results:
         options = {"classes": figures.finest_classes(self.net), **_slice(self.numbers[:1])}
         self._add_example("Segmentation", "segmentation.png", caption, "segment", **options)
 
-    def _flow(self, result: mh.FlowResult, frames: list[Image.Image]) -> None:
-        images, _ = figures.draw_flow(frames, result.flow, result.reliable)
+    def _flow(self, result: mh.FlowResult) -> None:
+        images, _ = figures.draw_flow(result)
         figures.write_film(self.out / "flow.mp4", images, self.clip, self.numbers)
         self.files.append("flow.mp4")
 
@@ -230,13 +228,7 @@ class _Results:
         self._add_example("Optical flow", "flow.png", caption, "flow", **_slice(self.numbers[:2]), size=size)
 
     def _tracks(self, result: mh.TrackResult, frames: list[Image.Image]) -> None:
-        # `result.plot` would count the frames from 0, because the tracker was given a list of them.
-        steps = [tracked_frame(each) for each in result]
-        images = [
-            DEFAULT_LOOK.picture(np.asarray(frame), steps[: position + 1], [f"frame {self.numbers[position]}"])
-            for position, frame in enumerate(frames)
-        ]
-        figures.write_film(self.out / "tracks.mp4", map(np.asarray, images), self.clip, self.numbers)
+        figures.write_film(self.out / "tracks.mp4", figures.draw_tracks(result), self.clip, self.numbers)
         self.files.append("tracks.mp4")
 
         # Halfway through the shot, a fast subject is usually still in view.
@@ -250,10 +242,10 @@ class _Results:
     def _latents(self, numbers: range) -> None:
         if self.net.config.has_warp_dynamics:
             caption = f"How the network encodes the motion from frame {numbers[0]} to frame {numbers[1]}. "
-            caption += latents.GRID_CAPTION
+            caption += figures.GRID_CAPTION
         elif len(self.numbers) > 2:
             numbers = self.numbers
-            caption = f"{latents.PATH_CAPTION} {figures.synthetic_note(self.model)}"
+            caption = f"{figures.PATH_CAPTION} {figures.synthetic_note(self.model)}"
         else:
             return
         options = {**_slice(numbers), "size": figures.INPUT_SIDE}

@@ -2,10 +2,8 @@
 
 import functools
 import math
-from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -18,12 +16,12 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, VideoClip
-from midway_hub.inference.drawing.flow import ColourScale, FlowStyle, common_length
-from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
-from midway_hub.inference.writers import tracked_frame
-from midway_hub.media.flow import draw_arrows
+from midway_hub.inference.drawing.flow import ColourScale, common_length
+from midway_hub.inference.inputs import ImageClip
+from midway_hub.media.clip import Reading
 from midway_hub.media.labels import are_of_worlds
 from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.media.video.timing import Timing
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.head_hint import default_head_name
@@ -32,8 +30,6 @@ from midway_hub.models.heads.class_sets import ALL
 from midway_hub.models.heads.segmentation import SegmentationHeadConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT, offline_flow_models
-from midway_hub.tracking.point_options import TrackOptions
-from midway_hub.tracking.tracks import TrackedFrame, Tracks
 
 Place = tuple[float, float]  # a point as fractions of a frame's width and height, from the top left
 Panels = list[tuple[str, Image.Image]]  # images with captions
@@ -45,6 +41,8 @@ INPUT_SIDE = 224  # short side in pixels of the network's input for corresponden
 DRAWS = 6  # random perturbations per patch
 COARSE_DRAWS = 4  # the same, when all patches are perturbed
 OCCLUSION_COLOUR = (255, 60, 60)
+GRID_CAPTION = "Each cell is one motion latent. Its arrow shows its motion, and similar latents have similar colours."
+PATH_CAPTION = "Each dot is the motion between two frames. Dots that lie close together stand for similar motion."
 
 _default_configs: WeakKeyDictionary[MidwayNetwork, SegmentationHeadConfig | None] = WeakKeyDictionary()
 
@@ -116,6 +114,15 @@ def reduced(frame: Image.Image, side: int | None = None) -> Image.Image:
     return frame.resize((width, height))
 
 
+def excerpt(clip: Clip, numbers: Sequence[int], side: int | None = None) -> ImageClip:
+    """Return some frames as a source for the tasks. They are `reduced`, and keep their numbers and times."""
+    frames = {
+        number: np.asarray(reduced(frame, side)) for number, frame in zip(numbers, clip.frames(numbers), strict=True)
+    }
+    timing = Timing(len(clip) / (clip.times[-1] - clip.times[0]), clip.times)
+    return ImageClip(frames, Reading(every=numbers.step if isinstance(numbers, range) else 1), timing)
+
+
 def to_pixels(places: Sequence[Place], size: tuple[int, int]) -> np.ndarray:
     """Convert points to coordinates (N, 2) inside a frame of a width and height."""
     return np.clip(np.array(places).reshape(-1, 2) * size - 0.5, 0, np.array(size) - 1)
@@ -153,36 +160,28 @@ def film_numbers(clip: Clip, source: int, gap: int, length: int | None = None) -
     return range(source, min(source + length * gap + 1, len(clip)), gap)
 
 
-def draw_flow(
-    frames: Sequence[Image.Image], flows: np.ndarray, reliable: np.ndarray, hidden: np.ndarray | None = None
-) -> tuple[list[np.ndarray], str]:
-    """Draw flow as arrows over each frame, and in colours beside it.
-
-    Args:
-        frames: T frames.
-        flows: (T-1, H, W, 2) in pixels.
-        reliable: (T-1,) bool.
-        hidden: (T-1, H, W) bool, the occlusions to mark in red.
+def draw_flow(result: mh.FlowResult) -> tuple[list[np.ndarray], str]:
+    """Plot every pair of a clip's flow on one scale, with any occlusions in red on its frame.
 
     Returns:
         The images, and sentences on their colour scale and on unreliable flow.
     """
-    scale = colour_scale(flows, reliable)
-    style = FlowStyle(scale, beside=True)
+    scale = colour_scale(result)
+    height, width = result.flow.shape[1:3]
     images = []
-    for position, flow in enumerate(flows):
-        arrows = np.array(draw_arrows(frames[position], flow, largest=scale))
-        if hidden is not None:
-            arrows[hidden[position]] = OCCLUSION_COLOUR
-        images.append(np.asarray(style.picture(flow, scale, arrows)))
-    words = f"Full colour means {scale:g} px of motion or more, at {frames[0].width}×{frames[0].height} pixels."
-    return images, f"{words} {unreliable_note(reliable)}".strip()
+    for pair in result:
+        image = np.array(pair.plot(max_flow=scale, arrows=True, side_by_side=True))
+        if pair.occluded is not None:
+            image[:, :width][pair.occluded] = OCCLUSION_COLOUR
+        images.append(image)
+    words = f"Full colour means {scale:g} px of motion or more, at {width}×{height} pixels."
+    return images, f"{words} {unreliable_note(result.reliable)}".strip()
 
 
-def colour_scale(flows: np.ndarray, reliable: np.ndarray) -> float:
+def colour_scale(result: mh.FlowResult) -> float:
     """Return one scale in pixels for a few pairs: that which the command's video of them ends with."""
     scale = ColourScale()
-    return [scale.of(flow, reliable=bool(each)) for flow, each in zip(flows, reliable, strict=True)][-1]
+    return [scale.of(pair.flow, reliable=bool(pair.reliable)) for pair in result][-1]
 
 
 def unreliable_note(reliable: np.ndarray) -> str:
@@ -193,49 +192,9 @@ def unreliable_note(reliable: np.ndarray) -> str:
     return f"The flow is probably wrong{which}: there is a cut, or the motion is too large."
 
 
-def track_film(
-    net: MidwayNetwork,
-    clip: Clip,
-    numbers: range,
-    points: Sequence[Place],
-    out: Path,
-    *,
-    method: Any = None,
-    progress: Progress = no_progress,
-) -> tuple[Tracks, str]:
-    """Track points by a chosen method, and write the video frame by frame.
-
-    Args:
-        numbers: Numbers of the frames.
-        points: Query points in the first frame.
-        method: As for `TrackOptions`.
-
-    Returns:
-        The tracks in pixels and frame numbers of the original clip, and a sentence on them.
-    """
-    frames = [reduced(frame) for frame in clip.frames(numbers)]
-    queries = to_pixels(points, frames[0].size)
-    steps: list[TrackedFrame] = []
-
-    def images() -> Iterable[np.ndarray]:
-        for result in mh.track(frames, queries, model=net, method=method, stream=True, progress=progress):
-            steps.append(tracked_frame(result))
-            yield np.asarray(DEFAULT_LOOK.picture(result.frame, steps))
-
-    write_film(out, images(), clip, numbers)
-
-    small = Tracks.collect(steps)
-    scale = np.divide(clip.own_size, frames[0].size, dtype=np.float32)
-    tracks = replace(
-        small,
-        positions=(small.positions + 0.5) * scale - 0.5,
-        frames=np.array(numbers),
-        about={"seconds": [round(clip.times[number], 6) for number in numbers]},
-    )
-    used = TrackOptions(method=method).for_network(net).method
-    by = {"flow": "optical flow", "similarity": "feature similarity", "dynamics": "the dynamics"}[str(used)]
-    visible = (~tracks.lost[-1]).sum()
-    return tracks, f"Tracked by {by} over {len(numbers)} frames. Points visible at the end: {visible} of {len(points)}."
+def draw_tracks(result: mh.TrackResult) -> Iterator[np.ndarray]:
+    """Plot every frame of some tracks."""
+    return (np.asarray(result.plot(position)) for position in range(len(result)))
 
 
 def write_film(out: Path, images: Iterable[np.ndarray], clip: Clip, numbers: range) -> None:
@@ -248,16 +207,19 @@ def write_film(out: Path, images: Iterable[np.ndarray], clip: Clip, numbers: ran
 
 
 # -- correspondence and features ---------------------------------------------------------------------------------------
-def flow_from_heatmaps(net: MidwayNetwork, frames: Sequence[Image.Image], progress: Progress) -> np.ndarray:
-    """Return the flow (height, width, 2) between two frames, constant in each patch, from the peaks of all heatmaps."""
+def flow_from_heatmaps(net: MidwayNetwork, pair: ImageClip, progress: Progress) -> mh.FlowResult:
+    """Return the flow between two frames from the peaks of all heatmaps. It is constant in each patch."""
     processor = net.image_processor.with_short_side(INPUT_SIDE, multiple=net.config.patch_size, pad=True)
-    inputs = processor(list(frames))
+    inputs = processor([frame.pixels for frame in pair])
     with torch.no_grad():
         motion = net.infer_motion(*inputs["pixel_values"].to(net.device).split(1))
     report = functools.partial(progress, "heatmaps")
     heatmaps = perturbation_heatmaps(net, motion, level=net.config.levels[-1], draws=COARSE_DRAWS, progress=report)
     flow = coarse_flow(heatmaps.cpu(), patch_size=net.config.patch_size, rule="soft")
-    return processor.undo_flow(flow[None], inputs.geometry[:1], mode="nearest")[0].movedim(0, -1).numpy()
+    flows = processor.undo_flow(flow[None], inputs.geometry[:1], mode="nearest")[0][None].movedim(1, -1).numpy()
+    return mh.FlowResult(
+        flow=flows, reliable=np.ones(1, bool), model="", _source=pair.part(slice(1)), _has_time_axis=True
+    )
 
 
 def features(
@@ -270,10 +232,8 @@ def features(
     """
     part = film_numbers(clip, source, gap, max(FILM_FRAMES, count - 1))
     numbers = [part[position] for position in evenly_spaced(len(part), count)]
-    frames = [*map(reduced, clip.frames(numbers))]
-    result = mh.features(frames, model=net, size=INPUT_SIDE, progress=progress)
-    captions = (f"{clip.times[number]:.2f} s" for number in numbers)
-    return [
-        [(caption, frame), (f"{caption}, features", row.plot())]
-        for caption, frame, row in zip(captions, frames, result, strict=True)
-    ]
+    rows = []
+    for row in mh.features(excerpt(clip, numbers), model=net, size=INPUT_SIDE, progress=progress):
+        caption = f"{row.origin.time:.2f} s"
+        rows.append([(caption, Image.fromarray(row.frame)), (f"{caption}, features", row.plot())])
+    return rows

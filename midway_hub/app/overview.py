@@ -16,7 +16,6 @@ from midway_hub.app.clips import Clip
 from midway_hub.inference.drawing.tracks import TrackStyle
 from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
 from midway_hub.media.flow import flow_picture
-from midway_hub.media.labels import overlay_labels
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.network import MidwayNetwork
@@ -67,25 +66,26 @@ def has_overview(net: MidwayNetwork) -> bool:
 
 def predict(net: MidwayNetwork, clip: Clip, numbers: range, progress: Progress = no_progress) -> Predictions:
     """Run segmentation, optical flow and tracking on the frames of a clip that have these numbers."""
-    frames = [figures.reduced(frame, FRAME_SIDE) for frame in clip.frames(numbers)]
+    source = figures.excerpt(clip, numbers, FRAME_SIDE)
+    frames = [Image.fromarray(frame.rgb) for frame in source]
     segmentation = None
     if figures.has_real_classes(net):
         classes = figures.finest_classes(net)
         batch = 1 if net.device.type == "cpu" else None  # so few keyframes would be one batch, on one thread
         segmentation = mh.segment(
-            frames, model=net, classes=classes, keyframes=KEYFRAMES, batch=batch, progress=progress
+            source, model=net, classes=classes, keyframes=KEYFRAMES, batch=batch, progress=progress
         )
 
     flow = None
     if figures.has_flow(net):
         iterations = with_default_head(net, "flow").flow_head.config.preview_updates
-        flow = mh.flow(frames, model=net, iterations=iterations, progress=progress)
+        flow = mh.flow(source, model=net, iterations=iterations, progress=progress)
 
     tracks = None
     if net.has_flow_head or net.config.dynamics:
         size = frames[0].size
         points = query_points(net, frames, size)
-        tracks = mh.track(frames, points, model=net, size=min(TRACKING_SIDE, *size), progress=progress)
+        tracks = mh.track(source, points, model=net, size=min(TRACKING_SIDE, *size), progress=progress)
     return Predictions(clip, numbers, frames, segmentation, flow, tracks)
 
 
@@ -157,19 +157,18 @@ def _segmentation_panels(
     largest = np.argsort(-shares, kind="stable")[:MAX_CLASSES].tolist()
     entries = [(result.names[label], result.palette[label]) for label in largest if shares[label] >= MIN_CLASS_SHARE]
     legend = _legend(entries, width)
-    overlays = (overlay_labels(frame, each, result.palette) for frame, each in zip(frames, labels, strict=False))
-    return [_panel(overlay.resize(size), legend) for overlay in overlays]
+    return [_panel(result.plot(position, legend=False).resize(size), legend) for position in range(len(frames))]
 
 
 def _flow_panels(
     result: mh.FlowResult, frames: Sequence[Image.Image], size: tuple[int, int], width: int
 ) -> list[Image.Image]:
-    scale = figures.colour_scale(result.flow, result.reliable)
+    scale = figures.colour_scale(result)
     panels = []
     for position in range(len(frames)):
         pair = min(position, len(result.flow) - 1)
         speed = f"full colour: {scale:g} px or more" if result.reliable[pair] else "unreliable: cut or fast motion"
-        image = flow_picture(result.flow[pair], largest=scale).resize(size)
+        image = result.plot(pair, max_flow=scale, legend=False).resize(size)
         panels.append(_panel(image, _flow_legend(["hue: direction of motion", speed], width)))
     return panels
 

@@ -6,23 +6,25 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 from PIL import Image
 
 import midway_hub as mh
 from midway_hub._utils.progress import Progress
-from midway_hub.app import figures, html, latents
+from midway_hub.app import figures, html
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.commands import classes_text, clicks_text, points_text
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session
-from midway_hub.inference.drawing.names import drawable_names
+from midway_hub.inference.drawing.latents import draw_latent_grids, plot_latent_path
 from midway_hub.inference.object_files import ObjectFile
 from midway_hub.inference.soft_masks import cut_out
 from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
-from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
+from midway_hub.media.labels import label_map, most_common
 from midway_hub.media.video.writer import video_writer
 from midway_hub.registry import recommended_for
+from midway_hub.tracking.point_options import Method
 
 # Choices of the flow tab and of the tracks tab.
 HEAD = "flow head"
@@ -31,7 +33,8 @@ DIS = "DIS (OpenCV)"
 BY_FLOW = "optical flow"
 BY_FEATURES = "feature similarity"
 BY_DYNAMICS = "dynamics (as in the paper)"
-METHODS = {BY_FLOW: "flow", BY_FEATURES: "similarity", BY_DYNAMICS: "dynamics"}
+METHODS: dict[str, Method] = {BY_FLOW: "flow", BY_FEATURES: "similarity", BY_DYNAMICS: "dynamics"}
+TRACKED_BY = {"flow": BY_FLOW, "similarity": BY_FEATURES, "dynamics": "the dynamics"}
 
 # Choices of the segmentation tab.
 ALL_CLASSES = "all classes"
@@ -74,15 +77,13 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
         raise ValueError(f"{model.name} has no flow head. Choose {' or '.join(recommended_for('flow'))}.")
 
     with session.uploads.result_folder("flow") as folder:
-        frames = [figures.reduced(frame) for frame in clip.frames(numbers)]
+        frames = figures.excerpt(clip, numbers)
         if estimator == COARSE:
-            flows = figures.flow_from_heatmaps(model.net, frames, progress)[None]
-            images, words = figures.draw_flow(frames, flows, np.ones(1, bool))
+            result = figures.flow_from_heatmaps(model.net, frames, progress)
         else:
             used = model.net if estimator == HEAD else "dis"
             result = mh.flow(frames, model=used, bidirectional=occlusion, progress=progress)
-            flows = result.flow
-            images, words = figures.draw_flow(frames, flows, result.reliable, result.occluded)
+        images, words = figures.draw_flow(result)
 
         if len(images) == 1:
             image = Image.fromarray(images[0])
@@ -93,8 +94,7 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
             figures.write_film(video, images, clip, numbers)
             body = html.video(video, words, plays=True)
             files = {"Video": video}
-        np.save(folder / "flow.npy", flows)
-        files[f"Flow array {flows.shape}"] = folder / "flow.npy"
+        files[f"Flow array {result.flow.shape}"] = result.save(folder / "flow.npy")
     if estimator == COARSE:
         return _result(model.name, f"{words} No command computes this for a whole clip.", body, files, [])
     lines = replace(settings, model="dis" if estimator == DIS else model.name).command("flow", bidirectional=occlusion)
@@ -116,8 +116,16 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
             points = list(clip.queries)
         points = points or figures.corners(*clip.frames(numbers[:2]))
         chosen = METHODS.get(method or "")
-        tracked, words = figures.track_film(model.net, clip, numbers, points, video, method=chosen, progress=progress)
-        tracked.save(table)
+        frames = figures.excerpt(clip, numbers)
+        size = frames.size[::-1]
+        result = mh.track(frames, figures.to_pixels(points, size), model=model.net, method=chosen, progress=progress)
+        figures.write_film(video, figures.draw_tracks(result), clip, numbers)
+        scale = np.divide(clip.own_size, size, dtype=np.float32)
+        replace(result, tracks=(result.tracks + 0.5) * scale - 0.5).save(table)  # in pixels of the original clip
+
+    used = TRACKED_BY[result._about["options"]["method"]]
+    words = f"Tracked by {used} over {len(result)} frames. "
+    words += f"Points visible at the end: {result.visible[-1].sum()} of {len(points)}."
     lines = settings.command("track", points=points_text(clip, points) or None, method=chosen)
     files = {"Video": video, "Coordinates": table}
     return _result(model.name, words, html.video(video, words, plays=True), files, lines)
@@ -179,25 +187,25 @@ def motion(session: Session, progress: Progress, length: float) -> str:
     numbers = settings.numbers(length)
 
     with session.uploads.result_folder("latents") as folder:
-        frames = [figures.reduced(frame) for frame in clip.frames(numbers)]
-        values = latents.infer(model.net, frames, progress)
+        frames = figures.excerpt(clip, numbers)
+        values = mh.motion(frames, model=model.net, size=figures.INPUT_SIDE, progress=progress)
         parts = []
         files = {}
         if model.net.config.has_warp_dynamics:
-            images = latents.draw_grids(model.net, frames, values)
+            sources = [Image.fromarray(frame.rgb) for frame in frames]
+            images = draw_latent_grids(sources, torch.tensor(values), model.net.patch_size / figures.INPUT_SIDE)
             if len(images) == 1:
-                parts.append(html.grid([(latents.GRID_CAPTION, images[0])]))
+                parts.append(html.grid([(figures.GRID_CAPTION, images[0])]))
             else:
                 files["Video"] = folder / "latents.mp4"
                 figures.write_film(files["Video"], map(np.asarray, images), clip, numbers)
                 player = html.video(files["Video"], "Motion latents", plays=True)
-                parts.append(html.status(latents.GRID_CAPTION) + player)
+                parts.append(html.status(figures.GRID_CAPTION) + player)
         if len(values) > 1:
-            plot = latents.plot_path(model.net, values, [clip.times[number] for number in numbers])
+            plot = plot_latent_path(np.asarray(values), values.origins, model.net.config.levels[-1])
             files["Plot"] = _save(plot, folder / "trajectories.png")
-            parts.append(html.status(latents.PATH_CAPTION) + html.grid([("The latents over time", plot)]))
-        np.save(folder / "latents.npy", values.numpy())
-        files[f"Latents {tuple(values.shape)}"] = folder / "latents.npy"
+            parts.append(html.status(figures.PATH_CAPTION) + html.grid([("The latents over time", plot)]))
+        files[f"Latents {values.shape}"] = values.save(folder / "latents.npy")
 
     body = html.side_by_side(parts or [html.note("A plot of these latents needs at least three frames.")])
     words = f"Frames {numbers[0]} to {numbers[-1]}. {figures.synthetic_note(model.name)}"
@@ -213,11 +221,13 @@ def correspondence(session: Session, progress: Progress) -> str:
         target = session.target
 
     with session.uploads.result_folder("correspondence") as folder:
-        source, later = settings.clip.frames([settings.start, target])
-        point = figures.to_pixels([place], source.size)
+        frames = figures.excerpt(settings.clip, [settings.start, target])
+        point = figures.to_pixels([place], frames.size[::-1]).round()
         options: dict[str, Any] = {"size": figures.INPUT_SIDE, "level": "all", "draws": figures.DRAWS}
-        result = mh.perturb(source, later, at=point.round(), model=model.net, progress=progress, **options)
-        image = replace(result, _names=(f"frame {settings.start}", f"frame {target}")).plot(heatmaps=True)
+        result = mh.perturb(
+            frames, pair=(settings.start, target), at=point, model=model.net, progress=progress, **options
+        )
+        image = result.plot(heatmaps=True)
         files = {"Image": _save(image, folder / "correspondence.png")}
     words = f"From frame {settings.start} to frame {target}. {figures.synthetic_note(model.name)}"
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
@@ -264,10 +274,9 @@ def segmentation(
         result = mh.segment(frame, model=model.net, classes=classes, size=size, progress=False)
         labels = np.asarray(result.labels)
         shown = most_common(labels, MAX_CLASSES)
-        overlay = overlay_labels(frame, labels, result.palette, opacity=opacity)
-        legend = class_legend(drawable_names([*result.names.values()]), result.palette, shown)
+        overlay = result.plot(opacity=opacity, legend=False)
         files = {
-            "Image": _save(stacked([overlay, legend]), folder / "segmentation.png"),
+            "Image": result.save(folder / "segmentation.png", opacity=opacity),
             "Label map": _save(label_map(labels, result.palette), folder / "labels.png"),
             "Labels and class names": result.save(folder / "labels.npz"),
         }

@@ -33,7 +33,10 @@ class MaskOptions:
     panel: ClassVar[str] = opt.OUTPUT_PANEL
     cutout: Annotated[
         Path | None,
-        Option(help="Also write the objects on a transparent background: .webm, .mov, .png or a folder of PNGs."),
+        Option(
+            help="Also write the objects on a transparent background: .webm, .mov, .png or a folder of PNGs.",
+            **opt.OUTPUT_PATH,
+        ),
     ] = None
     tracks: Annotated[
         list[Path] | None,

@@ -345,7 +345,7 @@ def read_one_pair(source: Any, target: Any, pair: Sequence[int] | None, reading:
                 f"pair must be two frame numbers, got {numbers.tolist()} for an input of {clip.count} frame(s); to "
                 "compare two images, pass both"
             )
-        return [clip.frame(number, clip.read([number])[0]) for number in numbers.tolist()]
+        return [clip.frame(clip.numbers.index(number), clip.read([number])[0]) for number in numbers.tolist()]
 
 
 def is_one_pair(source: Any, target: Any) -> bool:

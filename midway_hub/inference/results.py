@@ -197,7 +197,7 @@ class Result(ABC):
             "model": without_folders(self.model),
             "frames": [int(frame.origin.frame) for frame in frames],
             "times": [frame.origin.time for frame in frames],
-            "stems": [frame.stem for frame in frames],
+            "images": [frame.origin.file.name if frame.stem and frame.origin.file else None for frame in frames],
             **self._header(),
         }
         arrays = {name.lstrip("_"): array for name, array in self._stacked().items()}

@@ -16,13 +16,20 @@ from midway_hub.inference.patch_results import FeatureResult
 from midway_hub.inference.results import HEADER, ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
 from midway_hub.media.clip import Clip, FrameOrigin, Pixels
 from midway_hub.media.video.images import FOLDER_FPS
+from midway_hub.migrations.pickles import upgrade_converted
 from midway_hub.tracking.propagation_protocols import object_palette
 from midway_hub.tracking.tracks import Tracks
 
 Arrays = Mapping[str, np.ndarray]
 Header = Mapping[str, Any]
 
-FRAME_DIMENSIONS = {"flow": 3, "labels": 2, "features": 3, "positions": 2}  # of each kind's main array, for one frame
+FRAME_DIMENSIONS = {
+    "flow": 3,
+    "labels": 2,
+    "features": 3,
+    "positions": 2,
+    "tracks": 2,
+}  # of each kind's main array, for one frame
 
 
 def load_result(path: str | os.PathLike[str], source: Any = None) -> Any:
@@ -48,6 +55,7 @@ def load_result(path: str | os.PathLike[str], source: Any = None) -> Any:
     try:
         with file.open("rb") as opened, np.lib.npyio.NpzFile(opened) as stored:
             arrays = dict(stored)
+        arrays = upgrade_converted(arrays)
         if "sources" in arrays:
             return _embeddings(arrays)
         kind, fields, header = _read_fields(file, arrays)
@@ -71,6 +79,7 @@ def _read_fields(file: Path, arrays: Arrays) -> tuple[type[Result], dict[str, An
         raise ValueError(f"its arrays are {', '.join(arrays) or 'none'}")
     has_time_axis = arrays[name].ndim > FRAME_DIMENSIONS[name]
     header: dict[str, Any] = {"has_time_axis": has_time_axis, "count": len(arrays[name]) if has_time_axis else 1}
+    header["model"] = str(arrays.get("model", ""))
     header |= load_json(arrays[HEADER].tobytes().decode()) if HEADER in arrays else {}
 
     if name == "flow":
@@ -81,6 +90,8 @@ def _read_fields(file: Path, arrays: Arrays) -> tuple[type[Result], dict[str, An
         return SegmentationResult, {**fields, "_head": _classes(arrays, header)}, header
     if name == "features":
         return FeatureResult, _feature_fields(arrays, header), header
+    if name == "tracks":
+        return TrackResult, {key: arrays[key] for key in TrackResult._ARRAYS}, header
     tracks = Tracks.load(file)
     header |= {"frames": tracks.frames.tolist(), "times": tracks.about.get("seconds")}
     header["model"] = tracks.about.get("model", "")
@@ -117,14 +128,14 @@ def _feature_fields(arrays: Arrays, header: Header) -> dict[str, Any]:
 def _embeddings(arrays: Arrays) -> ArrayResult:
     rows = zip(*(arrays[name].tolist() for name in ("sources", "frames", "timestamps")), strict=True)
     origins = [FrameOrigin(Path(name) if name else None, frame, time) for name, frame, time in rows]
-    return ArrayResult.of(arrays["features"], origins, "")
+    return ArrayResult.of(arrays["features"], origins, str(arrays.get("model", "")))
 
 
 def _frames(header: Header, source: Any, *, is_flow: bool) -> Clip:
     """Return the frames of a result. One that does not record their numbers must be of the whole source."""
     numbers = header.get("frames") or range(header["count"])
     if source is None:
-        return _MissingFrames(numbers, header.get("times"), header.get("stems"))
+        return _MissingFrames(numbers, header.get("times"), header.get("images"))
 
     with open_clip(source, collection=True) as clip:
         count = len(clip.numbers)
@@ -144,18 +155,19 @@ class _MissingFrames(Clip):
     fps = FOLDER_FPS
 
     def __init__(
-        self, frames: Sequence[int], times: Sequence[float] | None, stems: Sequence[str | None] | None
+        self, frames: Sequence[int], times: Sequence[float] | None, images: Sequence[str | None] | None
     ) -> None:
         self.numbers = range(len(frames))
         self._frames = frames
         self._times = times or [frame / FOLDER_FPS for frame in frames]
-        self._stems = stems or [None] * len(frames)
+        self._files = [Path(name) if name else None for name in images or [None] * len(frames)]
 
     def read(self, numbers: Sequence[int]) -> Sequence[Pixels]:
         raise ValueError("a saved result has no frames; pass its image or video too: load_result(PATH, SOURCE)")
 
     def origin(self, number: int) -> FrameOrigin:
-        return FrameOrigin(None, self._frames[number], self._times[number])
+        return FrameOrigin(self._files[number], self._frames[number], self._times[number])
 
     def stem(self, number: int) -> str | None:
-        return self._stems[number]
+        file = self._files[number]
+        return file.stem if file else None

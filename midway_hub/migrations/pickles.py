@@ -144,6 +144,12 @@ def _is_array_result(value: Any) -> bool:
     return bool(_class_name(value)) and len(value.arguments) >= 3 and isinstance(value.arguments[0], np.ndarray)
 
 
+def upgrade_converted(arrays: dict[str, np.ndarray]) -> dict[str, np.ndarray]:
+    """Give the arrays of embeddings or latents that `convert` wrote the names that they have in a saved result."""
+    names = {"values": "features", "files": "sources", "times": "timestamps"}
+    return {names.get(name, name): array for name, array in arrays.items()} if names.keys() <= arrays.keys() else arrays
+
+
 def _arrays_of(result: Inert) -> dict[str, np.ndarray]:
     """Return the public attributes of a result by name. A list of arrays becomes NAME/0, NAME/1 and so on."""
     if _is_array_result(result):

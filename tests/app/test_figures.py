@@ -10,6 +10,7 @@ import midway_hub as mh
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip, VideoClip
 from midway_hub.app.figures import choose_moment, film_numbers
+from midway_hub.inference.inputs import open_clip
 from midway_hub.media.video.writer import write_video
 
 pytestmark = pytest.mark.usefixtures("small_inputs")
@@ -98,7 +99,9 @@ def test_coarse_flow_is_in_pixels_of_the_frame(tiny_net, monkeypatch):
 
     monkeypatch.setattr(figures, "perturbation_heatmaps", one_to_the_right)
     seen = []
-    flow = figures.flow_from_heatmaps(tiny_net, noise_pair((192, 128)), lambda *step: seen.append(step))
+    (flow,) = figures.flow_from_heatmaps(
+        tiny_net, open_clip(noise_pair((192, 128))), lambda *step: seen.append(step)
+    ).flow
     assert flow.shape == (128, 192, 2)
     assert np.allclose(flow[:, :160], (32, 0))
     assert np.allclose(flow[:, 160:], 0)

@@ -2,6 +2,7 @@
 
 import re
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import unquote
 
@@ -56,8 +57,8 @@ def test_occlusions_are_marked_in_red(pico):
     frames = [Image.fromarray(frame) for frame in textures([0, 12])]
     result = mh.flow(frames, model=pico, bidirectional=True)
     hidden = result.occluded
-    (plain,), _ = figures.draw_flow(frames, result.flow, result.reliable)
-    (marked,), _ = figures.draw_flow(frames, result.flow, result.reliable, hidden)
+    (plain,), _ = figures.draw_flow(replace(result, occluded=None))
+    (marked,), _ = figures.draw_flow(result)
     assert hidden[0, :, :8].mean() > 0.9  # what leaves the frame on the left
     red = (marked[:, :128] == (255, 60, 60)).all(axis=2)
     assert 0 < red.mean() < 0.5
@@ -79,10 +80,10 @@ def test_flow_of_dis_needs_no_flow_head(session, tiny_net):
     assert f"Model: {results.DIS}." in html
 
 
-def test_unreliable_flow_is_reported_and_does_not_set_the_colours():
+def test_unreliable_flow_is_reported_and_does_not_set_the_colours(pico):
     flows = np.stack([np.full((64, 96, 2), (speed, 0), np.float32) for speed in (3, 50)])
     frames = [Image.fromarray(frame) for frame in make_frames(3)]
-    _, words = figures.draw_flow(frames, flows, np.array([True, False]))
+    _, words = figures.draw_flow(replace(mh.flow(frames, model=pico), flow=flows, reliable=np.array([True, False])))
     assert "1 of 2" in words
     assert " 3 px" in words
 

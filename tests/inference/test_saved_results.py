@@ -1,8 +1,11 @@
 """Saved results are read back."""
 
+import json
+
 import numpy as np
 import pytest
 from disc_clips import disc_frames
+from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
@@ -72,3 +75,13 @@ def test_other_files_are_refused(tmp_path):
     for file in tmp_path.iterdir():
         with pytest.raises(ValueError, match=file.name):
             mh.load_result(file)
+
+
+@pytest.mark.filterwarnings("ignore:.*one region")
+def test_coco_names_the_images_of_a_loaded_result(net, tmp_path):
+    files = [tmp_path / "left.png", tmp_path / "right.webp"]
+    for file in files:
+        Image.new("RGB", (32, 32)).save(file)
+    saved = mh.segment(files, model=net).save(tmp_path / "labels.npz")
+    document = json.loads(mh.load_result(saved).save(tmp_path / "coco.json").read_bytes())
+    assert [image["file_name"] for image in document["images"]] == ["left.png", "right.webp"]

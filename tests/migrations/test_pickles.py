@@ -47,6 +47,16 @@ def test_released_result(file):
     assert forms == {name: form for name, form in record.items() if name in ARRAYS and name not in derived}
 
 
+@pytest.mark.parametrize("task", ["flow", "segment", "track", "embed", "motion", "features"])
+def test_converted_result_is_loaded(task):
+    result = getattr(mh, task)(FRAMES, model="midway_pico", size=32, progress=False)
+    np.savez("converted.npz", **converted(pickle.dumps(result)))
+    loaded = mh.load_result("converted.npz")
+    assert (type(loaded), loaded.model, len(loaded)) == (type(result), "midway_pico", len(result))
+    for name in getattr(result, "_ARRAYS", [None])[:1]:
+        np.testing.assert_array_equal(*(getattr(each, name) if name else each for each in (loaded, result)))
+
+
 def test_dictionary_of_results():
     arrays = converted(gzip.decompress((TESTS / "data/results_fa17282.pickle.gz").read_bytes()))
     assert arrays["flow/video/flow"].shape == (2, 16, 16, 2)

@@ -21,6 +21,7 @@ from midway_hub.app.clips import VideoClip
 from midway_hub.app.demo import run_demo
 from midway_hub.app.figures import features, flow_from_heatmaps
 from midway_hub.checkpoints.verify import describe_network
+from midway_hub.inference.inputs import open_clip
 from midway_hub.jobs.features import extract_features
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.encoders.vit import MidwayEncoder
@@ -279,7 +280,7 @@ def black_pair():
             )
         ),
         lambda net: list(track_points(net, [np.zeros((*SIZE, 3), np.uint8)] * 2, [[9, 9]], draws=2, size=None)),
-        lambda net: flow_from_heatmaps(net, [Image.new("RGB", (SIZE[1], SIZE[0]))] * 2, lambda *step: None),
+        lambda net: flow_from_heatmaps(net, open_clip([Image.new("RGB", (SIZE[1], SIZE[0]))] * 2), lambda *step: None),
     ],
 )
 def test_evaluations_and_the_page_normalise_as_the_checkpoint_says(seen, net, look):

@@ -1,20 +1,17 @@
 """Figures of motion latents."""
 
-from types import SimpleNamespace
-
 import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub.app import figures, latents
+from midway_hub.inference.drawing.latents import draw_latent_grids
 
 
 def test_arrow_spans_the_displacement_in_pixels():
-    net = SimpleNamespace(config=SimpleNamespace(patch_size=14))
-    frame = Image.new("RGB", (4 * figures.INPUT_SIDE, 2 * figures.INPUT_SIDE))  # a patch is 28 pixels
+    frame = Image.new("RGB", (4 * 224, 2 * 224))  # a patch is 28 pixels
     grid = torch.zeros(4, 4, 4)
     grid[1, 2, 0] = 3  # the second row and third column move three patches to the right
-    (image,) = latents.draw_grids(net, [frame], grid.reshape(1, 16, 4))
+    (image,) = draw_latent_grids([frame], grid.reshape(1, 16, 4), 14 / 224)
 
     cell = np.asarray(image)[frame.height // 4 : frame.height // 2, frame.width // 2 : 3 * frame.width // 4]
     rows, columns = np.nonzero((cell[..., :2] > 150).all(axis=-1))
