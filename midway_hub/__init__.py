@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from midway_hub.checkpoints.optimizer_states import migrate_optimizer_state
     from midway_hub.inference.actions.functions import classify, embed_clip
     from midway_hub.inference.actions.result import ClassificationResult
+    from midway_hub.inference.array_result import ArrayResult
     from midway_hub.inference.feature_files import load_features
     from midway_hub.inference.feature_functions import embed, features, motion
     from midway_hub.inference.flow import flow
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from midway_hub.inference.moving import segment_motion
     from midway_hub.inference.patch_results import CorrespondenceResult, FeatureResult
     from midway_hub.inference.perturbation import perturb
-    from midway_hub.inference.results import ArrayResult, FlowResult, SegmentationResult, TrackResult
+    from midway_hub.inference.results import FlowResult, SegmentationResult, TrackResult
     from midway_hub.inference.saved_results import load_result
     from midway_hub.inference.segmentation import segment
     from midway_hub.inference.streaming import MotionStream
@@ -61,7 +62,8 @@ _NAMES = {
     "inference.tracking": "track",
     "inference.motion_files": "load_motion",
     "inference.patch_results": "CorrespondenceResult FeatureResult",
-    "inference.results": "ArrayResult FlowResult SegmentationResult TrackResult",
+    "inference.array_result": "ArrayResult",
+    "inference.results": "FlowResult SegmentationResult TrackResult",
     "inference.saved_results": "load_result",
     "inference.streaming": "MotionStream",
     "inference.trackers": "ObjectTracker PointTracker",

@@ -19,8 +19,9 @@ import numpy as np
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
+from midway_hub._utils.changes import flatten
 from midway_hub._utils.deletion import delete_files
-from midway_hub._utils.files import flatten, read_json
+from midway_hub._utils.json_files import read_json
 from midway_hub._utils.shared_paths import with_relative_paths
 
 if TYPE_CHECKING:

@@ -10,7 +10,10 @@ from pathlib import Path
 from typing import Any, Self
 
 from midway_hub._utils.deletion import delete_files
-from midway_hub._utils.files import fitting, read_json, some_of, whole_file, write_json
+from midway_hub._utils.file_names import fitting
+from midway_hub._utils.files import whole_file
+from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.messages import some_of
 
 logger = logging.getLogger("midway_hub")
 

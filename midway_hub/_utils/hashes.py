@@ -30,6 +30,15 @@ def short_hash(value: Any) -> str:
     return hashed_name(json.dumps(value, sort_keys=True))[:HASH_DIGITS]
 
 
+def hash_file(path: Path, *, git: bool = False) -> str:
+    """Compute a file's sha256 or git blob id."""
+    with path.open("rb") as file:
+        if not git:
+            return hashlib.file_digest(file, "sha256").hexdigest()
+        content = file.read()
+    return hashlib.sha1(f"blob {len(content)}\0".encode() + content, usedforsecurity=False).hexdigest()
+
+
 def file_crc(path: Path) -> int:
     """Return the CRC-32 of a whole file. It is enough to notice an edit, and much faster than SHA-256."""
     with path.open("rb", buffering=0) as file:

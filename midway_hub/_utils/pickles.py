@@ -19,7 +19,8 @@ import numpy as np
 import torch
 from torch.serialization import StorageType
 
-from midway_hub._utils.files import refuse_irregular, shown
+from midway_hub._utils.files import refuse_irregular
+from midway_hub._utils.messages import shown
 
 _DOWNLOAD_ADVICE = "Download the file again and compare its size and checksum with the published ones."
 

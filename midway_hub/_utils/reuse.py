@@ -19,9 +19,11 @@ from typing import Any, TypeVar
 import numpy as np
 
 from midway_hub._utils.array_files import save_npy
-from midway_hub._utils.files import as_json, changes, read_json, some_of, write_json
+from midway_hub._utils.changes import as_json, changes
 from midway_hub._utils.folders import entries
 from midway_hub._utils.hashes import short_hash
+from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.messages import some_of
 
 IDENTITY = "identity"
 

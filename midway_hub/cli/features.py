@@ -61,8 +61,8 @@ def embed(
       midway-hub embed videos/ -o embeddings.parquet
     """
     from midway_hub.inference import feature_functions
+    from midway_hub.inference.array_result import ArrayResult
     from midway_hub.inference.feature_files import check_own_columns
-    from midway_hub.inference.results import ArrayResult
     from midway_hub.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings, model_of_table
     from midway_hub.media.outputs import check_places
 

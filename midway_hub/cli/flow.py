@@ -132,7 +132,7 @@ def flow(
     from midway_hub.inference.inputs import first_frames, open_source
     from midway_hub.inference.loading import get_estimator
     from midway_hub.inference.stored_models import model_of_record
-    from midway_hub.inference.writers import write_flow_pair, write_flow_video
+    from midway_hub.inference.writers.flow import write_flow_pair, write_flow_video
     from midway_hub.jobs.records import read_record
     from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix

@@ -139,7 +139,7 @@ def segment(
     from midway_hub.inference.labels import SegmentOptions
     from midway_hub.inference.loading import check_head_options, prepared_for, with_head
     from midway_hub.inference.stored_models import model_of_head, model_of_record
-    from midway_hub.inference.writers import write_label_image, write_label_video
+    from midway_hub.inference.writers.labels import write_label_image, write_label_video
     from midway_hub.jobs.segmentation import RECORD, run_segmentation_job
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_clips
@@ -308,7 +308,7 @@ def propagate(
     from midway_hub.inference.drawing.labels import LabelStyle
     from midway_hub.inference.masks import PropagateOptions
     from midway_hub.inference.prompts import split_mask_path
-    from midway_hub.inference.writers import write_objects
+    from midway_hub.inference.writers.labels import write_objects
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
 
@@ -390,7 +390,7 @@ def segment_motion(
     """
     from midway_hub.inference.moving import get_motion_model
     from midway_hub.inference.moving_masks import MovingOptions
-    from midway_hub.inference.writers import write_moving_objects
+    from midway_hub.inference.writers.labels import write_moving_objects
     from midway_hub.media.clip import VideoClip
     from midway_hub.models.auxiliary import auxiliary_of
     from midway_hub.models.default_heads import name_with_default_heads

@@ -134,7 +134,7 @@ def track(
     from midway_hub.inference.drawing.tracks import TrackStyle
     from midway_hub.inference.loading import prepared_for
     from midway_hub.inference.tracking import TrackingOptions
-    from midway_hub.inference.writers import write_tracks
+    from midway_hub.inference.writers.tracks import write_tracks
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
     from midway_hub.tracking.queries import is_points_file, parse_queries

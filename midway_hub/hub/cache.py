@@ -1,6 +1,5 @@
 """This package's own cache: small JSON records, the digests of files, and folders that are derived from others."""
 
-import hashlib
 import os
 import shutil
 from collections.abc import Callable
@@ -12,7 +11,9 @@ from huggingface_hub import constants
 from huggingface_hub.utils import WeakFileLock
 
 from midway_hub._utils.caches import is_writable, temporary_cache
-from midway_hub._utils.files import hash_file, read_json, remove_partials, whole_folder, write_json
+from midway_hub._utils.files import remove_partials, whole_folder
+from midway_hub._utils.hashes import hash_file, hashed_name
+from midway_hub._utils.json_files import read_json, write_json
 
 
 def own_cache(cache_dir: str | os.PathLike[str] | None) -> Path:
@@ -34,15 +35,10 @@ def write_note(path: Path, content: dict[str, Any]) -> None:
         write_json(path, content)
 
 
-def key_of(text: str) -> str:
-    """Return a file name that stands for any text."""
-    return hashlib.sha256(os.fsencode(text)).hexdigest()[:32]
-
-
 def digest(path: Path, root: Path, *, git: bool = False) -> str:
     """Return a file's sha256 or git blob id. It is kept in `root` until the file's size or time stamp changes."""
     path = path.resolve()
-    note_path = root / "digests" / f"{key_of(str(path))}.json"
+    note_path = root / "digests" / f"{hashed_name(str(path))}.json"
     kind = "git" if git else "sha256"
 
     status = path.stat()  # before hashing, so that a change during it is noticed by the next call

@@ -25,10 +25,11 @@ from huggingface_hub import (
 from huggingface_hub.utils import tqdm
 
 from midway_hub._utils.caches import writable_cache
+from midway_hub._utils.hashes import hashed_name
 from midway_hub._utils.progress import download_watcher
 from midway_hub._utils.retries import PASSING, Failure, RetryPolicy, asked_to_wait
 from midway_hub._utils.version import __version__
-from midway_hub.hub.cache import digest, key_of, own_cache, read_note, write_note
+from midway_hub.hub.cache import digest, own_cache, read_note, write_note
 from midway_hub.hub.errors import (
     CorruptWeightsError,
     MissingFromRepositoryError,
@@ -176,7 +177,7 @@ class Repository:
             ) from error
 
     def _checksum_note(self, commit: str, filename: str) -> Path:
-        return self._root / "checksums" / f"{key_of(f'{self.repo_id}/{commit}/{filename}')}.json"
+        return self._root / "checksums" / f"{hashed_name(f'{self.repo_id}/{commit}/{filename}')}.json"
 
     @property
     def _root(self) -> Path:

@@ -14,10 +14,12 @@ from pathlib import Path
 from typing import Any, Self
 
 from midway_hub import registry
-from midway_hub._utils.files import refuse_irregular, write_json
+from midway_hub._utils.files import refuse_irregular
+from midway_hub._utils.hashes import hashed_name
+from midway_hub._utils.json_files import write_json
 from midway_hub._utils.plugins import REINSTALL
 from midway_hub._utils.urls import without_secrets
-from midway_hub.hub.cache import derived_folder, digest, key_of, link_or_copy
+from midway_hub.hub.cache import derived_folder, digest, link_or_copy
 from midway_hub.hub.completed import completed_folder, completed_repository
 from midway_hub.hub.errors import NOT_DOWNLOADED, CorruptWeightsError, WeightsError, WeightsNotFoundError
 from midway_hub.hub.repository import Repository
@@ -235,7 +237,7 @@ def _folder_of_file(path: Path, root: Path) -> Path:
             shutil.copyfile(file, folder / file.name)
 
     inputs = [config, *(digest(file, root) for file in (path, *others))]
-    return derived_folder(root, f"files/{key_of(str(path.absolute()))}", build, inputs=inputs)
+    return derived_folder(root, f"files/{hashed_name(str(path.absolute()))}", build, inputs=inputs)
 
 
 # The package's files

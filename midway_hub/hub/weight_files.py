@@ -10,7 +10,9 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
-from midway_hub._utils.files import DamagedFileError, apply_umask, read_json, refuse_irregular, shown
+from midway_hub._utils.files import apply_umask, refuse_irregular
+from midway_hub._utils.json_files import DamagedFileError, read_json
+from midway_hub._utils.messages import shown
 from midway_hub._utils.shared_paths import located, stored_path
 from midway_hub.hub.cache import read_note
 from midway_hub.hub.errors import CorruptWeightsError, WeightsNotFoundError

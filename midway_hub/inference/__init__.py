@@ -1,6 +1,6 @@
-"""One inference path for Python, the commands and the web app: clip -> `predict` -> stream of results -> writer.
+"""One inference path for Python, the commands and the web app: clip -> function -> stream of results -> writer.
 
-Each task has a module with its options, its top-level function and its `predict`.
+Each task has a module with its options and its top-level function.
 """
 
 from midway_hub.inference.feature_files import read_metadata

@@ -12,7 +12,8 @@ import psutil
 
 from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.progress import Lines, Progress, no_progress
-from midway_hub.inference.results import ArrayResult, Result
+from midway_hub.inference.array_result import ArrayResult
+from midway_hub.inference.results import Result
 from midway_hub.media.clip import Clip, FrameOrigin
 
 MEMORY_SHARE = 0.5  # of the machine's memory that one result may take

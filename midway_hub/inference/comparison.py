@@ -15,7 +15,8 @@ from midway_hub.inference.flow import CHECKPOINT_OPTIONS, DEFAULT_OPTIONS, FlowO
 from midway_hub.inference.inputs import first_frames
 from midway_hub.inference.loading import Estimator, is_network
 from midway_hub.inference.results import FlowResult
-from midway_hub.inference.writers import Facts, Tally, joined_notes
+from midway_hub.inference.writers import Facts, joined_notes
+from midway_hub.inference.writers.flow import Tally
 from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.drawing import strip

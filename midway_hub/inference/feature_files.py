@@ -13,9 +13,11 @@ from typing import IO, Any, Literal, Self, get_args
 
 import numpy as np
 
-from midway_hub._utils.array_files import write_npy
-from midway_hub._utils.files import load_json, publish, safetensors_header, some_of, whole_file
+from midway_hub._utils.array_files import safetensors_header, write_npy
+from midway_hub._utils.files import publish, whole_file
 from midway_hub._utils.folders import files_below
+from midway_hub._utils.json_files import load_json
+from midway_hub._utils.messages import some_of
 from midway_hub._utils.scratch import remove_leftovers as remove_leftovers
 from midway_hub._utils.scratch import scratch_folder
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.progress import Progress
+from midway_hub.inference.array_result import ArrayResult, LatentLayout
 from midway_hub.inference.collecting import (
     MemoryBudget,
     collect_results,
@@ -34,7 +35,6 @@ from midway_hub.inference.loading import (
     model_for,
 )
 from midway_hub.inference.patch_results import FeatureResult, with_first_colours
-from midway_hub.inference.results import ArrayResult, LatentLayout
 from midway_hub.inference.sizes import Size, of_one_clip, short_side
 from midway_hub.inference.video_folders import JoinedClips, is_video_folder, open_videos
 from midway_hub.media.clip import Clip, Frame, Reading, size_of

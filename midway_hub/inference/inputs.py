@@ -20,8 +20,8 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from midway_hub._utils.files import some_of
 from midway_hub._utils.folders import is_hidden
+from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import is_url, without_secrets
 from midway_hub.media.alpha import is_alpha
 from midway_hub.media.arrays import colour_values, is_grey_stack, is_uint16, pixels_from_array

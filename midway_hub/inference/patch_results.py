@@ -13,8 +13,9 @@ from PIL import Image, ImageDraw
 
 from midway_hub._utils.array_files import save_npy
 from midway_hub.analysis.pca import PcaBasis
+from midway_hub.inference.array_result import ArrayResult
 from midway_hub.inference.patch_queries import Query, perturbation_picture
-from midway_hub.inference.results import ArrayResult, Result
+from midway_hub.inference.results import Result
 from midway_hub.media.clip import Clip, Frame, as_pixels, size_of
 from midway_hub.media.drawing import MARK, mark_box, mark_ring
 from midway_hub.media.edits import Opening, without_blank

@@ -10,7 +10,7 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media.csv_numbers import Table, column_name, read_table
 from midway_hub.media.finding import kind_of

@@ -9,11 +9,13 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.files import load_json, refuse_irregular
+from midway_hub._utils.files import refuse_irregular
+from midway_hub._utils.json_files import load_json
+from midway_hub.inference.array_result import ArrayResult
 from midway_hub.inference.drawing.labels import MOVING, Classes, Objects
 from midway_hub.inference.inputs import open_clip
 from midway_hub.inference.patch_results import FeatureResult
-from midway_hub.inference.results import HEADER, ArrayResult, FlowResult, Result, SegmentationResult, TrackResult
+from midway_hub.inference.results import HEADER, FlowResult, Result, SegmentationResult, TrackResult
 from midway_hub.media.clip import Clip, FrameOrigin, Pixels
 from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.migrations.pickles import upgrade_converted

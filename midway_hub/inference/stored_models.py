@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from midway_hub._utils.files import load_json, read_json
+from midway_hub._utils.json_files import load_json, read_json
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub._utils.shared_paths import located
 from midway_hub.migrations.records import upgrade_model_path

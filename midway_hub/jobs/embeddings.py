@@ -9,7 +9,9 @@ from typing import Any, Unpack
 
 import numpy as np
 
-from midway_hub._utils.files import load_json, need_folder, some_of
+from midway_hub._utils.files import need_folder
+from midway_hub._utils.json_files import load_json
+from midway_hub._utils.messages import some_of
 from midway_hub._utils.reuse import describe_mismatch
 from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays, read_metadata
 from midway_hub.inference.features import FeatureOptions, feature_processor

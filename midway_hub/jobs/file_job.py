@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any, Unpack
 
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import as_json, changes, fitting, load_json
+from midway_hub._utils.changes import as_json, changes
+from midway_hub._utils.file_names import fitting
 from midway_hub._utils.folders import is_hidden
+from midway_hub._utils.json_files import load_json
 from midway_hub._utils.reuse import describe_mismatch
 from midway_hub._utils.scratch import remove_leftovers
 from midway_hub.inference.feature_files import FORMATS, read_metadata

@@ -10,13 +10,14 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Unpack
 
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import read_json, some_of, write_json
+from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.messages import some_of
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub.inference.drawing.flow import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
 from midway_hub.inference.flow import FlowOptions, FrameAfterGap, predict_clips
 from midway_hub.inference.inputs import first_frames, open_source
 from midway_hub.inference.results import FlowResult
-from midway_hub.inference.writers import Tally, backward_files, write_flow_files
+from midway_hub.inference.writers.flow import Tally, backward_files, write_flow_files
 from midway_hub.jobs.folder_job import FolderJob, FolderTask
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request

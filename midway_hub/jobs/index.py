@@ -15,8 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.files import no_empty_folder, read_json
+from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.hashes import hashed_name
+from midway_hub._utils.json_files import read_json
 from midway_hub._utils.shared_paths import located, stored_path, with_relative_paths
 from midway_hub.inference.actions.descriptor import DESCRIPTOR, FrameDescriptor, frame_features
 from midway_hub.inference.features import Rows, model_inputs

@@ -22,8 +22,10 @@ import numpy as np
 import torch
 
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import read_json, some_of, whole_file
+from midway_hub._utils.files import whole_file
 from midway_hub._utils.folders import files_below
+from midway_hub._utils.json_files import read_json
+from midway_hub._utils.messages import some_of
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.features import feature_processor
 from midway_hub.inference.stored_models import object_at

@@ -7,7 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.files import changes, differences, need_keys, write_json
+from midway_hub._utils.changes import changes, differences
+from midway_hub._utils.json_files import need_keys, write_json
 from midway_hub._utils.reuse import claim
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.hub.cache import read_note

@@ -8,7 +8,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Unpack
 
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import relative_name
+from midway_hub._utils.file_names import relative_name
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub.inference.drawing.labels import DEFAULT_LOOK, Classes, LabelStyle
 from midway_hub.inference.inputs import open_source
@@ -16,7 +16,8 @@ from midway_hub.inference.keyframes import keyframe_interval
 from midway_hub.inference.labels import SegmentOptions, caps_size
 from midway_hub.inference.results import SegmentationResult
 from midway_hub.inference.segmentation import picture_to_segment, predict_clips
-from midway_hub.inference.writers import joined_notes, write_label_image, write_label_video
+from midway_hub.inference.writers import joined_notes
+from midway_hub.inference.writers.labels import write_label_image, write_label_video
 from midway_hub.jobs.folder_job import FolderJob, FolderTask
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request

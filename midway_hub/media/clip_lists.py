@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.media import finding
 from midway_hub.media.clip_roots import locate_paths, locate_youtube_clips
 from midway_hub.media.csv_numbers import DELIMITERS, HEADER_LINES, Table, column_name, split_rows

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.media.text import read_lines
 
 DELIMITERS = (",", ";", "\t", "|", " ")

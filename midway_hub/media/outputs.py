@@ -8,7 +8,8 @@ from typing import Any
 
 from PIL import Image
 
-from midway_hub._utils.files import need_folder, some_of, whole_file
+from midway_hub._utils.files import need_folder, whole_file
+from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import kind_of
 
 PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")

@@ -13,7 +13,7 @@ from transformers import PreTrainedConfig
 from transformers.backbone_utils import BackboneConfigMixin
 
 from midway_hub import registry
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.heads.base import TASKS, HeadConfig, head_config

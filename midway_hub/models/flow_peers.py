@@ -11,7 +11,8 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub._utils.files import hash_file, refuse_irregular
+from midway_hub._utils.files import refuse_irregular
+from midway_hub._utils.hashes import hash_file
 from midway_hub._utils.plugins import how_to_install
 from midway_hub.media.arrays import frame_tensor
 from midway_hub.models.devices import checked_device

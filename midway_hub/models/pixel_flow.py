@@ -7,7 +7,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from midway_hub import registry
-from midway_hub._utils.files import hash_file
+from midway_hub._utils.hashes import hash_file
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.all_pairs import AllPairsHead, AllPairsHeadConfig
 from midway_hub.models.heads.flow import FlowHead

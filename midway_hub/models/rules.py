@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, fields
 from typing import Any, ClassVar, Self
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 
 LARGEST = 8192
 """Upper limit of a head's widths, windows and grids, so that a wrong configuration cannot take all memory."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.media.labels import IGNORE
 from midway_hub.segmentation.labels import open_label_folder
 from midway_hub.segmentation.labels.class_files import Colour

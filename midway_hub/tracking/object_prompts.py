@@ -10,7 +10,7 @@ import torch.nn.functional as F
 from scipy import ndimage
 from torch import Tensor
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.hub.errors import WeightsError
 from midway_hub.hub.repository import Repository
 from midway_hub.media.bars import Bars

@@ -14,8 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.files import shown
 from midway_hub._utils.iterators import with_keys
+from midway_hub._utils.messages import shown
 from midway_hub.media.clip import FrameSequence, VideoClip, check_integer
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.batching import Batcher

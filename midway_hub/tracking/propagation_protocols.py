@@ -10,7 +10,7 @@ from functools import cache
 from typing import Any, Literal
 
 import numpy as np
-from PIL import Image, ImageDraw
+from PIL import Image
 
 from midway_hub.media.labels import IGNORE, overlay_labels
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
@@ -218,13 +218,3 @@ def overlay_objects(frame: np.ndarray, labels: np.ndarray, *, opacity: float = 0
 def object_legend_names(ids: Sequence[int]) -> tuple[str, ...]:
     """Return what a legend calls the labels 0 to the largest of some ids."""
     return ("background", *(f"object {label}" for label in range(1, max(ids, default=0) + 1)))
-
-
-def draw_keypoints(frame: np.ndarray, keypoints: np.ndarray) -> Image.Image:
-    """Draw keypoints (K, 2), x and y in pixels, as dots on a frame (H, W, 3) uint8; NaN ones are left out."""
-    picture = Image.fromarray(frame)
-    draw, radius = ImageDraw.Draw(picture), max(2, min(picture.size) // 60)
-    for number, (x, y) in enumerate(keypoints):
-        if np.isfinite(x) and np.isfinite(y):
-            draw.circle((x, y), radius, fill=object_palette()[number + 1], outline=(255, 255, 255))
-    return picture

@@ -9,7 +9,9 @@ from typing import Any, Self
 import numpy as np
 
 from midway_hub._utils.array_files import save_npz
-from midway_hub._utils.files import load_json, refuse_irregular, shown, write_text
+from midway_hub._utils.files import refuse_irregular, write_text
+from midway_hub._utils.json_files import load_json
+from midway_hub._utils.messages import shown
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.tables import write_csv

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from midway_hub._utils.files import MAX_NESTING, load_json, read_json
+from midway_hub._utils.json_files import MAX_NESTING, load_json, read_json
 from midway_hub.segmentation.labels import open_label_folder
 from midway_hub.segmentation.labels.prompts import read_objects
 from midway_hub.tracking.tracks import Tracks

@@ -9,16 +9,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from midway_hub._utils.files import (
-    DiskFullError,
-    changes,
-    fitting,
-    read_json,
-    remove_partials,
-    whole_file,
-    whole_folder,
-    write_json,
-)
+from midway_hub._utils.changes import changes
+from midway_hub._utils.file_names import fitting
+from midway_hub._utils.files import DiskFullError, remove_partials, whole_file, whole_folder
+from midway_hub._utils.json_files import read_json, write_json
 from midway_hub.media.flow import read_flow, write_flow
 from midway_hub.media.outputs import save_picture
 from midway_hub.training.evaluation.loop import picture_file

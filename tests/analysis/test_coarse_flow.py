@@ -3,9 +3,8 @@ import math
 import pytest
 import torch
 
-from midway_hub.analysis.coarse_flow import (
-    calibrated_flow,
-    coarse_flow,
+from midway_hub.analysis.coarse_flow import calibrated_flow, coarse_flow
+from midway_hub.training.evaluation.patch_flow import (
     flow_scores,
     forward_backward_confidence,
     matching_heatmaps,

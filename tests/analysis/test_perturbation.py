@@ -7,7 +7,7 @@ from tiny_networks import make_deep_net
 from torch import nn
 
 from midway_hub.analysis import tangents
-from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
+from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import (
     heatmaps_to_pixels,
     jacobian_heatmaps,
@@ -15,6 +15,7 @@ from midway_hub.analysis.perturbation import (
     random_directions,
 )
 from midway_hub.analysis.tangents import AttentionTangents, JvpPush, LinearisedPredictor, make_push, matrix_bytes
+from midway_hub.training.evaluation.patch_flow import flow_scores
 
 GRID = (3, 4)
 PATCHES = 12

@@ -3,11 +3,12 @@
 import pytest
 import torch
 
-from midway_hub.analysis.coarse_flow import coarse_flow, matching_heatmaps
+from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.pca import PcaBasis
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
 from midway_hub.tracking.propagation import propagate_maps
 from midway_hub.tracking.propagation_protocols import PROTOCOLS
+from midway_hub.training.evaluation.patch_flow import matching_heatmaps
 
 ANALYSES = {
     "linearised heatmaps": lambda net, motion, maps: perturbation_heatmaps(net, motion),

@@ -12,7 +12,7 @@ from midway_hub.inference.drawing.flow import FlowStyle
 from midway_hub.inference.flow import estimate_flow
 from midway_hub.inference.inputs import first_frames, open_clip
 from midway_hub.inference.reliability import unexplained_share, unreliable_pairs
-from midway_hub.inference.writers import write_flow_video
+from midway_hub.inference.writers.flow import write_flow_video
 from midway_hub.media.samples import sample_clip
 from midway_hub.models.flow_peers import make_peer
 

@@ -25,7 +25,7 @@ from midway_hub.inference import read_metadata
 from midway_hub.inference.feature_files import load_features
 from midway_hub.inference.flow import FlowOptions
 from midway_hub.inference.motion_files import load_motion
-from midway_hub.inference.writers import Tally
+from midway_hub.inference.writers.flow import Tally
 from midway_hub.jobs.features import extract_features, extract_motion
 from midway_hub.jobs.flow import run_flow_job
 from midway_hub.jobs.records import OutputExistsError

@@ -28,7 +28,7 @@ from training_runs import without_plots
 
 import midway_hub
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores
+from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.pca import PcaBasis, motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.cli import app as hub_commands
@@ -43,6 +43,7 @@ from midway_hub.training.engine.numerics import preserved_numerics
 from midway_hub.training.engine.processes import make_fabric
 from midway_hub.training.engine.resources import USABLE_FRACTION
 from midway_hub.training.engine.step import Feed, OptimizerStep, _Forward
+from midway_hub.training.evaluation.patch_flow import flow_scores
 from midway_hub.training.methods import METHODS
 from midway_hub.training.recipes import kind_of
 from midway_hub.training.report.audit_page import write_audit

@@ -17,26 +17,17 @@ from video_clips import write_clip
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.labels import read_label_map
 from midway_hub.media.video import open_video
-from midway_hub.tracking.propagation import (
-    keypoint_seeds,
-    label_seeds,
-    network_features,
-    propagate_keypoints,
-    propagate_labels,
-    propagate_maps,
-    read_keypoints,
-    read_labels,
-)
+from midway_hub.tracking.propagation import label_seeds, network_features, propagate_labels, propagate_maps, read_labels
 from midway_hub.tracking.propagation_protocols import (
     CROPMAE,
     DINO,
     FrameSize,
     adjusted,
-    draw_keypoints,
     find_protocol,
     object_palette,
     overlay_objects,
 )
+from midway_hub.training.evaluation.keypoints import draw_keypoints, keypoint_seeds, propagate_keypoints, read_keypoints
 
 SMALL = replace(DINO, size=FrameSize("exact", (64, 96)))
 EVERYWHERE = replace(DINO, radius=None, context=1, top_k=2)

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.training.comparison.motion_pairs import MotionPairs
 from midway_hub.training.evaluation.probes.labels import ProbeLabels
 from midway_hub.training.evaluation.probes.learning import ERROR, TRANSFER

@@ -18,8 +18,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._utils.changes import as_json
 from midway_hub._utils.deletion import delete_files
-from midway_hub._utils.files import as_json, no_empty_folder, read_json
+from midway_hub._utils.files import no_empty_folder
+from midway_hub._utils.json_files import read_json
 from midway_hub._utils.reuse import IDENTITY, claim
 from midway_hub.inference.feature_files import StorageError, remove_leftovers
 from midway_hub.media.identity import files_identity

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from torch import Tensor, nn
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 
 
 def refuse_own_layers(losses: Mapping[str, Tensor], parameters: Iterable[Tensor]) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Unpack
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.files import load_json
+from midway_hub._utils.json_files import load_json
 from midway_hub.inference.drawing.tracks import TrackStyle
 from midway_hub.media.labels import read_binary_mask
 from midway_hub.media.picture_files import read_picture

@@ -18,15 +18,7 @@ from PIL import Image, ImageDraw
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub.analysis.coarse_flow import (
-    HIT_RADII,
-    Rule,
-    calibrated_flow,
-    coarse_flow,
-    forward_backward_confidence,
-    matching_heatmaps,
-    truth_at_patches,
-)
+from midway_hub.analysis.coarse_flow import Rule, calibrated_flow, coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps, without_gates
 from midway_hub.media.drawing import INK, PAPER, strip
 from midway_hub.media.flow import flow_picture, flow_wheel
@@ -35,6 +27,12 @@ from midway_hub.models.processing.geometry import Geometry
 from midway_hub.models.processing.validation import need_finite
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, network_settings, part, shown
+from midway_hub.training.evaluation.patch_flow import (
+    HIT_RADII,
+    forward_backward_confidence,
+    matching_heatmaps,
+    truth_at_patches,
+)
 
 RULES: tuple[Rule, ...] = get_args(Rule)
 REGIONS = ("all", "confident", "moving")

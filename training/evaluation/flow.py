@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from PIL import Image
 
 from midway_hub import MidwayNetwork
-from midway_hub.analysis.coarse_flow import coarse_flow, matching_heatmaps
+from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import error_picture, flow_picture
 from midway_hub.models.flow_inference import DEFAULT_OVERLAP
@@ -35,6 +35,7 @@ from midway_hub.training.evaluation.loop import (
     part,
     shown,
 )
+from midway_hub.training.evaluation.patch_flow import matching_heatmaps
 
 BAD_THRESHOLDS = (0.5, 1.0, 3.0, 5.0)  # pixels; `bad_T` is the percentage of pixels with an end-point error above T
 METRICS = ("epe", "l1", *(f"bad_{threshold:g}" for threshold in BAD_THRESHOLDS), "fl_all")

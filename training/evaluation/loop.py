@@ -16,8 +16,10 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import damaged, fitting, need_keys, read_json, write_json, write_text
+from midway_hub._utils.file_names import fitting
+from midway_hub._utils.files import write_text
 from midway_hub._utils.hashes import HASH_DIGITS
+from midway_hub._utils.json_files import damaged, need_keys, read_json, write_json
 from midway_hub._utils.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.checkpoints.verify import describe_network

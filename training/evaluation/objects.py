@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from PIL import Image, ImageDraw
 
 from midway_hub import MidwayNetwork, propagate
-from midway_hub._utils.files import read_json
+from midway_hub._utils.json_files import read_json
 from midway_hub.inference.keyframes import PROPAGATION_INTERVAL
 from midway_hub.inference.stored_models import DAMAGE, StoredModel, located_model, object_at, split_source, text_at
 from midway_hub.media.clip import VideoClip

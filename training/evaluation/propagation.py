@@ -30,21 +30,10 @@ from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.models.processing.processor import normalisation
 from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.segmentation.labels.prompts import ObjectMask
-from midway_hub.tracking.propagation import (
-    Encoder,
-    FeatureSource,
-    FrameEncoder,
-    fitted_protocol,
-    network_features,
-    propagate_keypoints,
-)
-from midway_hub.tracking.propagation_protocols import (
-    PropagationProtocol,
-    draw_keypoints,
-    object_palette,
-    overlay_objects,
-)
+from midway_hub.tracking.propagation import Encoder, FeatureSource, FrameEncoder, fitted_protocol, network_features
+from midway_hub.tracking.propagation_protocols import PropagationProtocol, object_palette, overlay_objects
 from midway_hub.training.data.clip import SampleError
+from midway_hub.training.evaluation.keypoints import draw_keypoints, propagate_keypoints
 from midway_hub.training.evaluation.labelled_videos import VIP_CLASSES, LabelledSequence, SequenceSet, joint_positions
 from midway_hub.training.evaluation.loop import (
     CONFIGURATION,

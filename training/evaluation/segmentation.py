@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from PIL import Image
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.inference.drawing.names import drawable_names
 from midway_hub.media.drawing import PAPER, strip
 from midway_hub.media.labels import IGNORE, Palette, class_legend, overlay_labels

@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.files import damaged, need_keys, read_json, whole_file
+from midway_hub._utils.files import whole_file
+from midway_hub._utils.json_files import damaged, need_keys, read_json
 from midway_hub._utils.pickles import ConversionError, load_pickle
 from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import read_picture, upright_pixels

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.files import need_empty, no_empty_folder, write_json
+from midway_hub._utils.files import need_empty, no_empty_folder
+from midway_hub._utils.json_files import write_json
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.training.evaluation.audit import measure

@@ -9,7 +9,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.files import differences, flatten, load_json
+from midway_hub._utils.changes import differences, flatten
+from midway_hub._utils.json_files import load_json
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.hub.credits import read_credits
 from midway_hub.models.storage.cards import CARD, card_header, encoder_note, made_from

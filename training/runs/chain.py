@@ -15,7 +15,8 @@ from typing import Any, Literal
 import torch
 from pydantic import Field, field_validator, model_validator
 
-from midway_hub._utils.files import need_empty, write_json
+from midway_hub._utils.files import need_empty
+from midway_hub._utils.json_files import write_json
 from midway_hub._utils.reuse import IDENTITY, claim
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.checkpoints.verify import save_golden

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub import MidwayConfig
-from midway_hub._utils.files import hash_file, write_json
+from midway_hub._utils.hashes import hash_file
+from midway_hub._utils.json_files import write_json
 from midway_hub._utils.reuse import IDENTITY, claim
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub.hub.cache import read_note

@@ -18,7 +18,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
-from midway_hub._utils.files import read_json, write_json
+from midway_hub._utils.json_files import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.heads.base import DEFAULT_KINDS, KIND_KEYS, Head, HeadConfig, head_classes
 from midway_hub.models.heads.flow import BaseFlowConfig

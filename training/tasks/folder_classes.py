@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.segmentation.labels.class_files import CLASS_FILE
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.segmentation.datasets import AUTO, is_export

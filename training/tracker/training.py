@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from midway_hub._utils.files import read_json
+from midway_hub._utils.json_files import read_json
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY
 from midway_hub.media.clip import check_integer

@@ -13,7 +13,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub._utils.files import damaged, read_json
+from midway_hub._utils.json_files import damaged, read_json
 from midway_hub.experimental.fitting.field import TrackField
 from midway_hub.experimental.fitting.optimization import REFIT_ADVICE
 from midway_hub.experimental.fitting.similarity import matches_field, matches_preview

@@ -16,7 +16,8 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from midway_hub._utils.deletion import delete_tree
-from midway_hub._utils.files import need_folder, need_keys, read_json, whole_file
+from midway_hub._utils.files import need_folder, whole_file
+from midway_hub._utils.json_files import need_keys, read_json
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.reuse import IDENTITY, cached, claim, settings_changes
 from midway_hub.experimental.fitting.field import TrackField, cue_maps

@@ -13,7 +13,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 from scipy.special import softmax
 
-from midway_hub._utils.files import load_json, need_folder, whole_file
+from midway_hub._utils.files import need_folder, whole_file
+from midway_hub._utils.json_files import load_json
 from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub._utils.urls import redact_urls

@@ -13,8 +13,8 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.files import shown, some_of
 from midway_hub._utils.folders import is_hidden
+from midway_hub._utils.messages import shown, some_of
 from midway_hub._utils.urls import is_url, redact_urls
 from midway_hub.inference.inputs import STACK_AXES
 from midway_hub.media.clip_lists import ListedClip, clips_of_table, is_clip_list, read_clip_list

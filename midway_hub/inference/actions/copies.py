@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.inference.actions.collection import MAX_NAMED, ClipEntry
 
 MAX_DISTANCE = 0.04  # squared, between the embeddings of copies: a cosine of 0.98. Two takes can come close to it

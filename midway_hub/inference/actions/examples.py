@@ -14,9 +14,9 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.files import some_of
 from midway_hub._utils.folders import entries
 from midway_hub._utils.hashes import fingerprint_files
+from midway_hub._utils.messages import some_of
 from midway_hub._utils.reuse import load_cached, store_cached
 from midway_hub._utils.urls import redact_urls
 from midway_hub.hub.cache import own_cache

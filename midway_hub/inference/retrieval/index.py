@@ -11,7 +11,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.files import IS_WINDOWS, damaged, load_json
+from midway_hub._utils.files import IS_WINDOWS
+from midway_hub._utils.json_files import damaged, load_json
 from midway_hub._utils.shared_paths import located
 from midway_hub.inference.feature_files import read_metadata
 from midway_hub.inference.retrieval.descriptors import Described

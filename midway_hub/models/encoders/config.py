@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path, PureWindowsPath
 from typing import Any, ClassVar, Self
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.models.rules import PartConfig, Rule, is_number, several
 from midway_hub.registry import ENCODERS, IMAGENET_MEAN, IMAGENET_STD, looks_like_path
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from torch import Tensor
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.models import heads
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.layers.initialisation import SelfInitialising

@@ -12,7 +12,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.models.heads.class_names import COCO_SUFFIX, coco_order, find_name
 from midway_hub.models.layers.flow import constant
 

@@ -11,9 +11,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from midway_hub._utils.files import write_json
+from midway_hub._utils.hashes import hashed_name
+from midway_hub._utils.json_files import write_json
 from midway_hub._utils.version import __version__
-from midway_hub.hub.cache import derived_folder, digest, key_of, link_or_copy
+from midway_hub.hub.cache import derived_folder, digest, link_or_copy
 from midway_hub.hub.sources import Resolved
 from midway_hub.hub.weight_files import CONFIG, CONVERSION, GOLDEN, INDEX, PREPROCESSOR, read_header, weight_files
 from midway_hub.registry import RegistryEntry, bundled_folder
@@ -33,7 +34,7 @@ def open_composition(entry: RegistryEntry, base: Resolved, heads: Sequence[Resol
     small_files = [path for path in copied if path.is_file()]
     configs = [part.directory / CONFIG for part in (base, *heads)]
     inputs = [__version__, files.sha256, {str(path): digest(path, root) for path in (*configs, *small_files)}]
-    name = f"composed/{entry.name}/{key_of(json.dumps(inputs))}"
+    name = f"composed/{entry.name}/{hashed_name(json.dumps(inputs))}"
     return replace(files, directory=derived_folder(root, name, partial(_write, entry, base, heads, small_files)))
 
 

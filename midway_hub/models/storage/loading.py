@@ -19,7 +19,8 @@ import torch
 from torch import nn
 
 from midway_hub import registry
-from midway_hub._utils.files import IS_WINDOWS, some_of
+from midway_hub._utils.files import IS_WINDOWS
+from midway_hub._utils.messages import some_of
 from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.hub.credits import origins_of
 from midway_hub.hub.errors import NOT_DOWNLOADED

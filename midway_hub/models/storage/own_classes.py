@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.config import LABEL_KEYWORDS, MidwayConfig
 from midway_hub.models.heads.base import build_head

@@ -21,7 +21,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from midway_hub._utils.files import some_of, whole_file, write_json
+from midway_hub._utils.files import whole_file
+from midway_hub._utils.json_files import write_json
+from midway_hub._utils.messages import some_of
 from midway_hub._utils.shared_paths import without_folders
 from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.hub.credits import merged, origins_of, write_credits

@@ -5,7 +5,7 @@ from collections.abc import Sequence, Set
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.media.labels import IGNORE
 from midway_hub.media.text import read_lines
 from midway_hub.segmentation.labels.class_tables import ClassTable, Numbering, counted_from, find_table

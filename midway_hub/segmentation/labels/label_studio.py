@@ -8,7 +8,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import numpy as np
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import IMAGE_SUFFIXES
 from midway_hub.segmentation.labels.class_files import IGNORED
 from midway_hub.segmentation.labels.rle import decode_brush

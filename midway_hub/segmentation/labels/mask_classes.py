@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.media.labels import IGNORE
 from midway_hub.media.picture_files import read_picture
 from midway_hub.models.heads.class_sets import distinct_colour

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePosixPath
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import IMAGE_SUFFIXES
 from midway_hub.media.splits import SPLITS
 

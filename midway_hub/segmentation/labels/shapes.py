@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from PIL import Image, ImageDraw
 
-from midway_hub._utils.files import shown, some_of
+from midway_hub._utils.messages import shown, some_of
 from midway_hub.media.labels import IGNORE
 from midway_hub.media.picture_files import read_picture
 from midway_hub.models.heads.class_sets import distinct_colour

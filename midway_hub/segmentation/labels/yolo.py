@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.media.text import read_lines
 from midway_hub.segmentation.labels.class_files import IGNORED, UNLABELLED, ClassFile
 from midway_hub.segmentation.labels.shapes import Drawing, Polygon, as_points, parsing, rectangle, warn_of_boxes

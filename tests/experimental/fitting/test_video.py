@@ -14,7 +14,7 @@ from sliding_texture import ShiftFlow, moving
 from small_heads import CORRELATION
 from tiny_networks import make_minimal_net
 
-from midway_hub._utils.files import DamagedFileError
+from midway_hub._utils.json_files import DamagedFileError
 from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames, fit_video, video, write_fitted_tracks
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video

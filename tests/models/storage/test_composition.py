@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from transformers import AutoConfig, AutoImageProcessor, AutoModel
 
 from midway_hub import MidwayBackbone, MidwayNetwork, registry
-from midway_hub._utils.files import hash_file
+from midway_hub._utils.hashes import hash_file
 from midway_hub.checkpoints import resolve
 from midway_hub.checkpoints.verify import golden_outputs, save_golden, verify
 from midway_hub.hub.credits import origin_of

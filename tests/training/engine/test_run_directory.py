@@ -9,7 +9,9 @@ import pytest
 import yaml
 from engine_job import Job, Started, no_process_stays, run, wait_for_step  # noqa: F401
 
-from midway_hub._utils.files import DamagedFileError, differences, write_text
+from midway_hub._utils.changes import differences
+from midway_hub._utils.files import write_text
+from midway_hub._utils.json_files import DamagedFileError
 from midway_hub.training.engine.run_directory import RunRecord, drop_lines_after
 from midway_hub.training.engine.settings import MAY_CHANGE, EngineSettings
 

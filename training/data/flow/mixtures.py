@@ -9,7 +9,7 @@ from typing import Annotated, Any, NamedTuple
 import numpy as np
 from pydantic import AfterValidator, Field, field_validator
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample
 from midway_hub.training.data.flow.registry import FLOW_DATASETS, build_flow_dataset, check_flow_name

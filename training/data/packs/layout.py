@@ -20,7 +20,8 @@ from typing import IO, Any, Literal, Self, TypeVar
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from midway_hub._utils.files import hash_file, publish
+from midway_hub._utils.files import publish
+from midway_hub._utils.hashes import hash_file
 from midway_hub.training.configuration.settings import Settings
 
 INFO_FILE = "pack.json"

@@ -16,8 +16,9 @@ import numpy as np
 from filelock import FileLock, Timeout
 
 from midway_hub._utils.deletion import delete_tree
-from midway_hub._utils.files import no_empty_folder, some_of
+from midway_hub._utils.files import no_empty_folder
 from midway_hub._utils.folders import entries
+from midway_hub._utils.messages import some_of
 from midway_hub._utils.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.version import __version__
 from midway_hub.media.identity import files_identity

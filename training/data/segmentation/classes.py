@@ -9,7 +9,7 @@ from functools import partial
 
 import numpy as np
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.heads.class_names import coco_order
 from midway_hub.segmentation.labels import cityscapes

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.console import text_table
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.media.labels import IGNORE
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.classes import ADE20K, Encoding

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from midway_hub._utils.files import some_of
+from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import count_endings
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.series import Series, series_of

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.folders import files_below
-from midway_hub.analysis.coarse_flow import coarse_flow, flow_scores, matching_heatmaps
+from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.media.finding import kind_of
 from midway_hub.media.labels import IGNORE, read_label_map
@@ -30,6 +30,7 @@ from midway_hub.models.processing import IMAGENET, Normalisation
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.synthetic import WorldPairs
 from midway_hub.training.data.views.transforms import normalise
+from midway_hub.training.evaluation.patch_flow import flow_scores, matching_heatmaps
 from midway_hub.training.evaluation.probes.recognition import class_shares, score_labels
 from midway_hub.training.evaluation.probes.solvers import LeastSquares, fit_linear, knn_predict
 from midway_hub.training.evaluation.probes.tokens import Tokens, concatenated
