@@ -32,10 +32,10 @@ async function show(place, user, run) {
     if (view.ended) { current = null; say(place, view.ended, view.wrong); return; }
     if (!view.panels) continue;
     const figures = panels(place, view.panels.length), images = figures.map(figure => figure.querySelector('img'));
-    view.panels.forEach((panel, number) => { images[number].src = panel.picture; });
+    view.panels.forEach((panel, number) => { images[number].src = panel.image; });
     if (performance.now() - updated > interval) {
       updated = performance.now();
-      place.querySelector('p').textContent = view.words;
+      place.querySelector('p').textContent = view.status;
       view.panels.forEach((panel, number) => {
         images[number].alt = figures[number].querySelector('figcaption').textContent = panel.caption;
       });
@@ -74,8 +74,8 @@ async function send(place, user, run) {
     sent = number;
     [canvas.width, canvas.height] = [video.videoWidth, video.videoHeight];
     canvas.getContext('2d').drawImage(video, 0, 0);
-    const picture = canvas.toDataURL('image/jpeg', 0.85).split(',')[1];
-    if (await server.live_frame(user, run, number, picture) === false) break;
+    const image = canvas.toDataURL('image/jpeg', 0.85).split(',')[1];
+    if (await server.live_frame(user, run, number, image) === false) break;
   }
   stream.getTracks().forEach(track => track.stop());
 }

@@ -16,12 +16,13 @@ from midway_hub.app import figures, html, results
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.commands import Settings
 from midway_hub.app.figures import has_flow
-from midway_hub.app.live import FrameSource, PushedFrames, Watcher, play_video
+from midway_hub.app.live import FrameSource, Pipeline, PushedFrames, play_video
 from midway_hub.app.live.recording import KEPT_SECONDS
-from midway_hub.app.live.watching import SHORT_SIDE
+from midway_hub.app.live.scaling import INPUT_SIDE
+from midway_hub.app.live.session import live_element
 from midway_hub.app.results import ALL_CLASSES, COARSE, DIS, GROUPS, HEAD, METHODS
 from midway_hub.app.selection import ADD_PART, NEW_OBJECT, REMOVE_PART, Selection
-from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError, live_place
+from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError
 from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
 from midway_hub.models.flow_peers import is_peer, make_peer
 from midway_hub.registry import best_first, offline_flow_models
@@ -323,7 +324,7 @@ NONE = "none"
 
 def _live(context: Context, models: Models, first: Model, options: LiveOptions) -> None:
     fast = models.for_live_view(first)
-    Watcher(fast.net, fast.name, method=options.method, size=options.size)  # errors show now
+    Pipeline(fast.net, fast.name, method=options.method, size=options.size)  # errors show now
     for name in options.compare:
         _estimator(name, models)
     sources = [*([options.name] if options.source else []), OWN_CAMERA, CLIP]
@@ -359,9 +360,9 @@ def _live(context: Context, models: Models, first: Model, options: LiveOptions) 
         return view | {"ended": session.uploads.with_names(view["ended"])} if "ended" in view else view
 
     def live_frame(given: list[Any]) -> bool:
-        user, run, number, picture = given
+        user, run, number, image = given
         session = context.sessions.find(user)
-        return session is not None and session.live.push(run, int(number), base64.b64decode(picture))
+        return session is not None and session.live.push(run, int(number), base64.b64decode(image))
 
     shown = gr.HTML(
         html.note("Press “Start”."),
@@ -377,7 +378,7 @@ def _live(context: Context, models: Models, first: Model, options: LiveOptions) 
         if settings.clip.stretched:  # the command cannot stretch the contrast
             return ""
         chosen = {"compare": None if compared == NONE else compared, "no_flow": not flow}
-        size = None if options.size == SHORT_SIDE else options.size
+        size = None if options.size == INPUT_SIDE else options.size
         return html.commands(settings.command("live", headless=True, **chosen, method=options.method, size=size))
 
     first_command = command_for(Settings(context.sessions.bundled, fast.name), compared.value, flow.value)
@@ -388,11 +389,11 @@ def _live(context: Context, models: Models, first: Model, options: LiveOptions) 
         session = context.session(request)
         return command_for(Settings(session.clip, models.for_live_view(session.model).name), compared, flow)
 
-    def watchers(session: Session, compared: str) -> tuple[Watcher, ...]:
+    def pipelines(session: Session, compared: str) -> tuple[Pipeline, ...]:
         model, size = models.for_live_view(session.model), options.size
         method = options.method if has_flow(model.net) or options.method != "flow" else None
-        others = [] if compared == NONE else [Watcher(_estimator(compared, models), compared, size=size)]
-        return Watcher(model.net, model.name, method=method, size=size), *others
+        others = [] if compared == NONE else [Pipeline(_estimator(compared, models), compared, size=size)]
+        return Pipeline(model.net, model.name, method=method, size=size), *others
 
     def begin(source: str, compared: str, flow: bool, request: gr.Request) -> tuple[Any, ...]:
         session = context.session(request)
@@ -405,10 +406,10 @@ def _live(context: Context, models: Models, first: Model, options: LiveOptions) 
                     raise ValueError(f"The live view needs a video, but {session.clip.name} are two images.")
                 opener = partial(play_video, session.clip.path, loop=True, name=session.clip.name)
             clip = session.clip if source == CLIP else None
-            run = session.live.start(opener, watchers(session, compared), flow=flow, clip=clip)
+            run = session.live.start(opener, pipelines(session, compared), flow=flow, clip=clip)
         except html.FAILURES as error:
             return session.error(error), ""
-        return live_place(str(request.session_hash), run, camera=source == OWN_CAMERA), ""
+        return live_element(str(request.session_hash), run, camera=source == OWN_CAMERA), ""
 
     def end(request: gr.Request) -> Any:
         return gr.skip() if context.session(request).live.stop() else html.note("Press “Start”.")
@@ -447,8 +448,8 @@ def _live(context: Context, models: Models, first: Model, options: LiveOptions) 
         live = session.live.live
         try:
             names = [models.for_live_view(session.model).name, *([] if compared == NONE else [compared])]
-            if live is not None and [watcher.name for watcher in live.watchers] != names:
-                live.watchers = watchers(session, compared)
+            if live is not None and [pipeline.name for pipeline in live.pipelines] != names:
+                live.pipelines = pipelines(session, compared)
         except html.FAILURES as error:
             return session.error(error)
         return ""

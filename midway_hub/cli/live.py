@@ -18,7 +18,7 @@ from midway_hub.registry import FLOW_MODEL
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from midway_hub.app.live import FrameSource, Watcher
+    from midway_hub.app.live import FrameSource, Pipeline
 
 HEADLESS_PANEL = "Without a browser"
 
@@ -79,16 +79,16 @@ def live(
       midway-hub live --camera 0
       midway-hub live clip.mp4 --headless --points '120,80'
     """
-    from midway_hub.app.live import SharedSource, Watcher, open_camera, play_video
-    from midway_hub.app.live.recording import check_written
+    from midway_hub.app.live import Pipeline, SharedSource, open_camera, play_video
+    from midway_hub.app.live.recording import check_outputs
+    from midway_hub.app.live.scaling import DISPLAY_SIDE
     from midway_hub.app.live.sources import camera_name
-    from midway_hub.app.live.watching import SHOWN_SIDE
 
     if video is not None and camera is not None:
         raise ValueError(f"give a video or a camera, not both; got {video} and --{camera_name(camera)}")
     if video is not None and is_url(video) and not video.lower().startswith("http"):
         raise ValueError(f"{server_of(video)} is a stream; pass it as --camera URL")
-    side = opt.short_side(size) or SHOWN_SIDE
+    side = opt.short_side(size) or DISPLAY_SIDE
     source: Callable[[], FrameSource] | None = None
     name = ""
     if camera is not None:
@@ -106,15 +106,15 @@ def live(
             raise ValueError(f"--seconds must be above 0, got {seconds:g}")
         if out is None and tracks is None:
             out = Path("live.mp4")
-        check_written(out, tracks, video)
+        check_outputs(out, tracks, video)
         queries = [] if points is None else opt.points_of(points)
         if tracks is not None and not queries:
             raise ValueError("--tracks needs points to follow; add --points 'X,Y;X,Y'")
-        watchers = [Watcher(runtime.estimator(model), model, method=method, size=side)]  # type: ignore[arg-type]
+        pipelines = [Pipeline(runtime.estimator(model), model, method=method, size=side)]  # type: ignore[arg-type]
         if compare:
-            watchers.append(Watcher(runtime.estimator(compare), compare, size=side))
-        facts = _record(source, watchers, out=out, tracks=tracks, points=queries, seconds=seconds, flow=flow)
-        show({"model": model, **facts}, as_json=as_json)
+            pipelines.append(Pipeline(runtime.estimator(compare), compare, size=side))
+        summary = _record(source, pipelines, out=out, tracks=tracks, points=queries, seconds=seconds, flow=flow)
+        show({"model": model, **summary}, as_json=as_json)
         return
 
     from midway_hub.app.session import LiveOptions, PageOptions
@@ -132,7 +132,7 @@ def live(
 
 def _record(
     source: Callable[[], FrameSource],
-    watchers: Sequence[Watcher],
+    pipelines: Sequence[Pipeline],
     *,
     out: Path | None,
     tracks: Path | None,
@@ -144,10 +144,10 @@ def _record(
     from midway_hub.app.live import Live, write_live
 
     with console.stop_signals() as stopped, console.step_bars() as bars:
-        running = Live(source(), watchers, points=points, flow=flow)
-        facts = write_live(
-            running, out, tracks_out=tracks, seconds=seconds, goes_on=lambda: not stopped.is_set(), progress=bars
+        running = Live(source(), pipelines, points=points, flow=flow)
+        summary = write_live(
+            running, out, tracks_out=tracks, seconds=seconds, should_stop=stopped.is_set, progress=bars
         )
     if stopped.is_set():
         console.warning("stopped; the frames so far were saved")
-    return facts
+    return summary

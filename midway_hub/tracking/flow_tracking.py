@@ -17,14 +17,14 @@ from torch import Tensor
 
 from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.media.arrays import pixels_from_array
-from midway_hub.media.clip import Frame, FrameOrigin, size_of
+from midway_hub.media.clip import Frame, FrameOrigin, Pixels, size_of
 from midway_hub.media.transitions import TransitionFinder
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.batching import Batcher, Row, gather, mark_first
 from midway_hub.models.batching.workers import interruptible
 from midway_hub.models.flow_inference import FlowEstimator, FlowFrames
 from midway_hub.models.flow_stream import FlowStream
-from midway_hub.models.frames import Encode, EncodedFrame, Network, Tokens
+from midway_hub.models.frames import EncodedFrame, Network, Tokens
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.layers.modes import full_precision
@@ -50,24 +50,13 @@ class StreamingFlow:
     Args:
         net: A network with a flow head.
         scale: Factor by which frames are reduced for it.
-        max_updates: Limit on the iterations of a head that starts from the previous flow; default: none.
-        encode: As for `MidwayNetwork.flow_stream`.
         polished: As for `FlowStream.push`.
     """
 
-    def __init__(
-        self,
-        net: MidwayNetwork | PixelFlow,
-        *,
-        scale: float = 1.0,
-        max_updates: int | None = None,
-        encode: Encode | None = None,
-        polished: bool = True,
-    ) -> None:
+    def __init__(self, net: MidwayNetwork | PixelFlow, *, scale: float = 1.0, polished: bool = True) -> None:
         net.require_head("flow")
         self._net = net
         self._scale = scale
-        self._encode = encode
         self._polished = polished
         self._stream: FlowStream | None = None
 
@@ -75,15 +64,13 @@ class StreamingFlow:
         updates = None
         if "updates" in head.options and not head.warm_starts:
             updates = 1  # such a head is complete after one pass, and alignment gives the precision
-        elif "updates" in head.options and max_updates is not None:
-            updates = min(max_updates, head.config.updates)
         self._estimator = FlowEstimator(net, updates=updates, prefer_nearest=True)
 
     def advance(self, previous: Tensor, frame: Tensor) -> Tensor:
         """Return the flow (1, 2, h, w) to the next frame; the head prepares each frame once."""
         with torch.autocast(self._net.device.type, enabled=False):
             if self._stream is None:
-                self._stream = FlowStream(self._estimator, warm_start=True, encode=self._encode)
+                self._stream = FlowStream(self._estimator, warm_start=True)
                 self._stream.push(self._pixels(previous))
             output = self._stream.push(self._pixels(frame), polished=self._polished)
         assert output is not None
@@ -147,6 +134,12 @@ def _is_head_of(checkpoint: str, head: FlowHead) -> bool:
     return all(key in published and torch.equal(value, published[key].to(value)) for key, value in weights.items())
 
 
+def decoded(image: Any) -> Pixels:
+    """Do as `load_frame`, but leave the frame of a video, (H, W, 3) uint8, as it is."""
+    is_decoded = isinstance(image, np.ndarray) and image.dtype == np.uint8 and image.shape[2:] == (3,)
+    return image if is_decoded and image.size else load_frame(image)
+
+
 @dataclass(frozen=True)
 class LoadedFrame:
     """What a `FlowTracker` computes of a frame without knowing the points."""
@@ -159,7 +152,7 @@ class LoadedFrame:
 
 
 class FlowTracker:
-    """Tracks points through frames that arrive one by one, at constant memory.
+    """Tracks points through frames of one size that arrive one by one, at constant memory.
 
     Args:
         net: A network with a flow head.
@@ -210,11 +203,7 @@ class FlowTracker:
         self._age = 0  # frames since the first point joined
 
     def load_ahead(self, frames: Iterable[Any]) -> Iterator[LoadedFrame]:
-        """Pass on the frames for `step`, from that of the first query, with all that can be computed in batches.
-
-        Raises:
-            ValueError: As for `step`.
-        """
+        """Pass on the frames for `step`, from that of the first query, with all that can be computed in batches."""
         batcher = self._batcher
         loaded = batcher.map(self._prepare, enumerate(self._resized(frames)), lambda aged: [size_of(aged[1])])
         if not self._head.pairs_are_independent():
@@ -223,14 +212,23 @@ class FlowTracker:
         return batcher.map(self._link, pairs, lambda pair: [size_of(pair[1].pixels)])
 
     @torch.inference_mode()
-    def step(self, frame: Any) -> None:
+    def step(self, frame: Any, *, flow: Tensor | None = None, cut: bool = False) -> None:
         """Advance to the next frame, given as for `load_frame` or by `load_ahead`.
 
-        Raises:
-            ValueError: Its size differs from that of the frames before.
+        Args:
+            flow: (1, 2, h, w) from the previous frame, in its own pixels; default: the flow head estimates it.
+            cut: The frame does not continue the previous one; default: the flow decides.
         """
         age = self._age + 1 if self._has_points else 0
-        loaded = frame if isinstance(frame, LoadedFrame) else self._load_one(frame, age)
+        if isinstance(frame, LoadedFrame):
+            loaded = frame
+        elif flow is None and not cut:
+            loaded = self._load_one(frame, age)
+        else:
+            (pixels,) = self._resized([frame])
+            loaded = LoadedFrame(pixels, flow=None if flow is None or cut else flow.to(pixels.device))
+            self._flow.restart()  # it misses this frame
+
         if self._tracker is None:
             assert self._frame_size is not None
             self._tracker = OnlineTracker(
@@ -242,7 +240,7 @@ class FlowTracker:
             )
 
         flow = loaded.flow
-        if self._has_points and flow is None:
+        if self._has_points and flow is None and not cut:
             flow = self._flow.advance(self._previous.pixels, loaded.pixels)
         is_keyframe = age % self.interval == 0
         if self._tracker.number + 1 in self._transition_ends:
@@ -293,16 +291,8 @@ class FlowTracker:
         return (image[None] for _, image in self._batcher.load(self._resize, mark_first(map(self._read, frames))))
 
     def _read(self, image: Any) -> Frame:
-        is_decoded = isinstance(image, np.ndarray) and image.dtype == np.uint8 and image.shape[2:] == (3,)
-        pixels = image if is_decoded and image.size else load_frame(image)
-        size = size_of(pixels)
-        self._frame_size = self._frame_size or size
-        if size != self._frame_size:
-            now, first = (f"{height}×{width}" for height, width in (size, self._frame_size))
-            raise ValueError(
-                f"frame {self._frames_read} is {now} pixels (height×width), the first {first}; all frames must have "
-                "the same size"
-            )
+        pixels = decoded(image)
+        self._frame_size = size_of(pixels)
         if self._transitions.update(pixels):
             self._transition_ends.add(self._frames_read)
         self._frames_read += 1

@@ -13,7 +13,6 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.models.flow_inference import Encode
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.geometry import Geometry, Placement
 from midway_hub.models.processing.validation import need_finite
@@ -189,55 +188,61 @@ def _parabola_peak(scores: Tensor, patches: Tensor, grid: tuple[int, int]) -> tu
 
 
 class PatchFrame:
-    """A frame that is encoded once for all pairs that it is part of.
+    """A frame that is encoded when it is first needed, and once for all pairs that it is part of.
 
     Args:
         pixels: (1, 3, H, W), normalised.
         method: With `"similarity"`, the tokens that only the dynamics need are not computed.
-        encode: Replaces `MidwayNetwork.dynamics_tokens`, for example with a cache.
-
-    Attributes:
-        features: (N, D) unit-length features of the teacher's last block, on the CPU.
     """
 
-    def __init__(
-        self, net: MidwayNetwork, pixels: Tensor, method: Method | None, *, encode: Encode | None = None
-    ) -> None:
+    def __init__(self, net: MidwayNetwork, pixels: Tensor, method: Method | None) -> None:
         self._net = net
         self._pixels = pixels
-        self._encode = encode or net.dynamics_tokens
-        with torch.no_grad():
-            if method != "similarity":
-                self.as_target = self._encode(pixels, "teacher")
-                last = self.as_target[net.config.depth - 1][0, 1:]
-            else:
-                last = net.encode(pixels, output_format="tokens").last[0, 1:]
+        self._method = method
+
+    @cached_property
+    def features(self) -> Tensor:
+        """(N, D) unit-length features of the teacher's last block, on the CPU."""
+        if self._method == "similarity":
+            last = self._net.encode(self._pixels, output_format="tokens").last[0, 1:]
+        else:
+            last = self.as_target[self._net.config.depth - 1][0, 1:]
         need_finite(last, "a frame's feature map")
-        self.features = F.normalize(last.float().cpu(), dim=1)
+        return F.normalize(last.float().cpu(), dim=1)
+
+    @cached_property
+    def as_target(self) -> Mapping[int, Tensor]:
+        """The teacher's tokens by encoder block, for pairs in which this frame is the target."""
+        return self._net.dynamics_tokens(self._pixels, "teacher")
 
     @cached_property
     def as_source(self) -> Mapping[int, Tensor]:
         """The student's tokens by encoder block, for pairs in which this frame is the source."""
         if self._net.config.has_one_encoder:
             return self.as_target
-        return self._encode(self._pixels, "student")
+        return self._net.dynamics_tokens(self._pixels, "student")
 
 
-class Tracker:
-    """Tracks points (P, 2), given in pixels of the first frame, from patch to patch."""
+class PatchTracker:
+    """Tracks points from patch to patch, through frames of one size that arrive one by one.
 
-    def __init__(
-        self, net: MidwayNetwork, first: PatchFrame, places: PatchPlaces, points: np.ndarray, options: TrackOptions
-    ) -> None:
+    Args:
+        size: Short side in pixels that frames are encoded at; None: the original size.
+    """
+
+    # Both are set by the first `step`.
+    places: PatchPlaces
+    previous: PatchFrame
+
+    def __init__(self, net: MidwayNetwork, options: TrackOptions, size: int | None) -> None:
         self.net = net
         self.options = options
-        self.places = places
-        self.positions = places.of_points(points)  # (P, 2) in patch coordinates
-        self.number = 0  # index of the current frame
-        self.previous = first
-        self.confidence = torch.ones(len(points), dtype=torch.float32, device="cpu")
-        self.lost = torch.zeros(len(points), dtype=torch.bool, device="cpu")
-        self.last_seen = torch.zeros(len(points), dtype=torch.long, device="cpu")  # last frame in which it was visible
+        self._processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size, pad=True)
+        self.number = -1  # index of the current frame
+        self.positions = torch.empty(0, 2, dtype=torch.float64, device="cpu")  # in patch coordinates
+        self.confidence = torch.empty(0, dtype=torch.float32, device="cpu")
+        self.lost = torch.empty(0, dtype=torch.bool, device="cpu")
+        self.last_seen = torch.empty(0, dtype=torch.long, device="cpu")  # last frame in which a point was visible
         self.last_seen_features: dict[int, Tensor] = {}  # by frame number, for the lost points
 
     def join(self, points: np.ndarray) -> None:
@@ -265,21 +270,20 @@ class Tracker:
         )
 
     @torch.no_grad()
-    def step(self, frame: PatchFrame, places: PatchPlaces) -> None:
-        """Advance to the next frame.
-
-        Raises:
-            ValueError: Its size differs from that of the first frame.
-        """
-        if places != self.places:
-            height, width = places.size
-            first_height, first_width = self.places.size
-            raise ValueError(
-                f"frame {self.number + 1} is {height}×{width} pixels (height×width), the first {first_height}×"
-                f"{first_width}; all frames must have the same size"
-            )
+    def step(self, image: Any) -> None:
+        """Advance to the next frame, given as for `load_frame`."""
+        inputs = self._processor([image])
+        frame = PatchFrame(self.net, inputs["pixel_values"].to(self.net.device), self.options.method)
+        self.places = PatchPlaces.of(inputs.geometry, self.net.config.patch_size)
         self.number += 1
 
+        # Features are compared on the CPU, wherever the network is.
+        with torch.autocast(self.net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
+            self._update(frame)
+        self.previous = frame
+
+    def _update(self, frame: PatchFrame) -> None:
+        """Bring the points from the previous frame to this one."""
         # Follow the visible points, and search for those that were lost before this frame.
         visible = self._indices(~self.lost)
         lost = self._indices(self.lost)
@@ -292,7 +296,6 @@ class Tracker:
         # Keep only the features that lost points still need.
         needed = self.last_seen[self.lost].tolist()
         self.last_seen_features = {number: self.last_seen_features[number] for number in needed}
-        self.previous = frame
 
     def _follow(self, frame: PatchFrame, points: Tensor) -> None:
         """Track the points with the indices `points` from the previous frame to this one."""
@@ -366,40 +369,3 @@ class Tracker:
             self.net, motion, patches.tolist(), level=options.level, draws=options.draws, seed=seed, chunk=options.chunk
         )
         return maps.flatten(1).float().cpu()
-
-
-class PatchTracker:
-    """Wraps `Tracker` in the interface of `FlowTracker`: it preprocesses and encodes the frames itself."""
-
-    def __init__(self, net: MidwayNetwork, options: TrackOptions, size: int | None) -> None:
-        self._net = net
-        self._options = options
-        self._processor = net.image_processor.with_short_side(size, multiple=net.config.patch_size, pad=True)
-        self._tracker: Tracker | None = None
-
-    def step(self, frame: Any) -> None:
-        """Advance to the next frame."""
-        inputs = self._processor([frame])
-        places = PatchPlaces.of(inputs.geometry, self._net.config.patch_size)
-        # Features are compared on the CPU, wherever the network is.
-        with torch.autocast(self._net.device.type, enabled=False), torch.autocast("cpu", enabled=False):
-            encoded = PatchFrame(self._net, inputs["pixel_values"].to(self._net.device), self._options.method)
-            if self._tracker is None:
-                self._tracker = Tracker(self._net, encoded, places, np.empty((0, 2)), self._options)
-            else:
-                self._tracker.step(encoded, places)
-
-    def join(self, points: np.ndarray) -> None:
-        """Add points (P, 2) in pixels of the current frame."""
-        assert self._tracker is not None
-        self._tracker.join(points)
-
-    def keep(self, kept: Tensor) -> None:
-        """Drop all points but some, (P,) bool."""
-        assert self._tracker is not None
-        self._tracker.keep(kept)
-
-    def report(self) -> TrackedFrame:
-        """Return where the points are."""
-        assert self._tracker is not None
-        return self._tracker.report()

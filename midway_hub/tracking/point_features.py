@@ -137,7 +137,8 @@ class CarriedFeatures:
         """Follow the flow (1, 2, h, w) to the next frame."""
         backward = inverted(flow)
         if self.backward is not None:
-            backward = backward + warp(self.backward, backward, outside="border")
+            earlier = resize_flow(self.backward, (flow.shape[2], flow.shape[3]))  # estimators may take turns
+            backward = backward + warp(earlier, backward, outside="border")
         return type(self)(self.keyframe, backward)
 
     @cached_property

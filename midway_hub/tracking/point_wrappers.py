@@ -1,4 +1,4 @@
-"""Point trackers that show another one only a part of a video: the picture between its bars, or one of its shots."""
+"""Point tracking in a part of a video: the image between its bars, or one of its shots."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from midway_hub.media.bars import Bars
-from midway_hub.media.clip import Pixels, size_of
 from midway_hub.models.processing import load_frame
 from midway_hub.tracking.shots import Shot
 from midway_hub.tracking.tracks import TrackedFrame
@@ -20,33 +19,8 @@ if TYPE_CHECKING:
     from midway_hub.tracking.points import PointBackend
 
 
-class BetweenBars:
-    """Tracks the points that lie in the picture, in its own coordinates. Those on a bar stay where they are."""
-
-    def __init__(self, backend: PointBackend, bars: Bars) -> None:
-        self._backend = backend
-        self._bars = bars
-        self._size = (0, 0)
-        self._queries = np.empty((0, 2))
-
-    def step(self, pixels: Pixels) -> None:
-        self._size = size_of(pixels)
-        self._backend.step(self._bars.crop(pixels))
-
-    def join(self, points: np.ndarray) -> None:
-        self._backend.join(points[self._bars.contains(points, self._size)] - self._bars.corner)
-        self._queries = np.concatenate([self._queries, points])
-
-    def keep(self, kept: Tensor) -> None:
-        self._backend.keep(kept[self._bars.contains(self._queries, self._size)])
-        self._queries = self._queries[kept.numpy()]
-
-    def report(self) -> TrackedFrame:
-        return with_points_on_bars(self._backend.report(), self._queries, self._bars, self._size)
-
-
 def with_points_on_bars(step: TrackedFrame, queries: np.ndarray, bars: Bars, size: tuple[int, int]) -> TrackedFrame:
-    """Extend the result of the queries (P, 2) in the picture to all of them, in a frame of a height and width."""
+    """Extend the result of the queries (P, 2) between the bars to all of them, in a frame of a height and width."""
     inside = bars.contains(queries, size)
     result = _at_rest(step.number, queries)
     result.positions[inside] = step.positions + bars.corner
@@ -84,14 +58,8 @@ class WithinShots:
         self._owners: list[_Group] = []  # of every point
 
     def step(self, frame: Any) -> None:
-        """Advance to the next frame; a ValueError refuses one of another size."""
+        """Advance to the next frame."""
         image = load_frame(frame).to("cpu", copy=True)
-        if self._number >= 0 and image.shape != self._frame.shape:
-            now, first = (f"{height}×{width}" for height, width in map(size_of, (image, self._frame)))
-            raise ValueError(
-                f"frame {self._number + 1} is {now} pixels (height×width), the first {first}; all frames must have "
-                "the same size"
-            )
         for group in self._groups:
             group.is_shown = (group.is_shown or self._resumes) and group.shot.includes(image)
             if group.is_shown:

@@ -1,4 +1,4 @@
-"""Points that join and leave a tracker of any method, and the loop that tracks queries through a video."""
+"""The interface of the methods of point tracking, and the loop that tracks queries through a video."""
 
 from __future__ import annotations
 
@@ -11,17 +11,14 @@ from itertools import chain, islice
 from typing import Any, Protocol
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
-from midway_hub._utils.messages import shown
-from midway_hub.media.clip import FrameSequence, VideoClip, check_integer
+from midway_hub.media.clip import FrameSequence, VideoClip, size_of
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.batching import Batcher
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.processing import load_frame
-from midway_hub.tracking.flow_tracking import FlowTracker
+from midway_hub.tracking.flow_tracking import FlowTracker, decoded
 from midway_hub.tracking.patch_tracker import PatchTracker
 from midway_hub.tracking.point_options import MAX_POINTS, MAX_SIZE, NO_FRAMES, TrackOptions
 from midway_hub.tracking.point_wrappers import WithinShots
@@ -113,96 +110,8 @@ def make_backend(
     return WithinShots(new_tracker, new_shot, resumes=options.when_lost == "search")
 
 
-class BasePointTracker:
-    """Points with ids, which join and leave a backend between its frames."""
-
-    def __init__(self, backend: PointBackend) -> None:
-        self._backend = backend
-        self._tracked: list[int] = []
-        self._pending: dict[int, np.ndarray] = {}
-        self._next_id = 0
-        self._frame_size: tuple[int, int] | None = None
-
-    @property
-    def ids(self) -> list[int]:
-        """The ids of all points, in ascending order."""
-        return sorted([*self._tracked, *self._pending])
-
-    def add(self, points: Any, *, id: int | None = None) -> Any:
-        """Add points, or correct one, as they appear in the frame of the next `step`.
-
-        Args:
-            points: x and y in pixels, or (N, 2) of several.
-            id: For one point; that of an existing point moves it. Default: the next one, from 0.
-
-        Returns:
-            The id, or for (N, 2) a list of them.
-
-        Raises:
-            ValueError: A point is malformed or outside the frames, or there are too many.
-        """
-        array = checked_points(points, allow_single=True)
-        _check_count(len(self._tracked) + len(self._pending) + len(array))
-        if self._frame_size is not None:
-            checked_inside(array, self._frame_size)
-        if id is not None:
-            check_integer("id", id, minimum=0)
-            if len(array) > 1:
-                raise ValueError(f"id={id} names one point, got {len(array)}; add them one by one")
-            if id in self._tracked:
-                self.remove(id)
-
-        added = dict(enumerate(array, start=self._next_id if id is None else int(id)))
-        self._pending |= added
-        self._next_id = max(self._next_id, max(added) + 1)
-        return list(added) if np.ndim(points) > 1 else max(added)
-
-    def remove(self, id: int) -> None:
-        """Stop tracking a point.
-
-        Args:
-            id: As `add` returned it.
-
-        Raises:
-            ValueError: There is no such point.
-        """
-        if id in self._tracked:
-            self._backend.keep(torch.tensor(self._tracked, device="cpu") != id)
-            self._tracked.remove(id)
-        elif self._pending.pop(id, None) is None:
-            raise ValueError(f"there is no point {id!r}; the ids are {shown(self.ids)}")
-
-    def advance(self, *inputs: Any) -> TrackedFrame:
-        """Step the backend, and do as `report`.
-
-        Args:
-            *inputs: What the backend's `step` takes.
-
-        Returns:
-            The points in the new frame.
-        """
-        self._backend.step(*inputs)
-        return self.report()
-
-    def report(self) -> TrackedFrame:
-        """Start the new points in the current frame, and return where all points are, in the order of `ids`."""
-        if self._pending:
-            self._backend.join(np.array([*self._pending.values()]))
-            self._tracked += self._pending
-            self._pending.clear()
-        tracked = self._backend.report()
-        order = np.argsort(self._tracked)
-        return TrackedFrame(tracked.number, tracked.positions[order], tracked.confidence[order], tracked.lost[order])
-
-    def _set_frame_size(self, size: tuple[int, int]) -> None:
-        """Refuse the points that are outside frames of a height and width, now and in `add`."""
-        new_points = np.array([*self._pending.values()])
-        checked_inside(new_points, size)
-        check_not_fractions(new_points)
-        self._frame_size = size
-
-
-def _check_count(count: int) -> None:
+def check_count(count: int) -> None:
+    """Raise a ValueError if there are too many points to track."""
     if count > MAX_POINTS:
         raise ValueError(f"at most {MAX_POINTS} points can be tracked at once, got {count}; use a coarser grid")
 
@@ -259,7 +168,7 @@ def track_points(
     if size is not None and not 1 <= size <= MAX_SIZE:
         raise ValueError(f"size must be from 1 to {MAX_SIZE} pixels, got {size}")
     query_points = checked_points(points)
-    _check_count(len(query_points))
+    check_count(len(query_points))
     check_not_fractions(query_points)
     queries = PointQueries(query_points, checked_query_frames(query_frames, len(query_points)))
     batcher = batcher or Batcher.for_frames(frames, net.device, networks=[net, encoder])
@@ -313,7 +222,7 @@ def track_queries(
         frames: The path of a clip, or what the backend's `step` takes, for every frame.
         queries: The points.
         backward: As for `track_points`.
-        check: Refuse points outside the frames, which must then be images.
+        check: Refuse points outside the frames and frames of another size; the frames must then be images.
 
     Yields:
         The points in every frame.
@@ -358,7 +267,6 @@ def _track_one_direction(
     backend: PointBackend, frames: Iterable[tuple[int, Any]], queries: PointQueries, check: bool
 ) -> Iterator[TrackedFrame]:
     """Track through numbered frames in one direction; each point joins at its frame and is lost until then."""
-    tracker = BasePointTracker(backend)
     joined = np.empty(0, dtype=np.int64)
     if check:
         frames = _checked_frames(frames, queries)
@@ -372,9 +280,10 @@ def _track_one_direction(
         new = np.flatnonzero(queries.frames == number)
         joined = np.concatenate([joined, new])
         if len(joined):
+            backend.step(frame)
             if len(new):
-                tracker.add(queries.points[new])
-            current = tracker.advance(frame)
+                backend.join(queries.points[new])
+            current = backend.report()
             positions[joined] = current.positions
             confidence[joined] = current.confidence
             lost[joined] = current.lost
@@ -382,12 +291,20 @@ def _track_one_direction(
 
 
 def _checked_frames(frames: Iterable[tuple[int, Any]], queries: PointQueries) -> Iterator[tuple[int, Any]]:
-    """Pass on numbered frames; a ValueError refuses points outside the first."""
-    for index, (number, frame) in enumerate(frames):
-        if index == 0:
-            height, width = load_frame(frame).shape[-2:]
-            checked_inside(queries.points, (height, width))
-        yield number, frame
+    """Decode numbered frames; a ValueError refuses points outside the first, and frames of another size than it."""
+    first_size = None
+    for number, frame in frames:
+        pixels = decoded(frame)
+        size = size_of(pixels)
+        if first_size is None:
+            checked_inside(queries.points, size)
+            first_size = size
+        if size != first_size:
+            now, first = (f"{height}×{width}" for height, width in (size, first_size))
+            raise ValueError(
+                f"frame {number} is {now} pixels (height×width), the first {first}; all frames must have the same size"
+            )
+        yield number, pixels
 
 
 def _loaded_ahead(

@@ -58,6 +58,54 @@ def test_points_are_corrected_and_removed():
     assert tracker.step(FRAMES[3]).tracks.shape == (0, 2)
 
 
+@pytest.mark.parametrize("bars", [0, 24])
+def test_points_follow_a_given_flow(bars, monkeypatch):
+    noise = np.random.default_rng(0).integers(40, 255, (24, 60, 3), dtype=np.uint8).repeat(4, 0).repeat(4, 1)
+    frames = [np.pad(noise[:, 20 * n : 20 * n + 160], ((bars, bars), (0, 0), (0, 0))) for n in range(3)]
+    half_size_flow = np.full((48 + bars, 80, 2), (-10.0, 0.0))
+    tracker = mh.PointTracker(FLOW_MODEL, size="original")
+    monkeypatch.setattr("midway_hub.tracking.flow_tracking.StreamingFlow.prepare", None)  # the head must not run
+    tracker.add((101, 61))
+    tracks = [tracker.step(frame, flow=half_size_flow).tracks[0] for frame in frames]
+    np.testing.assert_allclose(tracks, [(101, 61), (81, 61), (61, 61)], atol=0.5)
+
+
+@pytest.mark.whole
+def test_given_and_estimated_flow_take_turns():
+    tracker = mh.PointTracker(size=96)
+    tracker.add((30, 30))
+    tracker.step(FRAMES[0])
+    tracker.step(FRAMES[1])
+    tracker.step(FRAMES[2], flow=mh.flow(FRAMES[1], FRAMES[2]).flow)
+    np.testing.assert_allclose(tracker.step(FRAMES[3]).tracks, [(42, 30)], atol=1)
+
+
+@pytest.mark.parametrize(
+    ("method", "motion", "message"),
+    [
+        ("flow", {"flow": np.zeros((2, 8, 8))}, r"\(2, 8, 8\)"),
+        ("flow", {"flow": [0, 0]}, "list"),
+        ("flow", {"flow": np.full((8, 8, 2), np.nan)}, "NaN"),
+        ("similarity", {"cut": True}, "similarity"),
+    ],
+)
+def test_invalid_motion_loses_nothing(method, motion, message):
+    tracker = mh.PointTracker(FLOW_MODEL, method=method, size=64)
+    with pytest.raises(ValueError, match=message):
+        tracker.step(FRAMES[0], **motion)
+    assert tracker.step(FRAMES[0]).origin.frame == 0
+
+
+def test_report_starts_points_in_the_last_frame():
+    tracker = mh.PointTracker(FLOW_MODEL, size=96)
+    with pytest.raises(ValueError, match="step"):
+        tracker.report()
+    tracker.step(FRAMES[0])
+    tracker.add((30, 30))
+    np.testing.assert_allclose(tracker.report().positions, [(30, 30)], atol=1e-3)
+    np.testing.assert_allclose(tracker.step(FRAMES[1]).tracks, [(34, 30)], atol=1)
+
+
 @pytest.mark.whole
 def test_object_tracker_equals_propagate_with_a_reused_bgr_buffer():
     tracker = mh.ObjectTracker("midway_pico", bgr=True)

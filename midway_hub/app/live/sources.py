@@ -45,7 +45,7 @@ class TimedFrame:
     number: int  # index among all frames of the source, from 0; gaps are dropped frames
     seconds: float  # time since the first frame
     frame: np.ndarray  # (H, W, 3) uint8
-    take: int = 0  # how often a looped video has restarted; frames of different takes are not consecutive
+    loop: int = 0  # how often a looped video has restarted; frames of different loops are not consecutive
     pixel_aspect: Fraction = SQUARE  # width over height at which players show a pixel
 
 
@@ -153,12 +153,12 @@ class PushedFrames(FrameSource):
 
     _first_push: tuple[float, int] | None = None  # arrival time and number of the first frame
 
-    def push(self, number: int, picture: bytes) -> None:
+    def push(self, number: int, encoded: bytes) -> None:
         """Push an encoded JPEG, PNG or WebP image. Waits briefly until it is taken, which limits the sender's rate."""
         now = time.monotonic()
         self._first_push = self._first_push or (now, number)
         first_time, first_number = self._first_push
-        self.put((number - first_number, now - first_time, picture), PUSH_TIMEOUT)
+        self.put((number - first_number, now - first_time, encoded), PUSH_TIMEOUT)
 
     def take(self, timeout: float | None = None) -> TimedFrame | None:
         pushed = super().take(timeout)
@@ -190,20 +190,20 @@ def play_video(
             if len(video) < 2:
                 raise ValueError(f"{path} has {len(video)} frame; motion needs at least 2")
 
-            started = take_start = time.monotonic()
+            started = loop_start = time.monotonic()
             number = 0
-            for take in count() if loop else (0,):
+            for repeat in count() if loop else (0,):
                 for indices, batch in video.iterate(batch=4):
                     for index, frame in zip(indices, batch, strict=True):
                         # Wait until the frame is due. If it was decoded late, delay the following frames as well.
-                        due = take_start + float(video.timestamps[index])
+                        due = loop_start + float(video.timestamps[index])
                         if stopped.wait(max(0.0, due - time.monotonic())):
                             return
-                        take_start += max(0.0, time.monotonic() - due)
+                        loop_start += max(0.0, time.monotonic() - due)
 
-                        yield TimedFrame(number, time.monotonic() - started, frame, take, video.index.pixel_aspect)
+                        yield TimedFrame(number, time.monotonic() - started, frame, repeat, video.index.pixel_aspect)
                         number += 1
-                take_start = time.monotonic() + 1 / video.fps
+                loop_start = time.monotonic() + 1 / video.fps
 
     return ThreadedSource(name or Path(path).name, frames)
 

@@ -55,7 +55,7 @@ def test_looped_video_counts_its_restarts(film):
         seen.append(source.take())
         time.sleep(0.12)  # most first frames are dropped, and the next ones say so all the same
     source.close()
-    assert [arrived.take for arrived in seen] == [arrived.number // 20 for arrived in seen]
+    assert [arrived.loop for arrived in seen] == [arrived.number // 20 for arrived in seen]
     assert source.take() is None
 
 

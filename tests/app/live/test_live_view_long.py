@@ -1,6 +1,6 @@
 """Long live sessions keep a constant memory use, and release everything at the end.
 
-python -m pytest --log-cli-level=info tests/app/live/test_watching_long.py  # logs memory use and frame rate
+python -m pytest --log-cli-level=info tests/app/live/test_live_view_long.py  # logs memory use and frame rate
 """
 
 import gc
@@ -17,8 +17,8 @@ import pytest
 from PIL import Image
 
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.app.live import Live, Watcher, play_video, write_live
-from midway_hub.app.session import LiveSession
+from midway_hub.app.live import Live, Pipeline, play_video, write_live
+from midway_hub.app.live.session import LiveSession
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.flow_peers import make_peer
 from midway_hub.registry import TOY_MODEL
@@ -57,9 +57,9 @@ class Memory:
 def film(tmp_path):
     """A texture that moves to the left; all that played it has let go of it in the end."""
     noise = np.random.default_rng(0).integers(0, 255, (8, 40, 3), dtype=np.uint8)
-    picture = np.asarray(Image.fromarray(noise).resize((320, 64), Image.Resampling.BICUBIC))
+    image = np.asarray(Image.fromarray(noise).resize((320, 64), Image.Resampling.BICUBIC))
     path = tmp_path / "long.mp4"
-    write_video(path, [picture[:, n : n + 96] for n in range(200)], fps=100)
+    write_video(path, [image[:, n : n + 96] for n in range(200)], fps=100)
     before = threading.active_count()
     yield path
     assert threading.active_count() == before
@@ -68,8 +68,8 @@ def film(tmp_path):
 
 def test_web_app_memory_is_constant(film):
     session, memory, seen = LiveSession(), Memory(WITH_NETWORK), 0
-    watcher = Watcher(MidwayNetwork.from_pretrained(TOY_MODEL), TOY_MODEL, size=64)
-    run = session.start(lambda: play_video(film, loop=True), [watcher], flow=True)
+    pipeline = Pipeline(MidwayNetwork.from_pretrained(TOY_MODEL), TOY_MODEL, size=64)
+    run = session.start(lambda: play_video(film, loop=True), [pipeline], flow=True)
     while seen < WITH_NETWORK:
         shown = session.view(run)
         assert "ended" not in shown, shown
@@ -86,12 +86,12 @@ def test_web_app_memory_is_constant(film):
 def test_recording_memory_is_constant(film, tmp_path):
     pytest.importorskip("cv2")
     memory, seen = Memory(FRAMES), count(1)
-    live = Live(play_video(film, loop=True), [Watcher(make_peer("dis"), "dis", size=64)], points=[(40, 30)])
+    live = Live(play_video(film, loop=True), [Pipeline(make_peer("dis"), "dis", size=64)], points=[(40, 30)])
     facts = write_live(
         live,
         tmp_path / "live.mp4",
         tracks_out=tmp_path / "live.npz",
-        goes_on=lambda: FRAMES not in memory.held,
+        should_stop=lambda: FRAMES in memory.held,
         progress=lambda *_: memory.after(next(seen)),
     )
     memory.check()
@@ -102,8 +102,8 @@ def test_recording_memory_is_constant(film, tmp_path):
 def test_clean_exit_during_processing(film):
     script = (
         "from midway_hub.app.live import *; from midway_hub import MidwayNetwork;"
-        f"watcher = Watcher(MidwayNetwork.from_pretrained({TOY_MODEL!r}), 'pico');"
-        f"live = Live(play_video({str(film)!r}, loop=True), [watcher]); live.take(); live.take()"
+        f"pipeline = Pipeline(MidwayNetwork.from_pretrained({TOY_MODEL!r}), 'pico');"
+        f"live = Live(play_video({str(film)!r}, loop=True), [pipeline]); live.take(); live.take()"
     )
     ended = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=300)
     assert (ended.returncode, ended.stderr) == (0, "")

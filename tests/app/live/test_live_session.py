@@ -6,25 +6,25 @@ import threading
 import pytest
 from PIL import Image
 
-from midway_hub.app.live import PushedFrames, Watcher
-from midway_hub.app.session import LiveSession
+from midway_hub.app.live import Pipeline, PushedFrames
+from midway_hub.app.live.session import LiveSession
 from midway_hub.models.flow_peers import make_peer
 
 pytest.importorskip("cv2")
 
 
-def picture(shade):
+def image(shade):
     file = io.BytesIO()
     Image.new("RGB", (128, 96), (shade, 0, 0)).save(file, "JPEG")
     return file.getvalue()
 
 
-def watchers():
-    return [Watcher(make_peer("dis"), "dis")]
+def pipelines():
+    return [Pipeline(make_peer("dis"), "dis")]
 
 
-def looking():
-    return [thread for thread in threading.enumerate() if "looking at" in thread.name]
+def running():
+    return [thread for thread in threading.enumerate() if "processing" in thread.name]
 
 
 def test_who_starts_twice_looks_once():
@@ -37,7 +37,7 @@ def test_who_starts_twice_looks_once():
 
     presses = [
         threading.Thread(
-            target=session.start, args=(lambda source=source: opened(source), watchers()), kwargs={"flow": True}
+            target=session.start, args=(lambda source=source: opened(source), pipelines()), kwargs={"flow": True}
         )
         for source in sources
     ]
@@ -45,23 +45,23 @@ def test_who_starts_twice_looks_once():
         press.start()
     for press in presses:
         press.join(60)
-    assert len(looking()) == 1
-    assert session.push(session.run, 0, picture(200))
+    assert len(running()) == 1
+    assert session.push(session.run, 0, image(200))
     assert session.view(session.run)["panels"][0]["caption"].startswith("dis: ")
     assert session.stop()
-    assert looking() == []
+    assert running() == []
 
 
 def test_frames_and_questions_of_a_run_before_are_refused():
     session = LiveSession()
-    before = session.start(lambda: PushedFrames("yours"), watchers(), flow=True)
-    now = session.start(lambda: PushedFrames("yours"), watchers(), flow=True)
-    assert not session.push(before, 0, picture(9))
+    before = session.start(lambda: PushedFrames("yours"), pipelines(), flow=True)
+    now = session.start(lambda: PushedFrames("yours"), pipelines(), flow=True)
+    assert not session.push(before, 0, image(9))
     assert "ended" in session.view(before)
-    assert session.push(now, 0, b"no picture")
+    assert session.push(now, 0, b"no image")
     told = session.view(now)
     assert told["wrong"], told
-    assert not session.push(now, 1, picture(9))
+    assert not session.push(now, 1, image(9))
     session.stop()
 
 
@@ -73,6 +73,6 @@ def test_who_left_while_the_source_was_opened_does_not_hold_it():
         return source
 
     with pytest.raises(RuntimeError, match="closed"):
-        session.start(opened, watchers(), flow=True)
+        session.start(opened, pipelines(), flow=True)
     assert source.take() is None
-    assert looking() == []
+    assert running() == []

@@ -1,0 +1,95 @@
+"""Drawing the flow and the tracks of a live view."""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from itertools import product
+
+import numpy as np
+from PIL import Image, ImageChops
+
+from midway_hub.app.live.runner import View
+from midway_hub.app.live.tracks import aligned
+from midway_hub.inference.drawing.flow import common_length, step_above
+from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
+from midway_hub.media.flow import flow_picture
+
+SCALE_FRAMES = 60  # number of frames that the colour scale is computed from
+TRAIL_VIEWS = DEFAULT_LOOK.trail + 1  # that `draw_tracks` reads
+
+
+def draw_tracks(image: Image.Image, views: Sequence[View], index: int) -> Image.Image:
+    """Draw the points of one pipeline as `TrackResult.plot` does, with a caption below the image.
+
+    Args:
+        image: The frame of the last view.
+        views: That view, and before it those that are drawn as trails.
+        index: Of the pipeline.
+    """
+    view = views[-1]
+    prediction = view.predictions[index]
+    trail = aligned([each.predictions[index] for each in views][-TRAIL_VIEWS:], prediction.ids)
+    caption = (prediction.name, f"{view.rate:.1f} frames/s, {view.dropped:.0%} dropped")
+    return DEFAULT_LOOK.picture(np.asarray(image), trail, caption)
+
+
+def draw_side_by_side(images: Iterable[Image.Image], views: Sequence[View]) -> np.ndarray:
+    """Do as `draw_tracks` with an image per pipeline, and join them to one frame (H, W, 3) of a video."""
+    return np.concatenate([draw_tracks(image, views, index) for index, image in enumerate(images)], axis=1)
+
+
+class RecentScale:
+    """The colour scale of flow, computed from the most recent frames. Unlike `ColourScale`, it can also shrink."""
+
+    def __init__(self) -> None:
+        self._lengths = deque[float](maxlen=SCALE_FRAMES)
+        self.largest = 1.0
+
+    def update(self, flows: Iterable[np.ndarray | None]) -> float:
+        """Add the next frame's flows (h, w, 2), and return the displacement in pixels at which colours saturate."""
+        self._lengths.extend(common_length(flow) for flow in flows if flow is not None)
+        if self._lengths:
+            self.largest = step_above(float(np.percentile(self._lengths, 90)))
+        return self.largest
+
+    def tint(self, view: View) -> list[Image.Image]:
+        """Add the flows of the next view, and return its frame tinted by each."""
+        flows = [prediction.flow for prediction in view.predictions]
+        largest = self.update(flows)
+        return [tint(view.frame, flow, largest) for flow in flows]
+
+
+def tint(frame: np.ndarray, flow: np.ndarray | None, largest: float) -> Image.Image:
+    """Tint the moving regions of a frame with the colours of its flow.
+
+    Args:
+        frame: (H, W, 3) uint8.
+        flow: (h, w, 2) from the previous frame, at any resolution, in pixels of the frame; None leaves the frame
+            unchanged.
+        largest: Displacement in pixels at which colours saturate.
+    """
+    image = Image.fromarray(frame)
+    if flow is None:
+        return image
+    colours = flow_picture(_at_destinations(flow, image.size), largest=largest)
+    return ImageChops.multiply(image, colours.resize(image.size, Image.Resampling.BILINEAR))
+
+
+def _at_destinations(flow: np.ndarray, size: tuple[int, int]) -> np.ndarray:
+    """Move each vector of flow (h, w, 2) to where it ends, in a frame of a width and height.
+
+    The median is taken for the background's motion. It fills uncovered regions, and gives way where vectors collide.
+    """
+    height, width = flow.shape[:2]
+    vectors = np.nan_to_num(flow).reshape(-1, 2)
+    background = np.median(vectors, axis=0)
+    order = np.argsort(np.abs(vectors - background).sum(axis=1))
+    rows, columns = np.divmod(order, width)
+    x = np.floor(columns + vectors[order, 0] * width / size[0]).astype(int)
+    y = np.floor(rows + vectors[order, 1] * height / size[1]).astype(int)
+
+    # Each vector covers the four cells around its end, so that a growing object gets no holes.
+    ranks = np.full((height, width), -1)
+    for down, across in product((0, 1), repeat=2):
+        inside = (y + down >= 0) & (y + down < height) & (x + across >= 0) & (x + across < width)
+        np.maximum.at(ranks, (y[inside] + down, x[inside] + across), np.flatnonzero(inside))
+    return np.where(ranks[..., None] >= 0, vectors[order[ranks]], background)
