@@ -2,7 +2,6 @@
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from itertools import product
 
 import numpy as np
 from PIL import Image, ImageChops
@@ -81,15 +80,19 @@ def _at_destinations(flow: np.ndarray, size: tuple[int, int]) -> np.ndarray:
     """
     height, width = flow.shape[:2]
     vectors = np.nan_to_num(flow).reshape(-1, 2)
+    across, down = vectors.T
     background = np.median(vectors, axis=0)
-    order = np.argsort(np.abs(vectors - background).sum(axis=1))
+    order = np.argsort(np.abs(across - background[0]) + np.abs(down - background[1]))
     rows, columns = np.divmod(order, width)
-    x = np.floor(columns + vectors[order, 0] * width / size[0]).astype(int)
-    y = np.floor(rows + vectors[order, 1] * height / size[1]).astype(int)
+    x = np.floor(columns + across[order] * width / size[0]).astype(int)
+    y = np.floor(rows + down[order] * height / size[1]).astype(int)
+
+    # Rank the vectors by the cell above and left of their end. The grid has a margin for those just outside.
+    inside = (x >= -1) & (x < width) & (y >= -1) & (y < height)
+    ranks = np.full((height + 1, width + 1), -1)
+    np.maximum.at(ranks.reshape(-1), ((y + 1) * (width + 1) + x + 1)[inside], np.flatnonzero(inside))
 
     # Each vector covers the four cells around its end, so that a growing object gets no holes.
-    ranks = np.full((height, width), -1)
-    for down, across in product((0, 1), repeat=2):
-        inside = (y + down >= 0) & (y + down < height) & (x + across >= 0) & (x + across < width)
-        np.maximum.at(ranks, (y[inside] + down, x[inside] + across), np.flatnonzero(inside))
-    return np.where(ranks[..., None] >= 0, vectors[order[ranks]], background)
+    ranks = np.maximum(ranks[1:], ranks[:-1])
+    ranks = np.maximum(ranks[:, 1:], ranks[:, :-1])
+    return np.where(ranks[..., None] >= 0, vectors.take(order[ranks], axis=0), background)
