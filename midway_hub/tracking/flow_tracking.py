@@ -31,7 +31,7 @@ from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.pixel_flow import PixelFlow, pixel_flow
 from midway_hub.models.processing import IMAGENET, load_frame
-from midway_hub.models.processing.geometry import Size, place, to_model
+from midway_hub.models.processing.geometry import place, to_model
 from midway_hub.registry import bundled_folder, config_of, get_entry
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.online_tracker import OnlineTracker
@@ -180,7 +180,6 @@ class FlowTracker:
         net.require_head("flow")
         self.net = net
         self.encoder = pretrained_encoder(net) if encoder is None else encoder
-        self.when_lost = when_lost
 
         flow_net = flow_network(net, keyframes)
         head = self._head = flow_net.flow_head
@@ -193,13 +192,13 @@ class FlowTracker:
 
         self._size = size
         self._batcher = batcher or Batcher(net.device, 1)
-        self._tracker: OnlineTracker | None = None
-        self._frame_size: Size | None = None  # the original height and width
+        self._tracker = OnlineTracker(  # it gets its size with the first frame
+            (0, 0), self._flow.between, encoder=self.encoder, when_lost=when_lost, auxiliary=auxiliary_of(net)
+        )
         self._frames_read = 0
         self._transitions = TransitionFinder()
         self._transition_ends: set[int] = set()  # the numbers of the frames at which a dissolve was found
         self._previous = LoadedFrame(torch.empty(0))
-        self._has_points = False
         self._age = 0  # frames since the first point joined
 
     def load_ahead(self, frames: Iterable[Any]) -> Iterator[LoadedFrame]:
@@ -219,7 +218,7 @@ class FlowTracker:
             flow: (1, 2, h, w) from the previous frame, in its own pixels; default: the flow head estimates it.
             cut: The frame does not continue the previous one; default: the flow decides.
         """
-        age = self._age + 1 if self._has_points else 0
+        age = self._age + 1 if self._tracker.has_points else 0
         if isinstance(frame, LoadedFrame):
             loaded = frame
         elif flow is None and not cut:
@@ -229,18 +228,8 @@ class FlowTracker:
             loaded = LoadedFrame(pixels, flow=None if flow is None or cut else flow.to(pixels.device))
             self._flow.restart()  # it misses this frame
 
-        if self._tracker is None:
-            assert self._frame_size is not None
-            self._tracker = OnlineTracker(
-                self._frame_size,
-                self._flow.between,
-                encoder=self.encoder,
-                when_lost=self.when_lost,
-                auxiliary=auxiliary_of(self.net),
-            )
-
         flow = loaded.flow
-        if self._has_points and flow is None and not cut:
+        if self._tracker.has_points and flow is None and not cut:
             flow = self._flow.advance(self._previous.pixels, loaded.pixels)
         is_keyframe = age % self.interval == 0
         if self._tracker.number + 1 in self._transition_ends:
@@ -256,27 +245,22 @@ class FlowTracker:
 
     def join(self, points: np.ndarray) -> None:
         """Add points (P, 2), in pixels of the current frame, after those that are tracked already."""
-        assert self._tracker is not None
         self._tracker.join(points)
-        self._has_points |= len(points) > 0
 
     def keep(self, kept: Tensor) -> None:
         """Drop all points but some, (P,) bool."""
-        assert self._tracker is not None
         self._tracker.keep(kept)
         if not kept.any():
-            self._has_points = False
             self._flow.restart()
 
     def report(self) -> TrackedFrame:
         """Return where the points are in the current frame."""
-        assert self._tracker is not None
         return self._tracker.report()
 
     def _load_one(self, frame: Any, age: int) -> LoadedFrame:
         """Run the stages of `load_ahead` on one frame. The networks run only while there are points."""
         (pixels,) = self._resized([frame])
-        if not self._has_points:
+        if not self._tracker.has_points:
             return LoadedFrame(pixels)
         (loaded,) = self._prepare([(age, pixels)])
         if not self._head.pairs_are_independent():
@@ -292,7 +276,7 @@ class FlowTracker:
 
     def _read(self, image: Any) -> Frame:
         pixels = decoded(image)
-        self._frame_size = size_of(pixels)
+        self._tracker.size = size_of(pixels)
         if self._transitions.update(pixels):
             self._transition_ends.add(self._frames_read)
         self._frames_read += 1

@@ -94,6 +94,10 @@ class OnlineTracker:
         self._status: _Status | None = None  # of the points
         self._shot: _Shot | None = None
 
+    @property
+    def has_points(self) -> bool:
+        return self._points is not None
+
     @torch.inference_mode()
     def step(
         self,

@@ -31,11 +31,6 @@ def draw_tracks(image: Image.Image, views: Sequence[View], index: int) -> Image.
     return DEFAULT_LOOK.picture(np.asarray(image), trail, caption)
 
 
-def draw_side_by_side(images: Iterable[Image.Image], views: Sequence[View]) -> np.ndarray:
-    """Do as `draw_tracks` with an image per pipeline, and join them to one frame (H, W, 3) of a video."""
-    return np.concatenate([draw_tracks(image, views, index) for index, image in enumerate(images)], axis=1)
-
-
 class RecentScale:
     """The colour scale of flow, computed from the most recent frames. Unlike `ColourScale`, it can also shrink."""
 

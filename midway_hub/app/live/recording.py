@@ -3,7 +3,7 @@
 import io
 import pickle
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -14,7 +14,7 @@ from PIL import Image
 
 from midway_hub._utils.backups import Backup
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.app.live.drawing import TRAIL_VIEWS, RecentScale, draw_side_by_side
+from midway_hub.app.live.drawing import TRAIL_VIEWS, RecentScale, draw_tracks
 from midway_hub.app.live.runner import Live, View
 from midway_hub.app.live.tracks import collect_tracks
 from midway_hub.media.outputs import check_places
@@ -25,6 +25,25 @@ KEPT_SECONDS = 30.0  # duration that `RecentViews` keeps
 MAX_KEPT_FRAMES = 600
 NOMINAL_FPS = 25  # of written videos; each frame has its own timestamp
 POLL_INTERVAL = 0.5  # seconds between checks whether to stop, while no frame arrives
+
+
+def _write_views(path: Path, frames: Iterator[tuple[View, Iterable[Image.Image]]]) -> None:
+    """Write views as a video, each at its own time. Each comes with an image per pipeline; these are side by side."""
+    first, first_images = next(frames)
+    trail = deque[View](maxlen=TRAIL_VIEWS)
+
+    def render() -> Iterator[np.ndarray]:
+        for view, images in chain([(first, first_images)], frames):
+            trail.append(view.without_images())
+            yield np.hstack([np.asarray(draw_tracks(image, trail, index)) for index, image in enumerate(images)])
+
+    write_video(
+        path,
+        render(),
+        fps=NOMINAL_FPS,
+        shown_at=lambda _: trail[-1].seconds - first.seconds,
+        pixel_aspect=first.pixel_aspect,
+    )
 
 
 # Keeping the last 30 seconds
@@ -70,14 +89,13 @@ class RecentViews:
             raise ValueError("there are no frames to save yet; start the live view first")
         views, jpegs = zip(*self._buffer, strict=True)
 
-        def render() -> Iterator[np.ndarray]:
-            for count, images in enumerate(jpegs, start=1):
-                yield draw_side_by_side((Image.open(io.BytesIO(jpeg)) for jpeg in images), views[:count])
-                progress("frames", count, len(views))
+        def decode() -> Iterator[tuple[View, Iterable[Image.Image]]]:
+            for number, view in enumerate(views):
+                yield view, [Image.open(io.BytesIO(jpeg)) for jpeg in jpegs[number]]
+                progress("frames", number + 1, len(views))
 
         files = [folder / "live.mp4"]
-        times = [view.seconds for view in views]
-        write_video(files[0], render(), fps=NOMINAL_FPS, shown_at=times, pixel_aspect=views[0].pixel_aspect)
+        _write_views(files[0], decode())
 
         # The files of all pipelines but the first have the pipeline's name as a suffix.
         for index, prediction in enumerate(views[-1].predictions):
@@ -122,8 +140,6 @@ def write_live(
         RuntimeError: The source or a pipeline failed after the first frame; the files are complete.
     """
     check_outputs(out, tracks_out)
-    scale = RecentScale()
-    trail = deque[View](maxlen=TRAIL_VIEWS)
     endpoints: list[View] = []  # the first and the last view
     count = 0
     failure = None
@@ -147,9 +163,8 @@ def write_live(
             if view is not None:
                 endpoints[1:] = [view]
                 count += 1
-                trail.append(view.without_images())
                 if tracks_out is not None:  # on disk, as thousands of small arrays would fragment the memory
-                    pickle.dump(trail[-1], spool)
+                    pickle.dump(view.without_images(), spool)
                 progress("frames", count, 0)
                 yield view
             elif live.ended:
@@ -157,9 +172,10 @@ def write_live(
         if not endpoints:
             raise ValueError(f"{live.source.name} ended before its first frame; check the source")
 
-    def render(spool: IO[bytes], video: Path) -> Iterator[np.ndarray]:
+    def tinted(spool: IO[bytes], video: Path) -> Iterator[tuple[View, Iterable[Image.Image]]]:
+        scale = RecentScale()
         for view in views(spool):
-            yield draw_side_by_side(scale.tint(view), trail)
+            yield view, scale.tint(view)
         backup.move(video)  # only now, as another process may have finished a recording in the meantime
 
     with TemporaryFile() as spool, live, backup:
@@ -167,15 +183,7 @@ def write_live(
             live.flow = False  # it would not be shown
             deque(views(spool), maxlen=0)
         else:
-            images = render(spool, Path(out))
-            first = next(images)  # its view has the shape of the pixels
-            write_video(
-                out,
-                chain([first], images),
-                fps=NOMINAL_FPS,
-                shown_at=lambda _: endpoints[-1].seconds - endpoints[0].seconds,
-                pixel_aspect=endpoints[0].pixel_aspect,
-            )
+            _write_views(Path(out), tinted(spool, Path(out)))
         if tracks_out is not None:
             spool.seek(0)
             tracks = collect_tracks([pickle.load(spool) for _ in range(count)], 0, live.source.name)

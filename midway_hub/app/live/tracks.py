@@ -44,25 +44,21 @@ def aligned(steps: Sequence[Prediction], ids: Sequence[int]) -> list[TrackedFram
     A point that is missing from a frame is marked as lost. It keeps its last known position, or its first position in
     the frames before it was added.
     """
-    positions = np.zeros((len(steps), len(ids), 2), np.float32)
-    confidence = np.zeros(positions.shape[:2], np.float32)
-    lost = np.ones(positions.shape[:2], bool)
-    present = np.zeros_like(lost)
+    positions: dict[int, np.ndarray] = {}
+    for step in reversed(steps):
+        positions.update(zip(step.ids, step.points.positions, strict=True))
 
-    # Copy each frame's points to the columns of their ids.
-    column_of = {point_id: column for column, point_id in enumerate(ids)}
-    for row, step in enumerate(steps):
-        indices = [index for index, point_id in enumerate(step.ids) if point_id in column_of]
-        columns = [column_of[step.ids[index]] for index in indices]
-        positions[row, columns] = step.points.positions[indices]
-        present[row, columns] = True
-        confidence[row, columns] = step.points.confidence[indices]
-        lost[row, columns] = step.points.lost[indices]
-
-    # Fill in the positions of missing points.
-    for column in np.flatnonzero(present.any(axis=0)):
-        known_rows = present[:, column].nonzero()[0]
-        last_known = np.searchsorted(known_rows, np.arange(len(steps)), side="right") - 1
-        positions[:, column] = positions[known_rows[np.clip(last_known, 0, None)], column]
-
-    return [TrackedFrame(row, positions[row], confidence[row], lost[row]) for row in range(len(steps))]
+    frames = []
+    for number, step in enumerate(steps):
+        positions.update(zip(step.ids, step.points.positions, strict=True))
+        confidence = dict(zip(step.ids, step.points.confidence, strict=True))
+        lost = dict(zip(step.ids, step.points.lost, strict=True))
+        frames.append(
+            TrackedFrame(
+                number=number,
+                positions=np.array([positions[key] for key in ids], np.float32).reshape(-1, 2),
+                confidence=np.array([confidence.get(key, 0) for key in ids], np.float32),
+                lost=np.array([lost.get(key, True) for key in ids], bool),
+            )
+        )
+    return frames

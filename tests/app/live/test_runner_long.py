@@ -1,6 +1,6 @@
 """Long live sessions keep a constant memory use, and release everything at the end.
 
-python -m pytest --log-cli-level=info tests/app/live/test_live_view_long.py  # logs memory use and frame rate
+python -m pytest --log-cli-level=info tests/app/live/test_runner_long.py  # logs memory use and frame rate
 """
 
 import gc
