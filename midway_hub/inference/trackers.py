@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.files import shown
+from midway_hub._utils.messages import shown
 from midway_hub.inference.drawing.labels import Objects
 from midway_hub.inference.inputs import read_frame
 from midway_hub.inference.loading import Device, Dtype, Model, get_model, model_for, prepared_for

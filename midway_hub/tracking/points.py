@@ -14,6 +14,7 @@ import numpy as np
 from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
+from midway_hub._utils.messages import shown
 from midway_hub.media.clip import FrameSequence, VideoClip, size_of
 from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.batching import Batcher

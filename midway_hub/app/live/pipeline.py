@@ -13,7 +13,7 @@ from midway_hub.app.live.scaling import INPUT_SIDE, reduce_frame
 from midway_hub.inference.flow import flow
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.trackers import PointTracker
-from midway_hub.inference.writers import tracked_frame
+from midway_hub.inference.writers.tracks import tracked_frame
 from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.network import MidwayNetwork
