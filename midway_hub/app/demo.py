@@ -5,7 +5,7 @@ import shlex
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ from midway_hub.registry import DEFAULT_CHECKPOINT
 OVERVIEW = overview.VIDEO_NAME
 FILE_NAMES = re.compile(
     r"index\.html|overview\.gif|(overview|flow|tracks)\.mp4"
-    r"|(segmentation|flow|tracks|latents|patches|correspondence|heatmaps|features_\d+)\.png"
+    r"|(segmentation|flow|tracks|latents|patches|correspondence(_\d+)?|features_\d+)\.png"
 )
 MAX_FEATURE_FRAMES = 100
 
@@ -262,7 +262,8 @@ class _Results:
         draws = None if self.net.config.has_warp_dynamics else self.draws  # their response is exact
         options = {"at": points, "pair": tuple(numbers), "size": figures.INPUT_SIDE, "draws": draws}
         result = self._add_example("Correspondence", "correspondence.png", caption, "perturb", **options)
-        self._save(result.plot(heatmaps=True), "heatmaps.png")
+        for number, query in enumerate(result._queries):
+            self._save(replace(result, _queries=(query,)).plot(heatmaps=True), f"correspondence_{number}.png")
 
     def _features(self, count: int) -> None:
         rows = figures.features(self.net, self.clip, count, self.progress, source=self.clip.source, gap=self.clip.gap)

@@ -79,10 +79,13 @@ def live(
       midway-hub live --camera 0
       midway-hub live clip.mp4 --headless --points '120,80'
     """
+    import numpy as np
+
     from midway_hub.app.live import Pipeline, SharedSource, open_camera, play_video
     from midway_hub.app.live.recording import check_outputs
     from midway_hub.app.live.scaling import DISPLAY_SIDE
     from midway_hub.app.live.sources import camera_name
+    from midway_hub.tracking.tracks import check_not_fractions
 
     if video is not None and camera is not None:
         raise ValueError(f"give a video or a camera, not both; got {video} and --{camera_name(camera)}")
@@ -108,6 +111,7 @@ def live(
             out = Path("live.mp4")
         check_outputs(out, tracks, video)
         queries = [] if points is None else opt.points_of(points)
+        check_not_fractions(np.array(queries))
         if tracks is not None and not queries:
             raise ValueError("--tracks needs points to follow; add --points 'X,Y;X,Y'")
         pipelines = [Pipeline(runtime.estimator(model), model, method=method, size=side)]  # type: ignore[arg-type]

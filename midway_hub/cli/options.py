@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import csv
-import os
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
@@ -89,21 +87,9 @@ def _checked_size(text: str | None) -> str | None:
     return text
 
 
-def _output_path(text: str | Path) -> Path:
-    """Parse an output. `run.v2/` is created, because a Path drops the slash that tells it from a file."""
-    path = Path(text).expanduser()
-    if str(text).endswith(("/", os.sep)) and path.suffix:
-        with suppress(OSError):  # the command reports that
-            path.mkdir()
-    return path
-
-
-OUTPUT_PATH: dict[str, Any] = {"parser": _output_path, "metavar": "PATH"}
-
-
 def out_option(text: str, *, default: str | bool = True) -> Any:
     """Return an --out option with a help text; `default` describes a default of None."""
-    return Option("--out", "-o", help=text, show_default=default, rich_help_panel=OUTPUT_PANEL, **OUTPUT_PATH)
+    return Option("--out", "-o", help=text, show_default=default, rich_help_panel=OUTPUT_PANEL)
 
 
 def _checked_shard(text: str | None) -> str | None:

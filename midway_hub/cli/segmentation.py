@@ -33,10 +33,7 @@ class MaskOptions:
     panel: ClassVar[str] = opt.OUTPUT_PANEL
     cutout: Annotated[
         Path | None,
-        Option(
-            help="Also write the objects on a transparent background: .webm, .mov, .png or a folder of PNGs.",
-            **opt.OUTPUT_PATH,
-        ),
+        Option(help="Also write the objects on a transparent background: .webm, .mov, .png or a folder of PNGs."),
     ] = None
     tracks: Annotated[
         list[Path] | None,

@@ -117,7 +117,10 @@ def cutout_suffix(path: str | Path) -> str:
     """Return the extension of a cut-out, which is empty for a folder; a ValueError refuses one without transparency."""
     suffix = output_suffix(path)
     if suffix not in ("", ".png", *TRANSPARENT_ENDINGS):
-        raise ValueError(f"{path} cannot have a transparent background; use .webm, .mov, .png or a folder")
+        raise ValueError(
+            f"{path} cannot have a transparent background; use .webm, .mov, .png or a folder. Create a folder first if "
+            "its name has a dot"
+        )
     return suffix
 
 

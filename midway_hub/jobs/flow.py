@@ -211,7 +211,8 @@ class FlowJob(FolderJob[FlowTask]):
 
     def existing(self, task: FlowTask) -> Sequence[Path]:
         if task.pair_name is None:
-            return files_in(task.output, SUFFIXES)
+            files = files_in(task.output, SUFFIXES)
+            return [file for file in files if file.suffix.lower() in self.suffixes or file.stem.isdecimal()]
         return [*filter(Path.is_file, (task.output / f"{task.pair_name}{suffix}" for suffix in SUFFIXES))]
 
     def plan(self, share: slice) -> list[FlowTask]:

@@ -93,8 +93,8 @@ class FolderJob(Job[FolderTaskT]):
 
         for task in tasks if self.overwrite else ():
             task.receipt.start_over()
-            if task.receipt.exists and not task.receipt.has_same_input:
-                task.receipt.discard()  # or else a run that resumes this one would refuse the changed input
+            if task.receipt.has_other_input:
+                task.receipt.forget_input()
         return tasks
 
     def _claim(self, file: Path, **more: Any) -> None:
@@ -111,15 +111,17 @@ class FolderJob(Job[FolderTaskT]):
         for task in tasks:
             name = task.source.name
             receipt = task.receipt
-            is_same: bool | None = receipt.has_same_input
+            is_changed = receipt.has_other_input
             if not receipt.exists:
                 is_same = earlier.is_same(name, receipt.inputs.files)
-                receipt.adopts_files = bool(is_same)
+                receipt.adopts_files = is_same is True
+                is_changed = is_same is False
+            is_known = receipt.exists or name in recorded or name in earlier
 
             reason = ""
-            if is_same is False and task.output.exists():
+            if is_changed and task.output.exists():
                 reason = f"the files of {task.source.title} have changed"
-            elif is_same is None and name not in recorded and name not in earlier and (files := self.existing(task)):
+            elif not is_known and (files := self.existing(task)):
                 reason = f"{self.RECORD} has no record of {some_of([*map(str, files)])}"
             reasons[self.folder / name if task.source.kind == "pair" else task.output] = reason
         refuse_conflicts(reasons)

@@ -35,6 +35,7 @@ class Receipt:
     Attributes:
         exists: Whether the source has a receipt, of whichever request and input.
         has_same_input: Whether the receipt is of an input with the same checksum.
+        has_other_input: Whether it is of one with another checksum. It may have none.
         adopts_files: Whether readable files that the receipt lacks are known to be of this request and input.
     """
 
@@ -56,6 +57,7 @@ class Receipt:
             self.has_same_input = True
             if self._has_request:
                 self._change({"stamp": inputs.stamp})  # so that it is read only once
+        self.has_other_input = not self.has_same_input and data.contents is not None
         self.adopts_files = self.is_current and data.adopted
         self.put_away()
 
@@ -113,6 +115,13 @@ class Receipt:
         """Disregard all outputs so far."""
         self._has_request = self.adopts_files = False
 
+    def forget_input(self) -> None:
+        """Record that the outputs may be replaced although their input has changed, in case this run is interrupted."""
+        self._data.update({"stamp": "", "contents": None})
+        self._store.write_journal(self._name, self._data, None)
+        self._is_changed = True
+        self.put_away()
+
     def discard(self, paths: Iterable[Path] = ()) -> None:
         """Note that files are about to be written, so that a killed run leaves none that look valid or edited."""
         listed = {self._key(path): DISCARDED for path in paths if self.lists(path)}
@@ -165,7 +174,9 @@ class Receipt:
 
     @cached_property
     def _checksums(self) -> set[tuple[str, int]]:
-        return {(PurePosixPath(key).name, entry.checksum) for key, entry in self._data.files.items()}
+        """Of its files by name, but for the source's main output: an overlay has the name of its label map."""
+        files = self._data.files
+        return {(PurePosixPath(key).name, files[key].checksum) for key in files.keys() - {self._name}}
 
     def _is_copy(self, path: Path) -> bool:
         """Return whether a file is one that it lists in another folder, as after label maps were moved."""

@@ -60,13 +60,20 @@ def _classify_busy(error: Exception) -> Failure | None:
 _WHILE_BUSY = RetryPolicy(retries=4, patience=30.0, classify=_classify_busy)
 
 
+class _Session(requests.Session):
+    def rebuild_auth(self, prepared_request: requests.PreparedRequest, response: requests.Response) -> None:
+        """After a redirect, also use the credentials in the new URL."""
+        super().rebuild_auth(prepared_request, response)
+        prepared_request.prepare_auth(None)
+
+
 @contextmanager
 def reused_connections() -> Iterator[requests.Session]:
     """Let this thread's downloads within the block share one connection to each host."""
     if (outer := _session.get()) is not None:
         yield outer
         return
-    with requests.Session() as session:
+    with _Session() as session:
         session.max_redirects = MAX_REDIRECTS
         token = _session.set(session)
         try:

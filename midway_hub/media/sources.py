@@ -20,7 +20,7 @@ from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import select_frames
 from midway_hub.media.video.images import numbered_pictures
 
-RECORD = "flow.json"  # marks folders that flow was written into: a search for clips skips them
+RECORD = "flow.json"  # marks folders that flow was written into, whose images are no frames
 SHOWN_SUFFIXES = 7  # extensions per kind of file that an error lists
 SHOWN_FOLDERS = 20  # in one warning
 
@@ -160,8 +160,9 @@ def find_in_folder(
         folder: It is searched recursively.
         kinds: What to look for.
         list_frames: Returns the frames in a folder, or raises a ValueError. With it, a folder of frames is one video,
-            and a warning names the folders whose images are not used. Folders that flow was written into are skipped.
-        for_flow: Images may be frames even beside videos, and a folder keeps its name if there is a link to it.
+            and a warning names the folders whose images are not used.
+        for_flow: Images may be frames even beside videos, a folder keeps its name if there is a link to it, and
+            folders that flow was written into are skipped.
 
     Returns:
         The files and then the folders of frames, each in natural order; and the files that belong to none of them.
@@ -172,7 +173,7 @@ def find_in_folder(
     files = [(name, path, finding.kind_of(path)) for name, path in _named_files(folder, links_last=for_flow)]
     clips: list[Path] = []
     if list_frames is not None:
-        if written := {path.parent for _, path, _ in files if path.name == RECORD} - {folder}:
+        if for_flow and (written := {path.parent for _, path, _ in files if path.name == RECORD} - {folder}):
             files = [(name, path, kind if written.isdisjoint(path.parents) else None) for name, path, kind in files]
         mixed = {path.parent for _, path, kind in files if not for_flow and (kind == "video" or path.name == RECORD)}
         with_images = dict.fromkeys(path.parent for _, path, kind in files if kind == "image")

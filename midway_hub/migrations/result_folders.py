@@ -38,7 +38,8 @@ class EarlierInputs:
         self._is_same_list = cache(self._compare_list)
 
     def __contains__(self, name: str) -> bool:
-        return name in self._times or self._is_in_whole_list(name)
+        """Return whether the folder may have outputs of a source. Overwriting dropped the names of the others."""
+        return self._is_overwritten or name in self._times or self._is_in_whole_list(name)
 
     def is_same(self, name: str, files: Sequence[Path]) -> bool | None:
         """Return whether the outputs of a source were made from these files; None if the record does not tell."""
@@ -58,8 +59,8 @@ class EarlierInputs:
 
 
 def kept_by_overwriting(record: Record) -> dict[str, Any]:
-    """Return what still holds of `sources` when a folder gets another request: the names of its inputs."""
-    return {"sources": record["sources"], "overwritten": True} if "sources" in record else {}
+    """Return what still holds of such a record when its folder gets another request."""
+    return {"overwritten": True} if "sources" in record or "overwritten" in record else {}
 
 
 def _list_of(pair: str) -> str:

@@ -49,7 +49,7 @@ def test_page_has_a_video_and_one_picture_per_result(page):
 def test_page_links_to_every_file(page):
     linked = set(re.findall(r'href="([^"]+)"', page[0].read_text()))
     assert linked == {path.name for path in page[0].parent.iterdir()} - {"index.html"}
-    earlier = {"overview.mp4", "overview.gif", "flow.mp4", "tracks.mp4", "heatmaps.png", "features_1.png"}
+    earlier = {"overview.mp4", "overview.gif", "flow.mp4", "tracks.mp4", "correspondence_3.png", "features_1.png"}
     assert earlier <= linked
 
 

@@ -62,6 +62,7 @@ def test_ctrl_c_is_the_way_to_end_and_the_video_is_whole(film, tmp_path):
     [
         (["--headless", "-o", "x.mp4"], "--camera 0"),
         (["FILM", "--headless", "-o", "x.avi"], "'.avi'"),
+        (["FILM", "--headless", "--points", "0.4,0.5"], "0.4"),
         (["FILM", "--headless", "-o", "no/such/x.mp4"], "there is no folder no/such"),
         (["FILM", "--headless", "-o", "FILM"], "would overwrite the input"),
         (["FILM", "--headless", "-o", "x.mp4", "--points", "200,5", "--size", "64"], "(200, 5), lies outside"),

@@ -130,13 +130,3 @@ def test_commands_write_what_save_does(task, tmp_path, monkeypatch):
     document = json.loads((tmp_path / "a.json").read_bytes())
     assert document == json.loads(result.save("b.json", images="frames").read_bytes())
     assert [each["file_name"] for each in document["images"]] == sorted(path.name for path in tmp_path.glob("frames/*"))
-
-
-def test_slash_marks_a_folder_with_a_dot(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    write_video("clip.mp4", disc_frames([{1: (30 + 14 * n, 30)} for n in range(2)])[0], fps=10)
-    outputs = ["-o", "overlay.v2/", "--cutout", "cut.v2/"]
-    Image.fromarray(np.uint8(LABELS[0] == 1)).save("mask.png")
-    ran = run_cli("propagate", "clip.mp4", "-m", "midway_pico", "--mask", "mask.png", *outputs)
-    assert ran.exit_code == 0, ran.output
-    assert (len([*tmp_path.glob("cut.v2/*.png")]), (tmp_path / "overlay.v2/overlay.mp4").is_file()) == (2, True)

@@ -301,6 +301,27 @@ def test_interrupted_overwriting_of_a_changed_input_resumes(run, command, monkey
     code, facts, _ = run(command)
     assert (code, facts["finished_before"]) == (0, 0)
     assert not before.items() & backups(Path("out")).items()
+    assert not backups()
+
+
+def test_overlays_are_not_taken_for_label_maps(run):
+    Image.new("RGB", (32, 32), "green").save("videos/photo.png")
+    run("segment")
+    shutil.copytree("out", "maps")
+    code, facts, _ = run("segment", "--labels", "maps")
+    assert (code, [*facts["failed"]]) == (1, ["photo.png"])
+
+
+def test_earlier_overwriting_of_some_inputs_resumes(run):
+    make_video(Path("videos/b.mp4"), frames=3, size=(32, 32), seed=1)
+    run("segment")
+    forget_receipts("out")
+    file = Path("out/classes.json")
+    record = json.loads(file.read_text())
+    del record["sources"]["b.mp4"]
+    file.write_text(json.dumps(record | {"overwritten": True}))
+    code, facts, _ = run("segment")
+    assert (code, facts["files"]) == (0, 2)
 
 
 def test_named_file_counts_as_finished_in_its_folder(run):

@@ -127,6 +127,12 @@ class Site(BaseHTTPRequestHandler):
         self.send(b"", PNG, 302, {"Content-Length": None, "Location": "/good"})
         self.drip(b"x" * 100, pause=0.05)
 
+    def serve_redirect_with_password(self) -> None:
+        self.send(b"", PNG, 302, {"Location": f"http://me:secret@{self.headers['Host']}/private"})
+
+    def serve_private(self) -> None:
+        self.send(BODY, PNG, 200 if self.headers["Authorization"] == "Basic bWU6c2VjcmV0" else 401, {})
+
     def serve_silent(self) -> None:
         time.sleep(3)
 
@@ -240,6 +246,10 @@ def test_a_server_that_is_busy_for_longer_is_given_up_with_what_it_asked_for(sit
 
 def test_body_of_a_redirect_is_not_read(site: str) -> None:
     assert fetch(f"{site}/endless_redirect", timeout=2) == BODY
+
+
+def test_credentials_of_a_redirect_are_used(site: str) -> None:
+    assert fetch(f"{site}/redirect_with_password") == BODY
 
 
 def test_a_silent_server_is_given_up(site: str) -> None:

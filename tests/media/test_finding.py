@@ -246,9 +246,15 @@ def test_reading_a_list_can_stop_at_the_first_missing_file(tmp_path):
     assert read_list(tmp_path / "list.txt", until_missing=True) == ([(1, ["a.png"]), (3, ["b.png"])], 1)
 
 
-@pytest.mark.parametrize("kinds", [CLIPS, PAIRS])
-def test_written_flow_is_no_clip(tmp_path, kinds):
+def test_written_flow_is_no_clip(tmp_path):
     for name in ("a.mp4", "flow/flow.json", "flow/a.mp4/00000.png", "flow/a.mp4/00001.png"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
-    assert [source.paths for source in find_clips(tmp_path, kinds).items] == [(tmp_path / "a.mp4",)]
+    assert [source.paths for source in find_clips(tmp_path, PAIRS).items] == [(tmp_path / "a.mp4",)]
+
+
+def test_videos_beside_a_flow_record_are_found(tmp_path):
+    (tmp_path / "day").mkdir()
+    for name in ("a.mp4", "day/flow.json", "day/b.mp4"):
+        (tmp_path / name).touch()
+    assert [source.name for source in find_clips(tmp_path, CLIPS).items] == ["a.mp4", "day/b.mp4"]

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
+import midway_hub as mh
 from midway_hub._utils.device_lock import device_lock
 from midway_hub.app.live.scaling import INPUT_SIDE, reduce_frame
-from midway_hub.inference.flow import flow
 from midway_hub.inference.results import FlowResult
 from midway_hub.inference.trackers import PointTracker
 from midway_hub.inference.writers.tracks import tracked_frame
@@ -131,7 +131,9 @@ class Pipeline:
         """Return the flow (h, w, 2) from the previous frame. A stream encodes each frame once, and reads none ahead."""
         if self._flows is None:
             self._queue = deque([reduce_frame(self._previous, self._size)])
-            self._flows = flow(_drain(self._queue), size="original", stream=True, progress=False, **self._flow_options)
+            self._flows = mh.flow(
+                _drain(self._queue), size="original", stream=True, progress=False, **self._flow_options
+            )
         self._queue.append(reduce_frame(frame, self._size))
         return next(self._flows).flow
 

@@ -7,7 +7,8 @@ import torch.nn.functional as F
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.inference.flow import estimate_flow
+from midway_hub.inference.flow import estimate_flow, predict
+from midway_hub.inference.inputs import ImageClip
 from midway_hub.models.flow_inference import flow_sequence, predict_flow
 from midway_hub.models.flow_peers import DIS
 from midway_hub.models.layers.candidates import SHARPNESS, soft_peak
@@ -85,7 +86,7 @@ def test_encoder_and_dynamics_are_those_of_midway_pico(net):
 def test_pairs_that_are_computed_side_by_side_come_in_order_with_their_frames(threads, net, pair, count):
     frames = [pair.first[200:264, left : left + 64] for left in 300 + np.cumsum(np.arange(count) % 5)]
     for found, frame, wanted in zip(
-        mh.flow(frames, model=net, stream=True),
+        predict(net, ImageClip(dict(enumerate(frames)))),
         frames[:-1],
         [*estimate_flow(net, frames)],
         strict=True,
