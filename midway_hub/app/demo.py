@@ -261,6 +261,7 @@ class _Results:
         points = _rounded(figures.to_pixels(places, self.clip.own_size))
         draws = None if self.net.config.has_warp_dynamics else self.draws  # their response is exact
         options = {"at": points, "pair": tuple(numbers), "size": figures.INPUT_SIDE, "draws": draws}
+        options["level"] = "all" if len(self.net.config.levels) > 1 else None
         result = self._add_example("Correspondence", "correspondence.png", caption, "perturb", **options)
         for number, query in enumerate(result._queries):
             self._save(replace(result, _queries=(query,)).plot(heatmaps=True), f"correspondence_{number}.png")

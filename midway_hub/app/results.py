@@ -229,7 +229,8 @@ def correspondence(session: Session, progress: Progress) -> str:
         )
         image = result.plot(heatmaps=True)
         files = {"Image": _save(image, folder / "correspondence.png")}
-    words = f"From frame {settings.start} to frame {target}. {figures.synthetic_note(model.name)}"
+    order = " The levels go from coarse to fine." if len(model.net.config.levels) > 1 else ""
+    words = f"From frame {settings.start} to frame {target}.{order} {figures.synthetic_note(model.name)}"
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
     lines = settings.command("perturb", pair=numbers, at=points_text(settings.clip, [place]), size=figures.INPUT_SIDE)
     return _result(

@@ -138,8 +138,7 @@ def perturbation_picture(
             panels.append((f"level {answer.level}: {moved}, confidence {answer.confidence:.2f}", response))
         rows.append(drawing.strip(panels, width=PANEL_WIDTH))
     text = [
-        f"Response of {names[1]} to the marked patch (by {how}); the ring is at the peak.",
-        *(["The levels go from coarse to fine."] if len(queries[0].answers) > 1 else []),
+        f"Response in {names[1]} ({how}); the ring is at the peak.",
         "Confidence: 1 if the response to the peak leads back to the patch, 0.37 if it misses by a patch.",
     ]
     return drawing.captioned_sheet(drawing.stacked(rows), text, legend=drawing.scale_bar(f"{top:.2f}"))

@@ -174,8 +174,8 @@ class CorrespondenceResult(Result):
     heatmaps: np.ndarray
     _target: np.ndarray  # (H, W, 3) uint8
     _queries: tuple[Query, ...]
-    _names: tuple[str, str]  # of the frames, for captions
-    _method: tuple[str, str]  # what a response is, and how it was measured
+    _names: tuple[str, str] = ("source", "target")  # of the frames, for captions
+    _method: tuple[str, str] = ("", "perturbation")  # what a response is, and how it was measured
 
     _ARRAYS = ("peaks", "points", "displacement", "confidence", "heatmaps")
 
