@@ -229,8 +229,11 @@ def correspondence(session: Session, progress: Progress) -> str:
         )
         image = result.plot(heatmaps=True)
         files = {"Image": _save(image, folder / "correspondence.png")}
-    order = " The levels go from coarse to fine." if len(model.net.config.levels) > 1 else ""
-    words = f"From frame {settings.start} to frame {target}.{order} {figures.synthetic_note(model.name)}"
+    x, y = (result.peaks[0] + 0.5) * np.divide(settings.clip.own_size, frames.size[::-1]) - 0.5
+    words = f"From frame {settings.start} to frame {target}, the response has its peak at {x:.0f}, {y:.0f}. "
+    if len(model.net.config.levels) > 1:
+        words += "The levels go from coarse to fine. "
+    words += figures.synthetic_note(model.name)
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
     lines = settings.command("perturb", pair=numbers, at=points_text(settings.clip, [place]), size=figures.INPUT_SIDE)
     return _result(

@@ -111,7 +111,9 @@ def test_correspondence_shows_every_level(session, levels, monkeypatch):
     strip = drawing.strip
     monkeypatch.setattr(drawing, "strip", lambda row, **options: captions.extend(dict(row)) or strip(row, **options))
     session.use(Model("/some/folder", make_deep_net(levels=levels)))
-    assert "<img" in results.correspondence(session, no_progress)
+    html = results.correspondence(session, no_progress)
+    assert "<img" in html
+    assert re.search(r"peak at \d+, \d+", html)
     assert [caption.partition(":")[0] for caption in captions[1:]] == [f"level {level}" for level in levels]
     assert captions[0].startswith(f"frame {session.source}:")
 
