@@ -73,11 +73,6 @@ def grid(panels: Iterable[tuple[str, Image.Image]]) -> str:
     return f'<div class="mw-grid">{"".join(figures)}</div>'
 
 
-def sheet(picture: Image.Image, alt: str) -> str:
-    """Return an image that has its own captions, at most at its size."""
-    return f'<div class="mw-sheet">{image(picture, alt)}</div>'
-
-
 def side_by_side(parts: Iterable[str]) -> str:
     """Return HTML fragments in columns, or below each other on a narrow page."""
     return f'<div class="mw-pair">{"".join(f"<div>{part}</div>" for part in parts)}</div>'

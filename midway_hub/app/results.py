@@ -18,6 +18,7 @@ from midway_hub.app.overview import describe, has_overview, predict, write_overv
 from midway_hub.app.session import Session
 from midway_hub.inference.drawing.latents import draw_latent_grids, plot_latent_path
 from midway_hub.inference.object_files import ObjectFile
+from midway_hub.inference.patch_queries import query_panels
 from midway_hub.inference.soft_masks import cut_out
 from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
@@ -227,18 +228,21 @@ def correspondence(session: Session, progress: Progress) -> str:
         result = mh.perturb(
             frames, pair=(settings.start, target), at=point, model=model.net, progress=progress, **options
         )
-        image = result.plot(heatmaps=True)
-        files = {"Image": _save(image, folder / "correspondence.png")}
+        files = {"Image": result.save(folder / "correspondence.png", heatmaps=True)}
+
+    # The page has the plot's panels as separate images, so that they can wrap.
+    (query,) = result._queries
+    top = max(answer.score for answer in query.answers)
+    panels = query_panels([Image.fromarray(frame.rgb) for frame in frames], query, source=result._names[0], top=top)
     x, y = (result.peaks[0] + 0.5) * np.divide(settings.clip.own_size, frames.size[::-1]) - 0.5
     words = f"From frame {settings.start} to frame {target}, the response has its peak at {x:.0f}, {y:.0f}. "
+    words += f"The brightest colour means {top:.2f}. "
     if len(model.net.config.levels) > 1:
         words += "The levels go from coarse to fine. "
     words += figures.synthetic_note(model.name)
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
     lines = settings.command("perturb", pair=numbers, at=points_text(settings.clip, [place]), size=figures.INPUT_SIDE)
-    return _result(
-        model.name, words, html.sheet(image, "The query patch, and the response to it at each level"), files, lines
-    )
+    return _result(model.name, words, html.grid(panels), files, lines)
 
 
 def features(session: Session, progress: Progress, count: float) -> str:

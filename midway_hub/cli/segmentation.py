@@ -202,7 +202,8 @@ def segment(
         return
 
     is_video = sources[0].kind == "video"
-    options = replace(options, confidence=bool(outputs), keyframes=keyframes if is_video else 1)
+    needs_confidence = bool(outputs) and not isinstance(options.classes, tuple)  # a list has its probabilities anyway
+    options = replace(options, confidence=needs_confidence, keyframes=keyframes if is_video else 1)
     with open_source(sources[0], reading) as clip, console.step_bars(enabled=is_video) as bars:
         outputs.check(clip.files, [out, labels])
         results = outputs.writing(midway_hub.segment(clip, model=net, progress=bars, **opt.keywords(options)), clip)

@@ -173,7 +173,9 @@ class Segmenter:
             scores = _blend(first, last, span, positions)
             scores = F.interpolate(channels_last(scores), geometry.model_size, mode="bilinear")
             winners = scores[:, : len(classes)].max(1, keepdim=True).indices
-            confidence = scores[:, -len(classes) :].gather(1, winners)[:, 0] if self._options.confidence else None
+            confidence = None
+            if start.labelling.confidence is not None:
+                confidence = scores[:, -len(classes) :].gather(1, winners)[:, 0]
             of_batch = replace(geometry, placements=geometry.placements * len(positions))
             return restore_labellings(classes[winners[:, 0]], confidence, self._net, of_batch)
 

@@ -19,6 +19,7 @@ from midway_hub.models.heads.class_sets import (
     ClassSelection,
     ClassSet,
     ListedClasses,
+    ListWithCoarseProbabilities,
     ListWithProbabilities,
     as_keyword,
     checked_selection,
@@ -58,7 +59,7 @@ class Labelling(NamedTuple):
     """The classes of a frame at its original size."""
 
     labels: np.ndarray  # (H, W) uint8
-    confidence: np.ndarray | None  # (H, W) float32, the probability of each pixel's class, if it was asked for
+    confidence: np.ndarray | None  # (H, W) float32, the probability of each pixel's class; None if it is not needed
 
 
 def segmentation_sizes(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> list[tuple[int, int]]:
@@ -90,8 +91,9 @@ def segment_batch(
     inputs = net.image_processor.with_short_side(side, multiple=1)(frames)  # the network pads
     slide = slide_for(net, size_of(inputs["pixel_values"]), options)
     classes: ClassSelection | ClassSet = options.classes
-    if options.confidence and isinstance(listed := net.segmentation_head.config.class_set(classes), ListedClasses):
-        classes = ListWithProbabilities(**vars(listed))
+    if isinstance(listed := net.segmentation_head.config.class_set(classes), ListedClasses):
+        # Listed classes can be cut out, which takes their probabilities.
+        classes = (ListWithProbabilities if options.confidence else ListWithCoarseProbabilities)(**vars(listed))
     with interruptible():
         output = net.segment(inputs["pixel_values"], slide=slide, **as_keyword(classes))
 

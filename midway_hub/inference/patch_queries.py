@@ -122,21 +122,28 @@ def query_patches(
     ]
 
 
+def query_panels(
+    frames: Sequence[Image.Image], query: Query, *, source: str, top: float
+) -> list[tuple[str, Image.Image]]:
+    """Return captioned images: a query's patch in the frame `source`, then the heatmap of every level up to `top`."""
+    x, y = query.at
+    panels = [(f"{source}: query at {x:g}, {y:g}", drawing.mark_box(frames[0], query.box))]
+    radius = (query.box[2] - query.box[0] + query.box[3] - query.box[1]) / 3
+    for answer in query.answers:
+        response = drawing.mark_ring(drawing.overlay_heat(frames[1], answer.heatmap, top=top), answer.peak, radius)
+        moved = "moved {:+.0f}, {:+.0f} px".format(*answer.displacement)
+        panels.append((f"level {answer.level}: {moved}, confidence {answer.confidence:.2f}", response))
+    return panels
+
+
 def perturbation_picture(
     frames: Sequence[Image.Image], queries: Sequence[Query], *, names: Sequence[str], how: str
 ) -> Image.Image:
-    """Draw a row per query: its patch, then the heatmap of every level over the target, all on one scale."""
+    """Draw the `query_panels` of each query as a row, all on one scale."""
     top = max(answer.score for query in queries for answer in query.answers)
-    rows = []
-    for query in queries:
-        x, y = query.at
-        panels = [(f"{names[0]}: query at {x:g}, {y:g}", drawing.mark_box(frames[0], query.box))]
-        radius = (query.box[2] - query.box[0] + query.box[3] - query.box[1]) / 3
-        for answer in query.answers:
-            response = drawing.mark_ring(drawing.overlay_heat(frames[1], answer.heatmap, top=top), answer.peak, radius)
-            moved = "moved {:+.0f}, {:+.0f} px".format(*answer.displacement)
-            panels.append((f"level {answer.level}: {moved}, confidence {answer.confidence:.2f}", response))
-        rows.append(drawing.strip(panels, width=PANEL_WIDTH))
+    rows = [
+        drawing.strip(query_panels(frames, query, source=names[0], top=top), width=PANEL_WIDTH) for query in queries
+    ]
     text = [
         f"Response in {names[1]} ({how}); the ring is at the peak.",
         "Confidence: 1 if the response to the peak leads back to the patch, 0.37 if it misses by a patch.",

@@ -131,11 +131,7 @@ def segment(
     )
     net, name = prepared_for("segmentation", net, name, offline=offline if offline or is_ours else None)
 
-    # Listed classes can be cut out, which takes their probabilities.
-    labelled = _predict(net, clip, replace(options, confidence=confidence or isinstance(options.classes, tuple)))
-    if not confidence:
-        labelled = (replace(result, confidence=None) for result in labelled)
-    results = with_model_name(reported(labelled, clip, "segment", progress), name)
+    results = with_model_name(reported(_predict(net, clip, options), clip, "segment", progress), name)
     return results if stream else collect_results(results, clip, single=isinstance(clip, SingleImage))
 
 
@@ -146,7 +142,7 @@ def _predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterato
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
     segmenter = Segmenter(net, options, batcher)
     labellings = batcher.map_clip(segmenter, segmenter.checked(clip))
-    return _results(segmenter.classes, model_name(net), with_workers(labellings, clip, net.device, [net]))
+    return _results(segmenter.classes, options, model_name(net), with_workers(labellings, clip, net.device, [net]))
 
 
 def picture_to_segment(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Clip:
@@ -166,11 +162,11 @@ def predict_clips(
     compute = partial(map_with_workers, segmenter, net.device, [net])
     with closing(batcher.map_clips(compute, map(segmenter.checked, clips))) as segmented:
         for labellings in segmented:
-            yield _results(segmenter.classes, name, labellings)
+            yield _results(segmenter.classes, options, name, labellings)
 
 
 def _results(
-    class_set: ClassSet, name: str, labellings: Iterable[tuple[Frame, Labelling]]
+    class_set: ClassSet, options: SegmentOptions, name: str, labellings: Iterable[tuple[Frame, Labelling]]
 ) -> Iterator[SegmentationResult]:
     other = class_set.names.index(OTHER) if isinstance(class_set, ListedClasses) else None
     classes = Classes(class_set.names, class_set.palette, other=other, is_semantic=True)
@@ -179,7 +175,7 @@ def _results(
         frame, bars = uncropped(picture)
         yield SegmentationResult(
             labels=bars.pad(labels, padding),  # nothing moves on a bar, and no class stands for one
-            confidence=None if confidence is None else bars.pad(confidence),
+            confidence=bars.pad(confidence) if options.confidence and confidence is not None else None,
             _uncertainty=None if confidence is None else bars.pad(uncertainty_of(confidence)),
             model=name,
             _head=classes,

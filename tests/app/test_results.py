@@ -18,7 +18,6 @@ from midway_hub._utils.progress import no_progress
 from midway_hub.app import figures, results, selection
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, StoppedError, stoppable
-from midway_hub.media import drawing
 from midway_hub.media.labels import read_label_map
 from midway_hub.registry import TOY_MODEL
 from midway_hub.tracking.tracks import Tracks
@@ -106,14 +105,12 @@ def test_only_classes_of_real_scenes_are_shown(session, with_heads, pico):
 
 
 @pytest.mark.parametrize("levels", [(8, 5, 2), (9, 3), (1,)])
-def test_correspondence_shows_every_level(session, levels, monkeypatch):
-    captions = []
-    strip = drawing.strip
-    monkeypatch.setattr(drawing, "strip", lambda row, **options: captions.extend(dict(row)) or strip(row, **options))
+def test_correspondence_shows_every_level(session, levels):
     session.use(Model("/some/folder", make_deep_net(levels=levels)))
     html = results.correspondence(session, no_progress)
-    assert "<img" in html
+    captions = re.findall(r"<figcaption[^>]*>([^<]*)", html)
     assert re.search(r"peak at \d+, \d+", html)
+    assert ("coarse to fine" in html) == (len(levels) > 1)
     assert [caption.partition(":")[0] for caption in captions[1:]] == [f"level {level}" for level in levels]
     assert captions[0].startswith(f"frame {session.source}:")
 

@@ -130,3 +130,14 @@ def test_commands_write_what_save_does(task, tmp_path, monkeypatch):
     document = json.loads((tmp_path / "a.json").read_bytes())
     assert document == json.loads(result.save("b.json", images="frames").read_bytes())
     assert [each["file_name"] for each in document["images"]] == sorted(path.name for path in tmp_path.glob("frames/*"))
+
+
+@pytest.mark.parametrize("keyframes", [1, 3])
+def test_probabilities_of_a_list_are_close_to_the_confidence(keyframes):
+    frames = disc_frames([{1: (30 + 4 * n, 30)} for n in range(4)])[0]
+    options = {"model": "midway_pico", "classes": ["ground"], "keyframes": keyframes, "progress": False}
+    default = mh.segment(frames, **options)
+    exact = mh.segment(frames, confidence=True, **options)
+    assert default.confidence is None
+    np.testing.assert_array_equal(default.labels, exact.labels)
+    assert np.abs(1 - default._uncertainty / 255 - exact.confidence).mean() < 0.01

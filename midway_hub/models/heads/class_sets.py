@@ -129,6 +129,17 @@ class ListWithProbabilities(ListedClasses):
         return selected.clone(), torch.stack([probabilities[label] for label in range(len(self.names))], 1).clamp(0, 1)
 
 
+class ListWithCoarseProbabilities(ListWithProbabilities):
+    """Computes the probabilities before they are resized, which costs almost nothing. They differ only near edges."""
+
+    def select(self, decode: Callable[[ClassSet], Tensor]) -> Tensor:
+        return torch.cat(super().split(super().select(decode)), 1)
+
+    def split(self, logits: Tensor) -> tuple[Tensor, Tensor]:
+        selected, probabilities = logits.chunk(2, 1)
+        return selected, probabilities.clamp(0, 1)
+
+
 def checked_selection(classes: object) -> str | tuple[str, ...] | None:
     """Check the value of `classes=` as far as that is possible without a head; one name needs no list.
 
