@@ -13,7 +13,7 @@ TEST_ENV += PYTHONDONTWRITEBYTECODE=
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.
 LEAVE_OUT ?= slow or whole
 # Each leans on another dependency: timm, transformers, onnx, typer, submitit, datasets, huggingface_hub, fabric.
-LOWEST_TESTS ?= tests/models/encoders/test_frozen.py tests/models/test_auto_classes.py tests/models/test_network_tracing.py \
+LOWEST_TESTS ?= tests/models/encoders/test_frozen.py tests/models/auto/test_auto_classes.py tests/models/test_network_tracing.py \
   tests/cli/test_commands_spelling.py tests/training/runs/test_submit.py \
   tests/training/data/shards/test_source_hugging_face.py tests/hub/test_repository.py tests/training/engine/test_step.py
 VENV := .venv

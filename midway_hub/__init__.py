@@ -12,71 +12,79 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.version import __version__
-from midway_hub.models import auto_classes as _auto_classes
+from midway_hub.models.auto import auto_classes as _auto_classes
 
 if TYPE_CHECKING:
     from midway_hub.checkpoints.encoders import load_encoder
     from midway_hub.checkpoints.optimizer_states import migrate_optimizer_state
     from midway_hub.inference.actions.functions import classify, embed_clip
     from midway_hub.inference.actions.result import ClassificationResult
-    from midway_hub.inference.array_result import ArrayResult
-    from midway_hub.inference.feature_files import load_features
-    from midway_hub.inference.feature_functions import embed, features, motion
-    from midway_hub.inference.flow import flow
-    from midway_hub.inference.masks import propagate
-    from midway_hub.inference.motion_files import load_motion
-    from midway_hub.inference.moving import segment_motion
-    from midway_hub.inference.patch_results import CorrespondenceResult, FeatureResult
-    from midway_hub.inference.perturbation import perturb
-    from midway_hub.inference.results import FlowResult, SegmentationResult, TrackResult
+    from midway_hub.inference.core.array_files import load_features
+    from midway_hub.inference.core.array_result import ArrayResult
+    from midway_hub.inference.correspondence.function import perturb
+    from midway_hub.inference.correspondence.result import CorrespondenceResult
+    from midway_hub.inference.features.function import embed, features, motion
+    from midway_hub.inference.features.motion_files import load_motion
+    from midway_hub.inference.features.result import FeatureResult
+    from midway_hub.inference.features.stream import MotionStream
+    from midway_hub.inference.flow.function import flow
+    from midway_hub.inference.flow.result import FlowResult
+    from midway_hub.inference.masks.result import SegmentationResult
+    from midway_hub.inference.moving.function import segment_motion
+    from midway_hub.inference.objects.function import propagate
+    from midway_hub.inference.objects.tracker import ObjectTracker
+    from midway_hub.inference.points.function import track
+    from midway_hub.inference.points.result import TrackResult
+    from midway_hub.inference.points.tracker import PointTracker
     from midway_hub.inference.saved_results import load_result
-    from midway_hub.inference.segmentation import segment
-    from midway_hub.inference.streaming import MotionStream
-    from midway_hub.inference.trackers import ObjectTracker, PointTracker
-    from midway_hub.inference.tracking import track
+    from midway_hub.inference.segmentation.function import segment
     from midway_hub.media.clip import FrameOrigin
     from midway_hub.media.samples import sample_clip
     from midway_hub.media.video import open_video
     from midway_hub.migrations.adapters import migrate_adapter_config
-    from midway_hub.models.backbone import MidwayBackbone
+    from midway_hub.models.auto.backbone import MidwayBackbone
     from midway_hub.models.config import MidwayConfig
     from midway_hub.models.network import MidwayNetwork
     from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
     from midway_hub.models.processing import MidwayImageProcessor
     from midway_hub.registry import list_models
-    from midway_hub.tracking.object_prompts import Prompt
+    from midway_hub.tracking.objects.prompts import Prompt
 
 _NAMES = {
-    "migrations.adapters": "migrate_adapter_config",
+    "checkpoints.encoders": "load_encoder",
     "checkpoints.optimizer_states": "migrate_optimizer_state",
     "inference.actions.functions": "classify embed_clip",
     "inference.actions.result": "ClassificationResult",
-    "models.config": "MidwayConfig",
-    "inference.feature_files": "load_features",
-    "inference.feature_functions": "embed features motion",
-    "inference.flow": "flow",
-    "inference.masks": "propagate",
-    "inference.moving": "segment_motion",
-    "inference.perturbation": "perturb",
-    "inference.segmentation": "segment",
-    "inference.tracking": "track",
-    "inference.motion_files": "load_motion",
-    "inference.patch_results": "CorrespondenceResult FeatureResult",
-    "inference.array_result": "ArrayResult",
-    "inference.results": "FlowResult SegmentationResult TrackResult",
+    "inference.core.array_files": "load_features",
+    "inference.core.array_result": "ArrayResult",
+    "inference.correspondence.function": "perturb",
+    "inference.correspondence.result": "CorrespondenceResult",
+    "inference.features.function": "embed features motion",
+    "inference.features.motion_files": "load_motion",
+    "inference.features.result": "FeatureResult",
+    "inference.features.stream": "MotionStream",
+    "inference.flow.function": "flow",
+    "inference.flow.result": "FlowResult",
+    "inference.masks.result": "SegmentationResult",
+    "inference.moving.function": "segment_motion",
+    "inference.objects.function": "propagate",
+    "inference.objects.tracker": "ObjectTracker",
+    "inference.points.function": "track",
+    "inference.points.result": "TrackResult",
+    "inference.points.tracker": "PointTracker",
     "inference.saved_results": "load_result",
-    "inference.streaming": "MotionStream",
-    "inference.trackers": "ObjectTracker PointTracker",
+    "inference.segmentation.function": "segment",
     "media.clip": "FrameOrigin",
     "media.samples": "sample_clip",
     "media.video": "open_video",
-    "checkpoints.encoders": "load_encoder",
+    "migrations.adapters": "migrate_adapter_config",
+    "models.auto.backbone": "MidwayBackbone",
+    "models.config": "MidwayConfig",
     "models.network": "MidwayNetwork",
-    "models.backbone": "MidwayBackbone",
     "models.outputs": "ClipOutput Features FlowOutput Motion SegmentationOutput",
     "models.processing": "MidwayImageProcessor",
     "registry": "list_models",
-    "tracking.object_prompts": "Prompt",
+    "tracking.objects.prompts": "Prompt",
 }
 _HOME = {name: module for module, names in _NAMES.items() for name in names.split()}
 

@@ -4,7 +4,7 @@ import os
 
 from midway_hub.app.clips import Limits
 from midway_hub.app.server import PageOptions, serve
-from midway_hub.models.devices import choose_device
+from midway_hub.models.running.devices import choose_device
 
 if __name__ == "__main__":
     serve(

@@ -16,7 +16,7 @@ from locations import REAL_DATA
 from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 
 from midway_hub._utils.telemetry import disable_telemetry
-from midway_hub.inference.collecting import total_memory
+from midway_hub.inference.core.collecting import total_memory
 
 pytest_plugins = ["hub_fixtures", "slurm", "speedups"]
 
@@ -129,7 +129,7 @@ def deep_net():
 @pytest.fixture
 def cached_sam():
     """Skip the test unless SAM 2.1 has been downloaded."""
-    from midway_hub.tracking.object_prompts import sam_folder
+    from midway_hub.tracking.objects.prompts import sam_folder
 
     try:
         sam_folder(offline=True)

@@ -18,7 +18,7 @@ from transformers import AutoConfig
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub.hub.completed import completed_repository
 from midway_hub.models.heads.base import MissingHeadError
-from midway_hub.models.identity import weights_digest
+from midway_hub.models.storage.identity import weights_digest
 from midway_hub.registry import COMPLETED, UnknownModelError, get_entry, list_models
 
 

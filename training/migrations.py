@@ -19,10 +19,10 @@ import numpy as np
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
-from midway_hub._utils.changes import flatten
-from midway_hub._utils.deletion import delete_files
-from midway_hub._utils.json_files import read_json
-from midway_hub._utils.shared_paths import with_relative_paths
+from midway_hub._utils.files.changes import flatten
+from midway_hub._utils.files.deletion import delete_files
+from midway_hub._utils.files.json import read_json
+from midway_hub._utils.files.shared_paths import with_relative_paths
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -19,7 +19,7 @@ from huggingface_hub.utils import WeakFileLock
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils import console
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.training.evaluation import perturbation
 from midway_hub.training.evaluation.tapvid_data import open_tracks
 from midway_hub.training.runs.pretraining import build_parts, pretrain

@@ -29,7 +29,7 @@ import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import flow_picture
-from midway_hub.models.flow_peers import DIS, RAFT
+from midway_hub.models.running.flow_baselines import DIS, RAFT
 from midway_hub.training.data.flow import FlowSample, build_flow_dataset
 from midway_hub.training.evaluation.flow import LatentFlow
 from midway_hub.training.evaluation.point_flow import GAPS, PointPair, point_flow_strip, point_pairs

@@ -28,8 +28,8 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils import console
-from midway_hub._utils.files import whole_file
-from midway_hub.models.flow_peers import DIS, FlowPeer
+from midway_hub._utils.files.atomic import whole_file
+from midway_hub.models.running.flow_baselines import DIS, FlowPeer
 from midway_hub.training.data.flow import build_flow_dataset
 from midway_hub.training.evaluation.flow import NetworkFlow, Resized, ZeroMotion, evaluate_flow
 from midway_hub.training.evaluation.loop import spread

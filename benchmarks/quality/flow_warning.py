@@ -13,10 +13,10 @@ import numpy as np
 
 from midway_hub import MidwayNetwork, open_video
 from midway_hub.cli.options import load_estimator
-from midway_hub.inference.flow import estimate_flow
+from midway_hub.inference.flow.function import estimate_flow
 from midway_hub.media.flow import read_flow
 from midway_hub.media.samples import sample_clip
-from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.running.flow_baselines import FlowPeer
 from midway_hub.registry import FLOW_MODEL
 
 CUTS = (30, 76, 137, 187, 242)  # first frames of the sample clip's scenes

@@ -20,7 +20,7 @@ from PIL import Image
 import midway_hub as mh
 from midway_hub._utils import console
 from midway_hub.media.clip import VideoClip
-from midway_hub.models.segmentation_inference import segmentation_features
+from midway_hub.models.running.segmentation import segmentation_features
 from midway_hub.training.evaluation.propagation_scores import region_similarity
 from midway_hub.training.experimental.guess_what_moves.run import MovingObjectsRun
 

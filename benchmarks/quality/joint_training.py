@@ -22,11 +22,11 @@ from segmentation import LinearProbe, occurring_miou, pixels_of
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils import console
-from midway_hub._utils.reuse import cached
+from midway_hub._utils.files.reuse import cached
 from midway_hub.media.identity import files_identity
-from midway_hub.models.identity import network_identity
-from midway_hub.models.windows import round_up
-from midway_hub.tracking.propagation_protocols import find_protocol
+from midway_hub.models.running.windows import round_up
+from midway_hub.models.storage.identity import network_identity
+from midway_hub.tracking.objects.protocols import find_protocol
 from midway_hub.training.data.segmentation import build_segmentation_dataset
 from midway_hub.training.evaluation import perturbation
 from midway_hub.training.evaluation.labelled_videos import PROPAGATED

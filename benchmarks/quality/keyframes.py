@@ -17,7 +17,7 @@ import numpy as np
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.inference.keyframes import DEFAULT_INTERVAL
+from midway_hub.inference.masks.keyframes import DEFAULT_INTERVAL
 from midway_hub.media.finding import files_in
 from midway_hub.media.labels import read_label_map
 from midway_hub.registry import DEFAULT_CHECKPOINT

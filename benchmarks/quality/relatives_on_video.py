@@ -22,7 +22,7 @@ from seeded_runs import Numbers, Results, folder, train_once
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils import console
-from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.models.running.flow_baselines import FlowPeer
 from midway_hub.models.trainable import copy_source_to_target
 from midway_hub.training.data.flow import build_flow_dataset
 from midway_hub.training.evaluation.flow import NetworkFlow, Resized, ZeroMotion, evaluate_flow

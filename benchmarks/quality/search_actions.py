@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.deletion import delete_tree
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.deletion import delete_tree
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.inference.retrieval.index import PARTS, RECORD, MomentIndex
 from midway_hub.jobs.index import build_index
 

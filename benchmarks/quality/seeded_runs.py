@@ -14,7 +14,7 @@ from threading import Lock
 from rich.table import Table
 
 from midway_hub._utils import console
-from midway_hub._utils.files import write_text
+from midway_hub._utils.files.atomic import write_text
 
 FIRST = 10_000  # held-out worlds that are not measured on during training
 ONE_THREAD = {**os.environ, "OMP_NUM_THREADS": "1"}

@@ -16,7 +16,7 @@ from rich.table import Table
 
 import midway_hub as mh
 from midway_hub.registry import DEFAULT_CHECKPOINT
-from midway_hub.tracking.point_network import PointNetwork
+from midway_hub.tracking.points.network import PointNetwork
 from midway_hub.training.evaluation.tapvid import PointVideo, sample_queries, to_pixels
 from midway_hub.training.evaluation.tapvid_data import open_tracks
 

@@ -70,7 +70,7 @@ def heatmaps() -> Callable[[], object]:
 
 
 def track() -> Callable[[], object]:
-    from midway_hub.tracking.points import track_points
+    from midway_hub.tracking.points.backend import track_points
 
     frames = list(moving_blocks(4, 224, 224))
     points = [(x, y) for x in (40, 90, 130, 180) for y in (40, 90, 130, 180)]

@@ -23,7 +23,7 @@ from transformers import pipeline
 
 import midway_hub as mh
 from midway_hub._utils import console
-from midway_hub.inference.sizes import DEFAULT_SIDE
+from midway_hub.inference.core.sizes import DEFAULT_SIDE
 from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL
 
 WARM_UP_FRAMES = 2

@@ -26,7 +26,7 @@ from rich.console import Console
 from rich.table import Table
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.tracking.points import grid_points, track_points
+from midway_hub.tracking.points.backend import grid_points, track_points
 
 METHODS = ("dynamics", "similarity")
 

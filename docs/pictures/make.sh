@@ -75,7 +75,7 @@ from PIL import Image
 from midway_hub import open_video
 from midway_hub.experimental.fitting import FittedVideo
 from midway_hub.media.drawing import strip
-from midway_hub.inference.drawing.tracks import COLOURS
+from midway_hub.inference.points.drawing import COLOURS
 
 with open_video("street.mp4") as video:
     frames = video.get_frames(range(len(video)))
@@ -183,7 +183,7 @@ draw_moving() {
   python - <<'PY'
 import midway_hub as mh
 from midway_hub.media.drawing import stacked, strip
-from midway_hub.inference.drawing.labels import overlay_moving
+from midway_hub.inference.masks.drawing import overlay_moving
 
 with mh.open_video(mh.sample_clip()) as video:
     numbers = (40, 100, 123, 200)

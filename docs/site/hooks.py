@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.deletion import delete_tree
+from midway_hub._utils.files.deletion import delete_tree
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = (

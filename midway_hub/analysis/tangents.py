@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from torch.func import jvp, vmap
 from torch.overrides import TorchFunctionMode
 
-from midway_hub.models.compilation import as_written
 from midway_hub.models.dynamics.attention import DynamicsLevel
 from midway_hub.models.layers.blocks import GatingUnit, SelfAttentionBlock
+from midway_hub.models.running.compilation import as_written
 
 # torch's forward-mode derivative, one thread at a time and without torch's warning about its own code.
 

@@ -13,7 +13,7 @@ import av
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.deletion import delete_tree
+from midway_hub._utils.files.deletion import delete_tree
 from midway_hub._utils.progress import Progress
 from midway_hub.media.finding import kind_of
 from midway_hub.media.picture_files import read_picture

@@ -11,7 +11,7 @@ import numpy as np
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip, VideoClip
 from midway_hub.models.heads.class_sets import ClassSelection
-from midway_hub.tracking.object_prompts import Prompt
+from midway_hub.tracking.objects.prompts import Prompt
 
 
 class Command(NamedTuple):

@@ -14,10 +14,10 @@ from markupsafe import Markup
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import no_empty_folder, whole_file, write_text
+from midway_hub._utils.files.atomic import no_empty_folder, whole_file, write_text
+from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.app import figures, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import Model

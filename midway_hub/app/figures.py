@@ -16,19 +16,19 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, VideoClip
-from midway_hub.inference.drawing.flow import ColourScale, common_length
-from midway_hub.inference.inputs import ImageClip
+from midway_hub.inference.core.inputs import ImageClip
+from midway_hub.inference.flow.drawing import ColourScale, common_length
 from midway_hub.media.clip import Reading
 from midway_hub.media.labels import are_of_worlds
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.timing import Timing
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.default_heads import with_default_head
-from midway_hub.models.head_hint import default_head_name
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ALL
 from midway_hub.models.heads.segmentation import SegmentationHeadConfig
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.storage.default_heads import with_default_head
+from midway_hub.models.storage.head_hint import default_head_name
 from midway_hub.registry import DEFAULT_CHECKPOINT, offline_flow_models
 
 Place = tuple[float, float]  # a point as fractions of a frame's width and height, from the top left

@@ -9,17 +9,17 @@ import numpy as np
 from PIL import Image, ImageDraw
 
 import midway_hub as mh
+from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.shared_paths import without_folders
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip
-from midway_hub.inference.drawing.tracks import TrackStyle
+from midway_hub.inference.points.drawing import TrackStyle
 from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.default_heads import with_default_head
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.tracking.tracks import TrackedFrame
+from midway_hub.models.storage.default_heads import with_default_head
+from midway_hub.tracking.points.tracks import TrackedFrame
 
 VIDEO_NAME = "overview.mp4"
 GIF_NAME = "overview.gif"

@@ -7,7 +7,7 @@ from typing import Any
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
-from midway_hub._utils.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import without_folders
 
 TEMPLATES = Path(__file__).parent
 

@@ -16,16 +16,16 @@ from midway_hub.app.clips import VideoClip
 from midway_hub.app.commands import classes_text, clicks_text, points_text
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session
-from midway_hub.inference.drawing.latents import draw_latent_grids, plot_latent_path
-from midway_hub.inference.object_files import ObjectFile
-from midway_hub.inference.patch_queries import query_panels
-from midway_hub.inference.soft_masks import cut_out
+from midway_hub.inference.core.latent_drawing import draw_latent_grids, plot_latent_path
+from midway_hub.inference.correspondence.queries import query_panels
+from midway_hub.inference.masks.boxes import ObjectFile
+from midway_hub.inference.masks.soft_edges import cut_out
 from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.labels import label_map, most_common
 from midway_hub.media.video.writer import video_writer
 from midway_hub.registry import recommended_for
-from midway_hub.tracking.point_options import Method
+from midway_hub.tracking.points.options import Method
 
 # Choices of the flow tab and of the tracks tab.
 HEAD = "flow head"

@@ -26,10 +26,10 @@ from midway_hub.app.live import FrameSource
 from midway_hub.app.live.scaling import INPUT_SIDE
 from midway_hub.app.live.session import LiveSession
 from midway_hub.app.selection import Selection
-from midway_hub.inference.loading import Device, get_model
+from midway_hub.inference.core.models import Device, get_model
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL, RegisteredName, get_entry, list_models
-from midway_hub.tracking.point_options import Method
+from midway_hub.tracking.points.options import Method
 
 
 # -- options -----------------------------------------------------------------------------------------------------------

@@ -23,10 +23,10 @@ from midway_hub.app.live.session import live_element
 from midway_hub.app.results import ALL_CLASSES, COARSE, DIS, GROUPS, HEAD, METHODS
 from midway_hub.app.selection import ADD_PART, NEW_OBJECT, REMOVE_PART, Selection
 from midway_hub.app.session import LiveOptions, Model, Models, Session, Sessions, StoppedError
-from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
-from midway_hub.models.flow_peers import is_peer, make_peer
+from midway_hub.inference.points.drawing import DEFAULT_LOOK
+from midway_hub.models.running.flow_baselines import is_peer, make_peer
 from midway_hub.registry import best_first, offline_flow_models
-from midway_hub.tracking.tracks import TrackedFrame
+from midway_hub.tracking.points.tracks import TrackedFrame
 
 OVERVIEW = "overview"
 LIVE = "live"

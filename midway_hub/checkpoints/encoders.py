@@ -8,8 +8,8 @@ from typing import Any
 import torch
 
 from midway_hub.hub.weight_files import SEGMENTER_TYPE, stored_type
+from midway_hub.models.auto.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
-from midway_hub.models.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import is_name

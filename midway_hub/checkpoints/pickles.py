@@ -5,11 +5,11 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.files import whole_file
-from midway_hub._utils.pickles import ConversionError
+from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.files.pickles import ConversionError
 from midway_hub.hub.credits import Origin
 from midway_hub.migrations.pickles import Key, PickledNetwork, read_own_pickle
-from midway_hub.models.backbone import MidwayBackbone
+from midway_hub.models.auto.backbone import MidwayBackbone
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from huggingface_hub import CommitOperationAdd, HfApi, RepoFile, constants
 
-from midway_hub._utils.hashes import hash_file
+from midway_hub._utils.files.hashes import hash_file
 from midway_hub._utils.plugins import REPOSITORY, SOURCE
 from midway_hub._utils.version import __version__
 from midway_hub.hub.completed import HEAD_FOLDER, TRIAL, completed_folder

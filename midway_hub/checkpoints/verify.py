@@ -13,14 +13,14 @@ import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from midway_hub._utils.files import whole_file
+from midway_hub._utils.files.atomic import whole_file
 from midway_hub.checkpoints.prediction import prediction_errors
 from midway_hub.hub.errors import WeightsNotFoundError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import GOLDEN
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.identity import weights_digest
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.storage.identity import weights_digest
 
 SIZES = ((224, 224), (96, 160))  # heights and widths in pixels, rounded up to whole patches
 

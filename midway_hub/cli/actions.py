@@ -49,7 +49,7 @@ def classify(
     from midway_hub.inference.actions.collection import read_collection
     from midway_hub.inference.actions.examples import read_examples
     from midway_hub.inference.actions.result import ClassificationResult
-    from midway_hub.inference.stored_models import StoredModel
+    from midway_hub.inference.core.stored_models import StoredModel
     from midway_hub.media.outputs import check_places
 
     opt.check_last_input(inputs)

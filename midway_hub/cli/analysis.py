@@ -134,8 +134,8 @@ def pca(
       midway-hub pca dog.jpg cat.jpg
       midway-hub pca clip.mp4 --every 5 --attention
     """
-    from midway_hub.inference.feature_pictures import FeatureSheets
-    from midway_hub.inference.inputs import SingleImage
+    from midway_hub.inference.core.inputs import SingleImage
+    from midway_hub.inference.features.drawing import FeatureSheets
     from midway_hub.media.clip import Reading, VideoClip
     from midway_hub.media.finding import files_in
     from midway_hub.media.outputs import check_places, checked_picture
@@ -196,7 +196,7 @@ def trajectories(
     Examples:
       midway-hub trajectories clip.mp4
     """
-    from midway_hub.inference.trajectories import write_trajectories
+    from midway_hub.inference.features.trajectories import write_trajectories
 
     side = opt.size_value(size)
     model, net = runtime.model_for(model)

@@ -198,7 +198,7 @@ def download(name: Name, revision: Revision = None, cache_dir: CacheDir = None, 
     Examples:
       midway-hub download midway_dinov2_v3
     """
-    from midway_hub.inference.prefetch import prefetch
+    from midway_hub.cli.prefetch import prefetch
 
     with console.download_lines():
         facts = prefetch(name, revision=revision, cache_dir=cache_dir)
@@ -325,7 +325,7 @@ def export(
     if selection is not None and part != "segmentation":
         raise ValueError(f"--classes applies only to --part segmentation, got --part {part}")
     from midway_hub.export.writing import export_part
-    from midway_hub.models.default_heads import attach_default_head
+    from midway_hub.models.storage.default_heads import attach_default_head
 
     net = opt.load_network(model, dtype="float32", device="cpu", offline=offline)
     if part in HEAD_TASKS:

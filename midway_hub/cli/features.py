@@ -60,9 +60,9 @@ def embed(
       midway-hub embed photos/ -o photos.csv --skip-broken
       midway-hub embed videos/ -o embeddings.parquet
     """
-    from midway_hub.inference import feature_functions
-    from midway_hub.inference.array_result import ArrayResult
-    from midway_hub.inference.feature_files import check_own_columns
+    from midway_hub.inference.core.array_files import check_own_columns
+    from midway_hub.inference.core.array_result import ArrayResult
+    from midway_hub.inference.features import function as feature_functions
     from midway_hub.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings, model_of_table
     from midway_hub.media.outputs import check_places
 
@@ -108,7 +108,7 @@ def _has_several_videos(inputs: list[str], *, among_images: bool) -> bool:
 
     With `among_images`, so is a folder that contains videos beside its images, which may be their thumbnails.
     """
-    from midway_hub._utils.folders import files_below
+    from midway_hub._utils.files.listing import files_below
     from midway_hub.media.clip_lists import is_clip_list, read_clip_list
     from midway_hub.media.finding import files_in, kind_of
 
@@ -227,9 +227,9 @@ def features(
       midway-hub features videos/ --motion --every 10 --gap 2
       midway-hub features photos/ --table photos.csv
     """
-    from midway_hub.inference.feature_files import check_own_columns, save_table, table_path
-    from midway_hub.inference.features import feature_processor
-    from midway_hub.inference.stored_models import model_of_files
+    from midway_hub.inference.core.array_files import check_own_columns, save_table, table_path
+    from midway_hub.inference.core.stored_models import model_of_files
+    from midway_hub.inference.features.stages import feature_processor
     from midway_hub.jobs.features import extract_features
     from midway_hub.jobs.file_job import model_of_folder
     from midway_hub.jobs.lerobot import extract_lerobot
@@ -318,7 +318,7 @@ def motion(
       midway-hub motion videos/ --every 10 --gap 2
       midway-hub motion a.png b.png -o motion.npz
     """
-    from midway_hub.inference.features import feature_processor
+    from midway_hub.inference.features.stages import feature_processor
     from midway_hub.jobs.features import extract_motion
     from midway_hub.jobs.file_job import model_of_folder
     from midway_hub.media.sources import find_clips

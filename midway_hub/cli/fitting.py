@@ -47,7 +47,7 @@ def fit_video(
     from midway_hub.experimental import fitting
     from midway_hub.experimental.fitting.fitted import RECORD
     from midway_hub.experimental.fitting.video import is_fitted_with
-    from midway_hub.inference.stored_models import StoredModel
+    from midway_hub.inference.core.stored_models import StoredModel
 
     (source,) = opt.fetched([video])
     side = opt.short_side(size) or opt.original_side(source, reading.reader)

@@ -126,18 +126,18 @@ def flow(
       midway-hub flow a.png b.png -o flow.flo -m midway_dinov2_v3
       midway-hub flow videos/ -o flow/ --format npy --bidirectional
     """
-    from midway_hub.inference.comparison import Comparison
-    from midway_hub.inference.drawing.flow import FlowStyle
-    from midway_hub.inference.flow import FlowOptions, computed_ahead
-    from midway_hub.inference.inputs import first_frames, open_source
-    from midway_hub.inference.loading import get_estimator
-    from midway_hub.inference.stored_models import model_of_record
-    from midway_hub.inference.writers.flow import write_flow_pair, write_flow_video
+    from midway_hub.inference.core.inputs import first_frames, open_source
+    from midway_hub.inference.core.models import get_estimator
+    from midway_hub.inference.core.stored_models import model_of_record
+    from midway_hub.inference.flow.comparison import Comparison
+    from midway_hub.inference.flow.drawing import FlowStyle
+    from midway_hub.inference.flow.function import FlowOptions, computed_ahead
+    from midway_hub.inference.flow.writer import write_flow_pair, write_flow_video
     from midway_hub.jobs.records import read_record
     from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import PAIRS, RECORD, find_clips
-    from midway_hub.models.default_heads import name_with_default_heads
+    from midway_hub.models.storage.default_heads import name_with_default_heads
 
     # Decide what is read and written.
     if out is None:
@@ -248,7 +248,7 @@ def _compared_names(text: str, model: str) -> list[str]:
 
 def _check_checkpoint_options(names: list[str], runtime: opt.FastRuntime, *, fast: bool) -> None:
     """Refuse options that only checkpoints have if all estimators are baselines."""
-    from midway_hub.models.flow_peers import is_peer
+    from midway_hub.models.running.flow_baselines import is_peer
 
     options = {"--fast": fast, "--compile": runtime.compiled, f"--dtype {runtime.dtype}": runtime.dtype != "float32"}
     given = [option for option, is_given in options.items() if is_given]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.caches import is_writable
+from midway_hub._utils.files.caches import is_writable
 from midway_hub._utils.installation import versions_of
 
 PACKAGES = (
@@ -25,8 +25,8 @@ def examine() -> dict[str, Any]:
 
     from midway_hub.media.samples import sample_clip
     from midway_hub.media.video import READERS, available_readers, open_video
-    from midway_hub.models.devices import choose_device
-    from midway_hub.models.precision import explain_precision
+    from midway_hub.models.running.devices import choose_device
+    from midway_hub.models.running.precision import explain_precision
     from midway_hub.registry import DEFAULT_CHECKPOINT
 
     gpus = [torch.cuda.get_device_properties(index) for index in range(torch.cuda.device_count())]

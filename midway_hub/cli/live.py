@@ -85,7 +85,7 @@ def live(
     from midway_hub.app.live.recording import check_outputs
     from midway_hub.app.live.scaling import DISPLAY_SIDE
     from midway_hub.app.live.sources import camera_name
-    from midway_hub.tracking.tracks import check_not_fractions
+    from midway_hub.tracking.points.tracks import check_not_fractions
 
     if video is not None and camera is not None:
         raise ValueError(f"give a video or a camera, not both; got {video} and --{camera_name(camera)}")
@@ -122,7 +122,7 @@ def live(
         return
 
     from midway_hub.app.session import LiveOptions, PageOptions
-    from midway_hub.models.devices import choose_device
+    from midway_hub.models.running.devices import choose_device
 
     headless_options = {"-o": out, "--tracks": tracks, "--points": points, "--seconds": seconds}
     if given := [name for name, value in headless_options.items() if value is not None]:

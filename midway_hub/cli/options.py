@@ -22,7 +22,7 @@ from midway_hub.registry import (
 )
 
 if TYPE_CHECKING:
-    from midway_hub.inference.stored_models import StoredModel
+    from midway_hub.inference.core.stored_models import StoredModel
     from midway_hub.media.clip import Reading
     from midway_hub.models.heads.flow import Tile
 
@@ -347,8 +347,8 @@ def check_last_input(inputs: list[str]) -> None:
 
 def best_dtype(device: str | None, *, task: str | None = None) -> str:
     """Return the name of the precision that `--dtype best` stands for."""
-    from midway_hub.models.devices import choose_device
-    from midway_hub.models.precision import best_precision
+    from midway_hub.models.running.devices import choose_device
+    from midway_hub.models.running.precision import best_precision
 
     return str(best_precision(choose_device(device), task)).removeprefix("torch.")
 
@@ -365,8 +365,8 @@ def _load(
     model: str | None, *, device: str | None, dtype: str = "float32", compiled: bool = False, **options: Any
 ) -> tuple[str, Any]:
     """Return the name and the network of a model, or for None of the default, and show the progress of downloads."""
-    from midway_hub.inference.loading import get_model, model_for
-    from midway_hub.models.precision import checked_precision
+    from midway_hub.inference.core.models import get_model, model_for
+    from midway_hub.models.running.precision import checked_precision
 
     precision = checked_precision(dtype, "--dtype")
     load: Callable[..., tuple[Any, str]] = model_for if model is None else get_model
@@ -379,8 +379,8 @@ def _load(
 
 def load_estimator(name: str, *, device: str | None, offline: bool, **precision: Any) -> Any:
     """Load a checkpoint, or another optical flow estimator such as `dis` or `raft_small`."""
-    from midway_hub.inference.loading import get_estimator
-    from midway_hub.models.flow_peers import is_peer
+    from midway_hub.inference.core.models import get_estimator
+    from midway_hub.models.running.flow_baselines import is_peer
 
     if is_peer(name):
         return get_estimator(name, device, offline=offline)[0]
@@ -389,7 +389,7 @@ def load_estimator(name: str, *, device: str | None, offline: bool, **precision:
 
 def with_flow_head(estimator: Any) -> Any:
     """Return a checkpoint with its default flow head if it needs one, and any other estimator as it is."""
-    from midway_hub.models.default_heads import with_default_head
+    from midway_hub.models.storage.default_heads import with_default_head
 
     return with_default_head(estimator, "flow", warn=console.warning)
 

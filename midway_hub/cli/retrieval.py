@@ -49,9 +49,9 @@ def index(
     Examples:
       midway-hub index videos/
     """
+    from midway_hub.inference.core.stored_models import model_of_record
     from midway_hub.inference.retrieval.descriptors import WindowSettings, index_processor
     from midway_hub.inference.retrieval.index import RECORD, MomentIndex
-    from midway_hub.inference.stored_models import model_of_record
     from midway_hub.jobs.index import build_index
 
     windows = WindowSettings(length, step, frame_interval)
@@ -119,7 +119,7 @@ def search(
       midway-hub search index --like clip.mp4@12.5
       midway-hub search index --like clip.mp4 --by appearance
     """
-    from midway_hub.inference.loading import warn_if_toy
+    from midway_hub.inference.core.models import warn_if_toy
     from midway_hub.inference.retrieval.index import MomentIndex
     from midway_hub.inference.retrieval.search import clip_and_time
     from midway_hub.inference.retrieval.search import search as find

@@ -19,7 +19,7 @@ from midway_hub.registry import (
 )
 
 if TYPE_CHECKING:
-    from midway_hub.inference.mask_outputs import MaskOutputs
+    from midway_hub.inference.masks.cutouts import MaskOutputs
 
 CLASSES_PANEL = "Your own classes"
 
@@ -42,7 +42,7 @@ class MaskOptions:
     images: Annotated[Path | None, Option(help="Write the frames that COCO's JSON names.", metavar="FOLDER")] = None
 
     def outputs(self) -> "MaskOutputs":
-        from midway_hub.inference.mask_outputs import MaskOutputs
+        from midway_hub.inference.masks.cutouts import MaskOutputs
 
         return MaskOutputs(self.cutout, self.tracks or (), self.images)
 
@@ -130,13 +130,13 @@ def segment(
       midway-hub segment clip.mp4 --examples labelled/ --save-head my_head
       midway-hub segment other.mp4 --head my_head
     """
-    from midway_hub.inference.drawing.labels import LabelStyle
-    from midway_hub.inference.inputs import open_source
-    from midway_hub.inference.keyframes import clip_keyframes
-    from midway_hub.inference.labels import SegmentOptions
-    from midway_hub.inference.loading import check_head_options, prepared_for, with_head
-    from midway_hub.inference.stored_models import model_of_head, model_of_record
-    from midway_hub.inference.writers.labels import write_label_image, write_label_video
+    from midway_hub.inference.core.inputs import open_source
+    from midway_hub.inference.core.models import check_head_options, prepared_for, with_head
+    from midway_hub.inference.core.stored_models import model_of_head, model_of_record
+    from midway_hub.inference.masks.drawing import LabelStyle
+    from midway_hub.inference.masks.keyframes import clip_keyframes
+    from midway_hub.inference.masks.per_frame import SegmentOptions
+    from midway_hub.inference.masks.writer import write_label_image, write_label_video
     from midway_hub.jobs.segmentation import RECORD, run_segmentation_job
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import Source, find_clips
@@ -303,10 +303,10 @@ def propagate(
       midway-hub propagate clip.mp4 --points 120,80@30 --backward --cutout dog.webm
       midway-hub propagate clip.mp4 --mask first.png --box 1=60,30,200,160@90
     """
-    from midway_hub.inference.drawing.labels import LabelStyle
-    from midway_hub.inference.masks import PropagateOptions
-    from midway_hub.inference.prompts import split_mask_path
-    from midway_hub.inference.writers.labels import write_objects
+    from midway_hub.inference.masks.drawing import LabelStyle
+    from midway_hub.inference.masks.writer import write_objects
+    from midway_hub.inference.objects.function import PropagateOptions
+    from midway_hub.inference.objects.prompts import split_mask_path
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
 
@@ -386,12 +386,12 @@ def segment_motion(
     Examples:
       midway-hub segment-motion clip.mp4
     """
-    from midway_hub.inference.moving import get_motion_model
-    from midway_hub.inference.moving_masks import MovingOptions
-    from midway_hub.inference.writers.labels import write_moving_objects
+    from midway_hub.inference.masks.writer import write_moving_objects
+    from midway_hub.inference.moving.function import get_motion_model
+    from midway_hub.inference.moving.options import MovingOptions
     from midway_hub.media.clip import VideoClip
-    from midway_hub.models.auxiliary import auxiliary_of
-    from midway_hub.models.default_heads import name_with_default_heads
+    from midway_hub.models.running.auxiliary import auxiliary_of
+    from midway_hub.models.storage.default_heads import name_with_default_heads
 
     options = MovingOptions(opt.size_value(size), keyframes, method, batch=batch)
     outputs = masks.outputs()

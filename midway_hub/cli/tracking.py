@@ -131,13 +131,13 @@ def track(
       midway-hub track clip.mp4 --grid 20 --tracks tracks.csv
       midway-hub track clip.mp4 --mask dog.png --query-frame 30 --backward
     """
-    from midway_hub.inference.drawing.tracks import TrackStyle
-    from midway_hub.inference.loading import prepared_for
-    from midway_hub.inference.tracking import TrackingOptions
-    from midway_hub.inference.writers.tracks import write_tracks
+    from midway_hub.inference.core.models import prepared_for
+    from midway_hub.inference.points.drawing import TrackStyle
+    from midway_hub.inference.points.function import TrackingOptions
+    from midway_hub.inference.points.writer import write_tracks
     from midway_hub.media.clip import VideoClip
     from midway_hub.media.outputs import check_places
-    from midway_hub.tracking.queries import is_points_file, parse_queries
+    from midway_hub.tracking.points.queries import is_points_file, parse_queries
 
     if out is None and tracks is None:
         out = Path("tracks.mp4")

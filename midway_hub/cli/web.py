@@ -39,7 +39,7 @@ def demo(
       midway-hub demo clip.mp4 -o clip-demo
     """
     from midway_hub.app.demo import run_demo
-    from midway_hub.models.devices import choose_device
+    from midway_hub.models.running.devices import choose_device
 
     device = str(choose_device(runtime.device))
     names: list[str] = []
@@ -84,7 +84,7 @@ def app(
     from midway_hub.app.clips import Limits
     from midway_hub.app.server import is_private
     from midway_hub.app.session import PageOptions
-    from midway_hub.models.devices import choose_device
+    from midway_hub.models.running.devices import choose_device
 
     options = PageOptions(
         model=model,

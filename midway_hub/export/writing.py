@@ -11,9 +11,9 @@ import numpy as np
 import torch
 from torch.export import Dim, ExportedProgram
 
-from midway_hub._utils.files import publish, whole_file
+from midway_hub._utils.files.atomic import publish, whole_file
+from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.shared_paths import without_folders
 from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub.export.parts import PartOfNetwork
 from midway_hub.export.runtime import KEY, About, format_of, load

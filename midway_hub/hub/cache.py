@@ -10,10 +10,10 @@ from typing import Any
 from huggingface_hub import constants
 from huggingface_hub.utils import WeakFileLock
 
-from midway_hub._utils.caches import is_writable, temporary_cache
-from midway_hub._utils.files import remove_partials, whole_folder
-from midway_hub._utils.hashes import hash_file, hashed_name
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.atomic import remove_partials, whole_folder
+from midway_hub._utils.files.caches import is_writable, temporary_cache
+from midway_hub._utils.files.hashes import hash_file, hashed_name
+from midway_hub._utils.files.json import read_json, write_json
 
 
 def own_cache(cache_dir: str | os.PathLike[str] | None) -> Path:

@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from midway_hub._utils.files import whole_folder
+from midway_hub._utils.files.atomic import whole_folder
 from midway_hub.hub.cache import own_cache
 from midway_hub.registry import UnknownModelError, suggest
 

@@ -16,8 +16,8 @@ from typing import Any
 from huggingface_hub import metadata_load
 from yaml import YAMLError
 
-from midway_hub._utils.json_files import write_json
-from midway_hub._utils.shared_paths import without_folders
+from midway_hub._utils.files.json import write_json
+from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub.hub.cache import read_note
 from midway_hub.hub.errors import WeightsError
 from midway_hub.hub.repository import Repository

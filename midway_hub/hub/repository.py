@@ -24,8 +24,8 @@ from huggingface_hub import (
 )
 from huggingface_hub.utils import tqdm
 
-from midway_hub._utils.caches import writable_cache
-from midway_hub._utils.hashes import hashed_name
+from midway_hub._utils.files.caches import writable_cache
+from midway_hub._utils.files.hashes import hashed_name
 from midway_hub._utils.progress import download_watcher
 from midway_hub._utils.retries import PASSING, Failure, RetryPolicy, asked_to_wait
 from midway_hub._utils.version import __version__

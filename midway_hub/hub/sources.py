@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, Self
 
 from midway_hub import registry
-from midway_hub._utils.files import refuse_irregular
-from midway_hub._utils.hashes import hashed_name
-from midway_hub._utils.json_files import write_json
+from midway_hub._utils.files.atomic import refuse_irregular
+from midway_hub._utils.files.hashes import hashed_name
+from midway_hub._utils.files.json import write_json
 from midway_hub._utils.plugins import REINSTALL
 from midway_hub._utils.urls import without_secrets
 from midway_hub.hub.cache import derived_folder, digest, link_or_copy

@@ -10,10 +10,10 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
-from midway_hub._utils.files import apply_umask, refuse_irregular
-from midway_hub._utils.json_files import DamagedFileError, read_json
+from midway_hub._utils.files.atomic import apply_umask, refuse_irregular
+from midway_hub._utils.files.json import DamagedFileError, read_json
+from midway_hub._utils.files.shared_paths import located, stored_path
 from midway_hub._utils.messages import shown
-from midway_hub._utils.shared_paths import located, stored_path
 from midway_hub.hub.cache import read_note
 from midway_hub.hub.errors import CorruptWeightsError, WeightsNotFoundError
 from midway_hub.registry import MOTION_SEGMENTER, PICKLE_SUFFIXES, weights_folder

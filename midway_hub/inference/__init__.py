@@ -3,6 +3,6 @@
 Each task has a module with its options and its top-level function.
 """
 
-from midway_hub.inference.feature_files import read_metadata
+from midway_hub.inference.core.array_files import read_metadata
 
 __all__ = ["read_metadata"]

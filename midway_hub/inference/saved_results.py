@@ -9,18 +9,21 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.files import refuse_irregular
-from midway_hub._utils.json_files import load_json
-from midway_hub.inference.array_result import ArrayResult
-from midway_hub.inference.drawing.labels import MOVING, Classes, Objects
-from midway_hub.inference.inputs import open_clip
-from midway_hub.inference.patch_results import FeatureResult
-from midway_hub.inference.results import HEADER, FlowResult, Result, SegmentationResult, TrackResult
+from midway_hub._utils.files.atomic import refuse_irregular
+from midway_hub._utils.files.json import load_json
+from midway_hub.inference.core.array_result import ArrayResult
+from midway_hub.inference.core.inputs import open_clip
+from midway_hub.inference.core.result import HEADER, Result
+from midway_hub.inference.features.result import FeatureResult
+from midway_hub.inference.flow.result import FlowResult
+from midway_hub.inference.masks.drawing import MOVING, Classes, Objects
+from midway_hub.inference.masks.result import SegmentationResult
+from midway_hub.inference.points.result import TrackResult
 from midway_hub.media.clip import Clip, FrameOrigin, Pixels
 from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.migrations.pickles import upgrade_converted
-from midway_hub.tracking.propagation_protocols import object_palette
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.tracking.objects.protocols import object_palette
+from midway_hub.tracking.points.tracks import Tracks
 
 Arrays = Mapping[str, np.ndarray]
 Header = Mapping[str, Any]

@@ -7,10 +7,10 @@ from typing import Any, cast
 
 import torch
 
-from midway_hub._utils.shared_paths import with_relative_paths
+from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.version import __version__
-from midway_hub.inference.feature_files import FileFormat, Spool
-from midway_hub.inference.stored_models import name_to_store
+from midway_hub.inference.core.array_files import FileFormat, Spool
+from midway_hub.inference.core.stored_models import name_to_store
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.file_job import FileJob, FileTask
 from midway_hub.jobs.pipeline import batched_outcomes

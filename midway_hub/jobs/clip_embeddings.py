@@ -16,9 +16,9 @@ from midway_hub.inference.actions.embedding import (
     cut_segment,
     split_windows,
 )
-from midway_hub.inference.features import Rows
-from midway_hub.inference.inputs import open_frame_folder, open_source
-from midway_hub.inference.sizes import Size, short_side
+from midway_hub.inference.core.inputs import open_frame_folder, open_source
+from midway_hub.inference.core.sizes import Size, short_side
+from midway_hub.inference.features.stages import Rows
 from midway_hub.jobs.embeddings import VECTORS, run_embedding_job
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.runner import JobResult, RunOptions

@@ -9,14 +9,14 @@ from typing import Any, Unpack
 
 import numpy as np
 
-from midway_hub._utils.files import need_folder
-from midway_hub._utils.json_files import load_json
+from midway_hub._utils.files.atomic import need_folder
+from midway_hub._utils.files.json import load_json
+from midway_hub._utils.files.reuse import describe_mismatch
 from midway_hub._utils.messages import some_of
-from midway_hub._utils.reuse import describe_mismatch
-from midway_hub.inference.feature_files import ROW_GROUP_BYTES, read_arrays, read_metadata
-from midway_hub.inference.features import FeatureOptions, feature_processor
-from midway_hub.inference.sizes import Size
-from midway_hub.inference.stored_models import StoredModel, model_of_files
+from midway_hub.inference.core.array_files import ROW_GROUP_BYTES, read_arrays, read_metadata
+from midway_hub.inference.core.sizes import Size
+from midway_hub.inference.core.stored_models import StoredModel, model_of_files
+from midway_hub.inference.features.stages import FeatureOptions, feature_processor
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Extractor, Settings
 from midway_hub.jobs.features import FeatureExtractor

@@ -8,19 +8,19 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
-from midway_hub._utils.reuse import IDENTITY
-from midway_hub.inference.feature_files import FORMATS, Format
-from midway_hub.inference.features import Rows
-from midway_hub.inference.inputs import open_source
-from midway_hub.inference.sizes import of_one_clip
+from midway_hub._utils.files.reuse import IDENTITY
+from midway_hub.inference.core.array_files import FORMATS, Format
+from midway_hub.inference.core.inputs import open_source
+from midway_hub.inference.core.sizes import of_one_clip
+from midway_hub.inference.features.stages import Rows
 from midway_hub.jobs.provenance import reading_request
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
 from midway_hub.media.sources import Source
 from midway_hub.media.video import READERS
 from midway_hub.models.batching import CONSECUTIVE, Batcher, Pairing, check_batch
-from midway_hub.models.identity import network_identity, network_request
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
+from midway_hub.models.storage.identity import network_identity, network_request
 
 LAYOUT = 1  # goes up when the arrays of an output change their meaning
 

@@ -8,8 +8,10 @@ from typing import Any, Unpack
 
 import numpy as np
 
-from midway_hub.inference.feature_files import Format
-from midway_hub.inference.features import (
+from midway_hub.inference.core.array_files import Format
+from midway_hub.inference.core.inputs import open_source
+from midway_hub.inference.features.motion_files import PAIR_TIMES
+from midway_hub.inference.features.stages import (
     FeatureOptions,
     FrameRows,
     Rows,
@@ -18,8 +20,6 @@ from midway_hub.inference.features import (
     features_of_frames,
     motion_of_frames,
 )
-from midway_hub.inference.inputs import open_source
-from midway_hub.inference.motion_files import PAIR_TIMES
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.file_job import names_a_file

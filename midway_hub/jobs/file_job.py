@@ -9,15 +9,15 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Unpack
 
-from midway_hub._utils.backups import Backup
-from midway_hub._utils.changes import as_json, changes
-from midway_hub._utils.file_names import fitting
-from midway_hub._utils.folders import is_hidden
-from midway_hub._utils.json_files import load_json
-from midway_hub._utils.reuse import describe_mismatch
-from midway_hub._utils.scratch import remove_leftovers
-from midway_hub.inference.feature_files import FORMATS, read_metadata
-from midway_hub.inference.stored_models import StoredModel, model_of_files
+from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.changes import as_json, changes
+from midway_hub._utils.files.json import load_json
+from midway_hub._utils.files.listing import is_hidden
+from midway_hub._utils.files.names import fitting
+from midway_hub._utils.files.reuse import describe_mismatch
+from midway_hub._utils.files.scratch import remove_leftovers
+from midway_hub.inference.core.array_files import FORMATS, read_metadata
+from midway_hub.inference.core.stored_models import StoredModel, model_of_files
 from midway_hub.jobs.extractors import Settings
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.receipt_store import ReceiptStore

@@ -9,15 +9,15 @@ from itertools import groupby, islice
 from pathlib import Path, PurePosixPath
 from typing import Any, Unpack
 
-from midway_hub._utils.backups import Backup
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.json import read_json, write_json
+from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub._utils.messages import some_of
-from midway_hub._utils.reuse import IDENTITY
-from midway_hub.inference.drawing.flow import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
-from midway_hub.inference.flow import FlowOptions, FrameAfterGap, predict_clips
-from midway_hub.inference.inputs import first_frames, open_source
-from midway_hub.inference.results import FlowResult
-from midway_hub.inference.writers.flow import Tally, backward_files, write_flow_files
+from midway_hub.inference.core.inputs import first_frames, open_source
+from midway_hub.inference.flow.drawing import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
+from midway_hub.inference.flow.function import FlowOptions, FrameAfterGap, predict_clips
+from midway_hub.inference.flow.result import FlowResult
+from midway_hub.inference.flow.writer import Tally, backward_files, write_flow_files
 from midway_hub.jobs.folder_job import FolderJob, FolderTask
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request
@@ -32,9 +32,9 @@ from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.identity import InputFiles
 from midway_hub.media.outputs import PICTURE_SUFFIXES, folder_of_one_run
 from midway_hub.media.sources import RECORD, Source
-from midway_hub.models.flow_peers import FlowPeer
-from midway_hub.models.identity import head_request, network_identity, network_request
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.running.flow_baselines import FlowPeer
+from midway_hub.models.storage.identity import head_request, network_identity, network_request
 
 COLOURS = "colours.json"  # the colour scale of a clip, by the frame from which it applies
 KITTI = "kitti"

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
-from midway_hub._utils.changes import as_json
+from midway_hub._utils.files.changes import as_json
+from midway_hub._utils.files.reuse import IDENTITY, without_identity
 from midway_hub._utils.messages import some_of
-from midway_hub._utils.reuse import IDENTITY, without_identity
-from midway_hub.inference.stored_models import name_to_store
+from midway_hub.inference.core.stored_models import name_to_store
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
 from midway_hub.jobs.records import ARCHIVE, claim_folder, read_record, record_lock, refuse_conflicts

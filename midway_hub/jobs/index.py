@@ -15,15 +15,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.files import no_empty_folder
-from midway_hub._utils.hashes import hashed_name
-from midway_hub._utils.json_files import read_json
-from midway_hub._utils.shared_paths import located, stored_path, with_relative_paths
+from midway_hub._utils.files.atomic import no_empty_folder
+from midway_hub._utils.files.hashes import hashed_name
+from midway_hub._utils.files.json import read_json
+from midway_hub._utils.files.shared_paths import located, stored_path, with_relative_paths
 from midway_hub.inference.actions.descriptor import DESCRIPTOR, FrameDescriptor, frame_features
-from midway_hub.inference.features import Rows, model_inputs
+from midway_hub.inference.core.stored_models import name_to_store, object_at
+from midway_hub.inference.features.stages import Rows, model_inputs
 from midway_hub.inference.retrieval.descriptors import TOO_SHORT, WindowSettings, describe_window, index_processor
 from midway_hub.inference.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project_appearance, project_motion
-from midway_hub.inference.stored_models import name_to_store, object_at
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.merging import merge_outputs

@@ -21,15 +21,15 @@ from typing import Any, Unpack
 import numpy as np
 import torch
 
-from midway_hub._utils.backups import Backup
-from midway_hub._utils.files import whole_file
-from midway_hub._utils.folders import files_below
-from midway_hub._utils.json_files import read_json
+from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.json import read_json
+from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.messages import some_of
-from midway_hub.inference.feature_files import read_metadata
-from midway_hub.inference.features import feature_processor
-from midway_hub.inference.stored_models import object_at
-from midway_hub.inference.streaming import FramePairs
+from midway_hub.inference.core.array_files import read_metadata
+from midway_hub.inference.core.stored_models import object_at
+from midway_hub.inference.features.stages import feature_processor
+from midway_hub.inference.features.stream import FramePairs
 from midway_hub.jobs.extractors import Settings
 from midway_hub.jobs.file_job import FileJob, FileTask, output_of, stored_request
 from midway_hub.jobs.lerobot_statistics import Statistics, aggregate, episode_statistics, with_statistics

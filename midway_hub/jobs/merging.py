@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from midway_hub._utils.files import whole_file, write_text
+from midway_hub._utils.files.atomic import whole_file, write_text
+from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.messages import some_of
-from midway_hub._utils.shared_paths import without_folders
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.receipts import Receipt, describe_edits
 from midway_hub.jobs.records import OutputExistsError

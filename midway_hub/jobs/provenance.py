@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from midway_hub._utils.reuse import without_identity
+from midway_hub._utils.files.reuse import without_identity
 from midway_hub.media.clip import Reading
 
 

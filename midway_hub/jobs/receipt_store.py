@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 
 from huggingface_hub.utils import WeakFileLock
 
-from midway_hub._utils.files import delete_oldest, explain_full_disk, remove_partials, whole_file
-from midway_hub._utils.hashes import NAME_DIGITS, hashed_name
-from midway_hub._utils.json_files import read_json, write_json
-from midway_hub._utils.reuse import describe_mismatch
+from midway_hub._utils.files.atomic import delete_oldest, explain_full_disk, remove_partials, whole_file
+from midway_hub._utils.files.hashes import NAME_DIGITS, hashed_name
+from midway_hub._utils.files.json import read_json, write_json
+from midway_hub._utils.files.reuse import describe_mismatch
 from midway_hub.hub.cache import own_cache
 from midway_hub.jobs.records import ARCHIVE, record_lock
 

@@ -10,9 +10,9 @@ from functools import cached_property
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from midway_hub._utils.backups import Backup
-from midway_hub._utils.file_names import relative_name
-from midway_hub._utils.hashes import file_crc
+from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.hashes import file_crc
+from midway_hub._utils.files.names import relative_name
 from midway_hub._utils.messages import some_of
 from midway_hub.jobs.receipt_store import Entry, ReceiptData, ReceiptStore
 from midway_hub.jobs.truncation import is_readable

@@ -7,12 +7,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.changes import changes, differences
-from midway_hub._utils.json_files import need_keys, write_json
-from midway_hub._utils.reuse import claim
-from midway_hub._utils.shared_paths import with_relative_paths
+from midway_hub._utils.files.changes import changes, differences
+from midway_hub._utils.files.json import need_keys, write_json
+from midway_hub._utils.files.reuse import claim
+from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub.hub.cache import read_note
-from midway_hub.inference.stored_models import MODEL
+from midway_hub.inference.core.stored_models import MODEL
 
 FORMAT = 2
 LOOK = "look"  # key of a request's drawing options; absent if the run writes no images

@@ -13,12 +13,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Generic, Protocol, TypedDict, TypeVar
 
-from midway_hub._utils.files import DiskFullError, no_empty_folder
+from midway_hub._utils.files.atomic import DiskFullError, no_empty_folder
 from midway_hub._utils.launch import current_launch
 from midway_hub._utils.memory import OUT_OF_MEMORY, is_out_of_memory
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.progress import JobProgress
-from midway_hub.inference.feature_files import StorageError
+from midway_hub.inference.core.array_files import StorageError
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
 from midway_hub.jobs.sharing import Shares, launched_ranks, may_be_alone, one_at_a_time, ranks_to_do, remove_markers

@@ -7,17 +7,17 @@ from itertools import groupby
 from pathlib import Path, PurePosixPath
 from typing import Any, Unpack
 
-from midway_hub._utils.backups import Backup
-from midway_hub._utils.file_names import relative_name
-from midway_hub._utils.reuse import IDENTITY
-from midway_hub.inference.drawing.labels import DEFAULT_LOOK, Classes, LabelStyle
-from midway_hub.inference.inputs import open_source
-from midway_hub.inference.keyframes import keyframe_interval
-from midway_hub.inference.labels import SegmentOptions, caps_size
-from midway_hub.inference.results import SegmentationResult
-from midway_hub.inference.segmentation import picture_to_segment, predict_clips
-from midway_hub.inference.writers import joined_notes
-from midway_hub.inference.writers.labels import write_label_image, write_label_video
+from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.names import relative_name
+from midway_hub._utils.files.reuse import IDENTITY
+from midway_hub.inference.core.inputs import open_source
+from midway_hub.inference.core.writer import joined_notes
+from midway_hub.inference.masks.drawing import DEFAULT_LOOK, Classes, LabelStyle
+from midway_hub.inference.masks.keyframes import keyframe_interval
+from midway_hub.inference.masks.per_frame import SegmentOptions, caps_size
+from midway_hub.inference.masks.result import SegmentationResult
+from midway_hub.inference.masks.writer import write_label_image, write_label_video
+from midway_hub.inference.segmentation.function import picture_to_segment, predict_clips
 from midway_hub.jobs.folder_job import FolderJob, FolderTask
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request
@@ -28,8 +28,8 @@ from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.identity import InputFiles
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
-from midway_hub.models.identity import head_request, network_identity, network_request
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.storage.identity import head_request, network_identity, network_request
 
 RECORD = "classes.json"
 SUFFIXES = {"image": ".png", "video": ".mp4"}

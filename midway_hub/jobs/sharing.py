@@ -16,9 +16,9 @@ from pathlib import Path
 
 from filelock import FileLock, SoftFileLock, Timeout
 
-from midway_hub._utils.deletion import delete_tree
-from midway_hub._utils.files import write_text
-from midway_hub._utils.hashes import hashed_name
+from midway_hub._utils.files.atomic import write_text
+from midway_hub._utils.files.deletion import delete_tree
+from midway_hub._utils.files.hashes import hashed_name
 from midway_hub._utils.launch import current_launch
 from midway_hub.hub.cache import own_cache
 from midway_hub.jobs.receipt_store import RECEIPTS

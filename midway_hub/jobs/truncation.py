@@ -9,8 +9,8 @@ from typing import Literal
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.json_files import read_json
-from midway_hub.inference.feature_files import read_metadata
+from midway_hub._utils.files.json import read_json
+from midway_hub.inference.core.array_files import read_metadata
 from midway_hub.media.checksums import verify_checksum
 from midway_hub.media.clip import ALL_FRAMES, VideoClip
 from midway_hub.media.flow.formats import read_flow

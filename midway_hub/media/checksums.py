@@ -15,8 +15,8 @@ from typing import IO, Literal, NamedTuple
 from PIL import Image
 from PIL.PngImagePlugin import PngInfo
 
-from midway_hub._utils.files import whole_file
-from midway_hub._utils.hashes import CHUNK_BYTES, crc_of_rest
+from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.files.hashes import CHUNK_BYTES, crc_of_rest
 
 CHECKSUM = "checksum"  # key of the metadata
 INPUT_CHECKSUM = "input_checksum"  # likewise, of what the file was made from

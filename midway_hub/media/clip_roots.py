@@ -5,7 +5,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from midway_hub._utils.folders import is_hidden
+from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.messages import some_of
 from midway_hub.media import finding
 from midway_hub.media.path_lists import existing_path, listed_path

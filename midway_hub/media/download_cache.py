@@ -17,9 +17,9 @@ from uuid import uuid4
 
 from huggingface_hub import constants
 
-from midway_hub._utils.caches import writable_cache
-from midway_hub._utils.file_names import fitting
-from midway_hub._utils.json_files import write_json
+from midway_hub._utils.files.caches import writable_cache
+from midway_hub._utils.files.json import write_json
+from midway_hub._utils.files.names import fitting
 from midway_hub._utils.progress import download_watcher
 from midway_hub._utils.retries import RetryPolicy, seconds_until
 from midway_hub._utils.urls import without_secrets

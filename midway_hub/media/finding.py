@@ -5,7 +5,7 @@ from importlib.util import find_spec
 from pathlib import Path, PurePath
 from typing import Literal
 
-from midway_hub._utils.folders import entries
+from midway_hub._utils.files.listing import entries
 from midway_hub.media.natural_order import natural_key
 from midway_hub.media.tiff import TIFF_SUFFIXES, is_tiff_stack
 

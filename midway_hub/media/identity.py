@@ -6,8 +6,8 @@ from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
-from midway_hub._utils.files import IS_WINDOWS
-from midway_hub._utils.hashes import file_crc, hashed_name, sampled_hash
+from midway_hub._utils.files.atomic import IS_WINDOWS
+from midway_hub._utils.files.hashes import file_crc, hashed_name, sampled_hash
 from midway_hub.media.finding import files_in
 
 

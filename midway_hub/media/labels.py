@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, ImageDraw
 
-from midway_hub._utils.files import IrregularFileError
+from midway_hub._utils.files.atomic import IrregularFileError
 from midway_hub.media.drawing import INK, PAPER, font_for
 from midway_hub.media.picture_files import opened_picture, upright, upright_pixels
 from midway_hub.registry import DEFAULT_CHECKPOINT

@@ -8,7 +8,7 @@ from typing import Any
 
 from PIL import Image
 
-from midway_hub._utils.files import need_folder, whole_file
+from midway_hub._utils.files.atomic import need_folder, whole_file
 from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import kind_of
 

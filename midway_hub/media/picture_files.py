@@ -12,7 +12,7 @@ from typing import IO
 import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
-from midway_hub._utils.files import refuse_irregular
+from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub._utils.urls import is_url, redact_urls, without_secrets
 from midway_hub.media.alpha import is_alpha
 from midway_hub.media.drawing import BACKGROUND

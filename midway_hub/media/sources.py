@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from typing import Literal
 
-from midway_hub._utils.files import refuse_irregular
-from midway_hub._utils.folders import files_below
+from midway_hub._utils.files.atomic import refuse_irregular
+from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media import finding

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterable
 from pathlib import Path
 
-from midway_hub._utils.folders import folders
+from midway_hub._utils.files.listing import folders
 
 logger = logging.getLogger("midway_hub")
 

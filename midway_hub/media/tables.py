@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from pathlib import Path
 
-from midway_hub._utils.files import whole_file
+from midway_hub._utils.files.atomic import whole_file
 
 FORMULA_SIGNS = ("=", "+", "-", "@")
 """A spreadsheet evaluates a cell that begins with one of these, also after white space."""

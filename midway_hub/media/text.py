@@ -6,7 +6,7 @@ from pathlib import Path
 
 from charset_normalizer import from_bytes
 
-from midway_hub._utils.files import refuse_irregular
+from midway_hub._utils.files.atomic import refuse_irregular
 
 ENCODINGS = ["utf_8", "utf_16", "cp1252"]
 MAX_ACCENTS = 3  # that may outnumber the plain letters of a very short text

@@ -16,9 +16,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from midway_hub._utils.backups import Backup
-from midway_hub._utils.deletion import delete_files
-from midway_hub._utils.json_files import write_json
+from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.deletion import delete_files
+from midway_hub._utils.files.json import write_json
 
 logger = logging.getLogger("midway_hub")
 

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.pickles import ConversionError, Inert, Unpickler, is_archive, read_or_explain
+from midway_hub._utils.files.pickles import ConversionError, Inert, Unpickler, is_archive, read_or_explain
 
 Key = tuple[str, ...]  # the keys and indices that lead to an object within a pickle
 

@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.hashes import BLOCK_BYTES, RAW_SUFFIXES, fingerprint_files, sampled_blocks, sampled_hash
+from midway_hub._utils.files.hashes import BLOCK_BYTES, RAW_SUFFIXES, fingerprint_files, sampled_blocks, sampled_hash
 
 BY_PAIR = "pairs"  # stands for the fingerprint of a list in a flow record that has one for each of its pairs
 UNCOMPRESSED_SUFFIXES = (*RAW_SUFFIXES, ".avi", ".y4m")

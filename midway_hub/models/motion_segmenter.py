@@ -12,10 +12,10 @@ from torch import Tensor, nn
 from transformers import PreTrainedConfig, PreTrainedModel
 
 from midway_hub.hub.weight_files import replacing_checkpoint
+from midway_hub.models.auto.global_state import quiet_loading, without_bars
 from midway_hub.models.config import MidwayConfig, normalise_layers
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.global_state import quiet_loading, without_bars
 from midway_hub.models.layers.recording import make_recordable, recorded
 from midway_hub.models.outputs import Features
 from midway_hub.models.processing import MidwayImageProcessor

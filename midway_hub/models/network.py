@@ -14,31 +14,31 @@ from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.migrations.adapters import adapter_key_mapping
 from midway_hub.models import trainable
-from midway_hub.models.compilation import compile_blocks
 from midway_hub.models.config import MidwayConfig, PairDecoderConfig, normalise_layers
-from midway_hub.models.default_heads import attach_default_head, with_default_head
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.dynamics.inference import encode_clips, latents_for
+from midway_hub.models.dynamics.pair_decoder import PairDecoder
 from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
 from midway_hub.models.encoders.frozen import AnyEncoder, UnloadedEncoder, config_for_encoder, published_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.features import OutputFormat, as_features, intermediates
-from midway_hub.models.flow_inference import FlowEstimator
-from midway_hub.models.flow_stream import FlowStream
-from midway_hub.models.frames import Encode, EncodedFrame, Frames, Network, as_frame
-from midway_hub.models.head_hint import missing_head_error
 from midway_hub.models.heads.base import TASKS, Head, head_class
 from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
 from midway_hub.models.heads.flow import FlowHead, Tile
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
 from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
-from midway_hub.models.pair_decoder import PairDecoder
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.processing.validation import check_pair
-from midway_hub.models.segmentation_inference import segment_frame
+from midway_hub.models.running.compilation import compile_blocks
+from midway_hub.models.running.encoded_frame import Encode, EncodedFrame, Frames, Network, as_frame
+from midway_hub.models.running.flow import FlowEstimator
+from midway_hub.models.running.flow_stream import FlowStream
+from midway_hub.models.running.segmentation import segment_frame
+from midway_hub.models.running.token_layouts import OutputFormat, as_features, intermediates
+from midway_hub.models.storage.default_heads import attach_default_head, with_default_head
+from midway_hub.models.storage.head_hint import missing_head_error
 from midway_hub.models.storage.states import complete_encoders, omitted_encoder
 from midway_hub.models.storage.weight_checks import is_being_loaded, stored_shape
 

@@ -17,12 +17,12 @@ from transformers import PreTrainedModel
 from transformers.utils import ModelOutput
 
 from midway_hub.hub.credits import Origin
+from midway_hub.models.auto.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.published import PublishedMixin
 from midway_hub.models.encoders.vit import REGISTER_STD, MidwayEncoder
-from midway_hub.models.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.layers.initialisation import SelfInitialising, SkipMetaInitialisation
 from midway_hub.models.processing import MidwayImageProcessor, Normalisation

@@ -11,8 +11,8 @@ from torch import nn
 from midway_hub._utils.warnings import warn_user
 
 if TYPE_CHECKING:
-    from midway_hub.models.frames import Network
     from midway_hub.models.network import MidwayNetwork
+    from midway_hub.models.running.encoded_frame import Network
 
 Net = TypeVar("Net", bound="MidwayNetwork")
 

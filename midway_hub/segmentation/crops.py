@@ -13,7 +13,7 @@ from torch import Tensor
 
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.segmentation_inference import segmentation_features
+from midway_hub.models.running.segmentation import segmentation_features
 
 CELLS = 4  # labels per patch side
 CROP = 6  # patches per side of a crop

@@ -22,6 +22,8 @@ from midway_hub.tracking.patch_matching import (
     sampling_grid,
 )
 
+FLOW_CELL = 16  # pixels
+FLOW_CELLS = 64  # in the input of the flow for a window
 PROBES = 256  # about as many patches per frame test the flow
 MIN_PROBES = 16  # that a change of exposure is estimated from
 VERIFIED = 0.7  # similarity of a probe's two ends that confirms its flow

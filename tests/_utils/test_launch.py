@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from midway_hub._utils.launch import Allocation, Launch, current_allocation, current_launch
-from midway_hub.models.devices import choose_device
+from midway_hub.models.running.devices import choose_device
 
 SALLOC = {"SLURM_JOB_ID": "7", "SLURM_NNODES": "2", "SLURM_NTASKS": "8"}
 BATCH_SCRIPT = SALLOC | {"SLURM_PROCID": "0", "SLURM_LOCALID": "0"}

@@ -16,7 +16,7 @@ from video_clips import write_clip
 
 import midway_hub as mh
 from midway_hub._utils.urls import redact_urls, server_of, without_secrets
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.tracking.points.tracks import Tracks
 
 SECRET = "swordfish"
 

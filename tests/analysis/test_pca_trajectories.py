@@ -5,7 +5,7 @@ import torch
 from tiny_networks import make_tiny_net
 
 from midway_hub.analysis.pca import motion_path, nearest_moments
-from midway_hub.inference.streaming import FramePairs
+from midway_hub.inference.features.stream import FramePairs
 
 
 def frames(count):

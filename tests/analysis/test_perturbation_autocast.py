@@ -6,8 +6,8 @@ import torch
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.pca import PcaBasis
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
-from midway_hub.tracking.propagation import propagate_maps
-from midway_hub.tracking.propagation_protocols import PROTOCOLS
+from midway_hub.tracking.objects.propagation import propagate_maps
+from midway_hub.tracking.objects.protocols import PROTOCOLS
 from midway_hub.training.evaluation.patch_flow import matching_heatmaps
 
 ANALYSES = {

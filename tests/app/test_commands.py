@@ -13,7 +13,7 @@ from midway_hub.app.session import LiveOptions, Models, PageOptions
 from midway_hub.cli.options import classes_of
 from midway_hub.media.samples import sample_clip
 from midway_hub.registry import TOY_MODEL
-from midway_hub.tracking.object_prompts import Prompt
+from midway_hub.tracking.objects.prompts import Prompt
 
 NAME = "-it's $(a) <b>.mp4"
 

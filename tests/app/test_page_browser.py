@@ -17,7 +17,7 @@ from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.video.writer import write_video
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.tracking.points.tracks import Tracks
 
 playwright = pytest.importorskip("playwright.sync_api", reason="driving a browser needs playwright")
 

@@ -20,7 +20,7 @@ from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Model, Session, StoppedError, stoppable
 from midway_hub.media.labels import read_label_map
 from midway_hub.registry import TOY_MODEL
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.tracking.points.tracks import Tracks
 
 pytestmark = pytest.mark.usefixtures("small_inputs")
 

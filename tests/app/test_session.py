@@ -14,7 +14,7 @@ from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import no_progress
 from midway_hub.app.clips import Limits, VideoClip
 from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
-from midway_hub.inference.loading import get_model
+from midway_hub.inference.core.models import get_model
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import TOY_MODEL
 

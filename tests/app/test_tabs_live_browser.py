@@ -14,7 +14,7 @@ from served_page import CHROMIUM, FLAGS, serving
 
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.tracking.points.tracks import Tracks
 
 playwright = pytest.importorskip("playwright.sync_api", reason="driving a browser needs playwright")
 

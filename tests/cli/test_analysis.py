@@ -18,7 +18,7 @@ from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 import midway_hub as mh
 from midway_hub.analysis.pca import motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.inference.patch_queries import perturbation_picture, query_patches
+from midway_hub.inference.correspondence.queries import perturbation_picture, query_patches
 from midway_hub.media import drawing
 from midway_hub.media.drawing import captioned_sheet
 from midway_hub.media.video import open_video

@@ -6,7 +6,7 @@ from commands import invoke, run_cli
 from PIL import Image
 
 from midway_hub import sample_clip
-from midway_hub._utils.files import no_empty_folder
+from midway_hub._utils.files.atomic import no_empty_folder
 from midway_hub.cli import app
 from midway_hub.training.__main__ import app as training
 

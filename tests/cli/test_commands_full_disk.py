@@ -13,7 +13,7 @@ from safetensors.numpy import save_file
 from tiny_networks import make_minimal_net
 from video_clips import write_clip
 
-from midway_hub._utils.files import DiskFullError, whole_file
+from midway_hub._utils.files.atomic import DiskFullError, whole_file
 
 resource = pytest.importorskip("resource", reason="a limit on the size of files stands for a full disk")
 

@@ -14,14 +14,14 @@ from tiny_networks import make_minimal_net
 from video_clips import write_clip
 
 import midway_hub as mh
-from midway_hub.inference.comparison import Comparison
-from midway_hub.inference.flow import FlowOptions, estimate_flow
+from midway_hub.inference.flow.comparison import Comparison
+from midway_hub.inference.flow.function import FlowOptions, estimate_flow
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video import open_video
-from midway_hub.models.flow_peers import DIS, is_peer, make_peer
 from midway_hub.models.layers.flow import occluded
-from midway_hub.models.precision import native_bfloat16
+from midway_hub.models.running.flow_baselines import DIS, is_peer, make_peer
+from midway_hub.models.running.precision import native_bfloat16
 from midway_hub.registry import offline_flow_models
 
 pytest.importorskip("cv2")
@@ -264,7 +264,7 @@ def test_a_list_with_frames_too_small_for_dis_goes_on_with_the_others(folder, tm
 @pytest.mark.whole
 @pytest.mark.parametrize("suffix", ["", ".gif"])
 def test_fast_halves_the_frames_of_videos_too(folder, tmp_path, suffix, monkeypatch):
-    from midway_hub.models.flow_inference import FlowEstimator
+    from midway_hub.models.running.flow import FlowEstimator
 
     write_clip(tmp_path / "clip.mp4", 4)
     seen = []
@@ -291,7 +291,7 @@ def test_heads_of_both_kinds_are_compared_each_with_the_options_of_its_own(folde
 
     nets = {name: MidwayNetwork.from_pretrained(folder / name) for name in ("net", "dpt")} | {"dis": make_peer("dis")}
     taken = []
-    with patch("midway_hub.inference.comparison._Contender", lambda net, options: taken.append(options)):
+    with patch("midway_hub.inference.flow.comparison._Contender", lambda net, options: taken.append(options)):
         Comparison(nets, FlowOptions(size="half", tile=(32, 48), overlap=0.5, iterations=3))
     assert taken == [FlowOptions("half", iterations=3), FlowOptions("half", tile=(32, 48), overlap=0.5), FlowOptions()]
 

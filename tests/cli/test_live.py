@@ -12,7 +12,7 @@ from processes import Python
 
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.tracking.points.tracks import Tracks
 
 
 @pytest.fixture

@@ -9,11 +9,11 @@ from commands import run_cli
 from extraction import make_video
 
 import midway_hub as mh
-from midway_hub.inference.flow import FlowOptions
-from midway_hub.inference.labels import SegmentOptions
-from midway_hub.inference.masks import PropagateOptions
-from midway_hub.inference.moving_masks import MovingOptions
-from midway_hub.inference.tracking import TrackingOptions
+from midway_hub.inference.flow.function import FlowOptions
+from midway_hub.inference.masks.per_frame import SegmentOptions
+from midway_hub.inference.moving.options import MovingOptions
+from midway_hub.inference.objects.function import PropagateOptions
+from midway_hub.inference.points.function import TrackingOptions
 
 OPTIONS = {
     "flow": FlowOptions,

@@ -9,10 +9,10 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.inference.drawing.tracks import TrackStyle, point_colours
+from midway_hub.inference.points.drawing import TrackStyle, point_colours
 from midway_hub.media.video import open_video
-from midway_hub.tracking.points import grid_points, track_points
-from midway_hub.tracking.tracks import TrackedFrame, Tracks
+from midway_hub.tracking.points.backend import grid_points, track_points
+from midway_hub.tracking.points.tracks import TrackedFrame, Tracks
 
 
 @pytest.fixture(scope="module")

@@ -14,8 +14,8 @@ from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
 import midway_hub as mh
-from midway_hub.inference.drawing.flow import FlowStyle
-from midway_hub.inference.flow import FlowOptions
+from midway_hub.inference.flow.drawing import FlowStyle
+from midway_hub.inference.flow.function import FlowOptions
 from midway_hub.jobs.flow import REVISION, run_flow_job
 from midway_hub.media.clip import Reading
 from midway_hub.media.flow import read_flow
@@ -69,7 +69,7 @@ def counting(monkeypatch):
         counted.extend([1] * len(flow))
         return [False] * len(flow)
 
-    monkeypatch.setattr("midway_hub.inference.flow.unreliable_pairs", count)
+    monkeypatch.setattr("midway_hub.inference.flow.function.unreliable_pairs", count)
     return counted
 
 
@@ -293,7 +293,7 @@ def test_a_damaged_record_is_said(tmp_path, run, clip):
 
 def test_the_scale_of_pictures_goes_on_after_an_interruption(tmp_path, net, clip, monkeypatch):
     lengths = iter([0.5, 3.0, 3.0, 3.0, 0.2, *[0.2] * 9])
-    monkeypatch.setattr("midway_hub.inference.drawing.flow.moving_length", lambda flow: next(lengths))
+    monkeypatch.setattr("midway_hub.inference.flow.drawing.moving_length", lambda flow: next(lengths))
     counting(monkeypatch)  # which makes every pair reliable
     sources = find_clips([clip], PAIRS).items
     run_flow_job(net, sources, tmp_path / "out", FlowOptions(), Reading(), formats=["png"])

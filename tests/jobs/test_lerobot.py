@@ -14,7 +14,7 @@ from pyarrow import parquet
 from tiny_networks import make_tiny_net
 from video_clips import write_clip
 
-from midway_hub.inference.features import feature_processor
+from midway_hub.inference.features.stages import feature_processor
 from midway_hub.jobs.lerobot import extract_lerobot
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.video import open_video

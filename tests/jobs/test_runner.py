@@ -20,10 +20,10 @@ from safetensors.numpy import load_file, save_file
 from tiny_networks import make_minimal_net
 
 from midway_hub.inference import read_metadata
-from midway_hub.inference.feature_files import StorageError
+from midway_hub.inference.core.array_files import StorageError
 from midway_hub.jobs.features import extract_features, extract_motion
 from midway_hub.jobs.records import OutputExistsError
-from midway_hub.models.devices import choose_device
+from midway_hub.models.running.devices import choose_device
 
 NAMES = ["a.mp4", "b.mp4", "day/c.mp4"]
 

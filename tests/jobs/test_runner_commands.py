@@ -20,12 +20,12 @@ from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import open_video
-from midway_hub._utils.hashes import fingerprint_files
+from midway_hub._utils.files.hashes import fingerprint_files
 from midway_hub.inference import read_metadata
-from midway_hub.inference.feature_files import load_features
-from midway_hub.inference.flow import FlowOptions
-from midway_hub.inference.motion_files import load_motion
-from midway_hub.inference.writers.flow import Tally
+from midway_hub.inference.core.array_files import load_features
+from midway_hub.inference.features.motion_files import load_motion
+from midway_hub.inference.flow.function import FlowOptions
+from midway_hub.inference.flow.writer import Tally
 from midway_hub.jobs.features import extract_features, extract_motion
 from midway_hub.jobs.flow import run_flow_job
 from midway_hub.jobs.records import OutputExistsError
@@ -425,7 +425,7 @@ def test_the_best_precision_for_flow_on_a_gpu_is_float16_unless_the_folder_has_a
     def load(name, *, dtype, **options):
         raise ValueError(f"loading in {dtype}")
 
-    monkeypatch.setattr("midway_hub.models.devices.choose_device", lambda device: torch.device("cuda"))
+    monkeypatch.setattr("midway_hub.models.running.devices.choose_device", lambda device: torch.device("cuda"))
     monkeypatch.setattr("midway_hub.cli.options.load_network", load)
     if begun:
         (tmp_path / "out").mkdir()

@@ -21,9 +21,9 @@ from PIL import Image
 from safetensors.numpy import load_file, save_file
 from tiny_networks import make_minimal_net
 
-from midway_hub._utils.folders import files_below
+from midway_hub._utils.files.listing import files_below
 from midway_hub.cli import options
-from midway_hub.inference.feature_files import read_metadata
+from midway_hub.inference.core.array_files import read_metadata
 from midway_hub.jobs.receipts import Receipt
 from midway_hub.jobs.truncation import is_readable
 

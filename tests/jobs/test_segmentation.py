@@ -10,7 +10,7 @@ from video_clips import HEIGHT, WIDTH, numbered_frame, write_clip
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.inference.labels import SegmentOptions
+from midway_hub.inference.masks.per_frame import SegmentOptions
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.jobs.segmentation import run_segmentation_job
 from midway_hub.media.clip import Reading

@@ -9,11 +9,11 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub.inference.drawing.labels import MOVING
-from midway_hub.inference.inputs import open_clip
+from midway_hub.inference.core.inputs import open_clip
+from midway_hub.inference.masks.drawing import MOVING
 from midway_hub.media.bars import NO_BARS, Bars, bars_of, find_bars, without_bars
 from midway_hub.media.video.writer import write_video
-from midway_hub.tracking.object_prompts import in_picture, is_in_picture
+from midway_hub.tracking.objects.prompts import in_picture, is_in_picture
 
 FLOW = {"model": "midway_pico_flow_v3", "progress": False}
 TOY = {"model": "midway_pico", "progress": False}

@@ -15,9 +15,9 @@ from sliding_texture import ShiftFlow, moving
 from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames, write_fitted_tracks
 from midway_hub.experimental.fitting.field import TrackField
 from midway_hub.experimental.fitting.fitted import draw_tracks, preview_tracks
-from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
+from midway_hub.inference.points.drawing import DEFAULT_LOOK
 from midway_hub.media.video.writer import write_video
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.tracking.points.tracks import Tracks
 
 STORED = TESTS / "data" / "fitted_0cb1d03d"
 FRAMES = moving(3, (16, 24))

@@ -15,7 +15,7 @@ from releases import ARRAYS, RELEASES
 from tiny_networks import make_tiny_net
 
 import midway_hub as mh
-from midway_hub._utils.pickles import ConversionError
+from midway_hub._utils.files.pickles import ConversionError
 from midway_hub.checkpoints.pickles import convert_pickle
 
 FRAMES = list(np.random.default_rng(0).integers(0, 255, (3, 32, 32, 3), dtype=np.uint8))

@@ -9,13 +9,14 @@ import pytest
 import torch
 
 import midway_hub as mh
-from midway_hub.inference import flow, segmentation
-from midway_hub.inference.inputs import open_clip
-from midway_hub.inference.labels import SegmentOptions
-from midway_hub.inference.loading import get_estimator, get_model
+from midway_hub.inference.core.inputs import open_clip
+from midway_hub.inference.core.models import get_estimator, get_model
+from midway_hub.inference.flow import function as flow
+from midway_hub.inference.masks.per_frame import SegmentOptions
+from midway_hub.inference.segmentation import function as segmentation
 from midway_hub.media.clip import Frame, FrameOrigin
 from midway_hub.models.batching import Batcher, Row, download, gather, mark_first, upload
-from midway_hub.models.flow_inference import FlowEstimator
+from midway_hub.models.running.flow import FlowEstimator
 
 CPU = torch.device("cpu")
 

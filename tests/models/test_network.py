@@ -16,7 +16,7 @@ from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.layers.blocks import GatingUnit
 from midway_hub.models.trainable import target_side
-from midway_hub.tracking.segmenter_masks import load_segmenter
+from midway_hub.tracking.moving.segmenter_masks import load_segmenter
 
 
 def frames(*shape: int, seed: int = 1) -> torch.Tensor:

@@ -5,7 +5,7 @@ import torch
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayBackbone
-from midway_hub.models.semantic_segmentation import MidwayForSemanticSegmentation
+from midway_hub.models.auto.segmentation import MidwayForSemanticSegmentation
 
 IMAGES = torch.randn(2, 3, 32, 48, generator=torch.Generator().manual_seed(0))
 

@@ -9,9 +9,9 @@ from tiny_networks import make_tiny_net
 from torch import nn
 from torch.export import Dim, export
 
-from midway_hub.models.flow_inference import predict_flow
 from midway_hub.models.outputs import ClipOutput
-from midway_hub.models.segmentation_inference import predict_classes
+from midway_hub.models.running.flow import predict_flow
+from midway_hub.models.running.segmentation import predict_classes
 
 PATCH = 16
 SIZES = [(48, 80), (64, 64), (80, 48), (48, 160)]  # (64, 64) is the stored grid, which is not resized

@@ -14,7 +14,7 @@ from transformers.utils import logging as hf_logging
 
 from midway_hub import MidwayBackbone, MidwayConfig, MidwayNetwork
 from midway_hub.cli.installation import examine
-from midway_hub.models import devices, precision
+from midway_hub.models.running import devices, precision
 from midway_hub.models.storage.weight_checks import StoredWeights, WeightsMismatchError
 
 

@@ -16,10 +16,10 @@ from transformers import AutoModel, AutoModelForSemanticSegmentation
 import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.models.encoders.published import PublishedWeights
-from midway_hub.models.pixel_flow import PixelFlow
+from midway_hub.models.running.pixel_flow import PixelFlow
 from midway_hub.models.storage.cards import generated_card
 from midway_hub.models.storage.states import stored_form
-from midway_hub.tracking.flow_tracking import flow_network
+from midway_hub.tracking.points.flow_tracker import flow_network
 
 DEFAULT = "midway_dinov2_v2"
 IMAGES = torch.randn(2, 3, 28, 42, generator=torch.Generator().manual_seed(0))

@@ -10,8 +10,9 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub.hub import FallbackWarning
-from midway_hub.inference import loading, read_metadata
-from midway_hub.inference.model_cache import ModelCache
+from midway_hub.inference import read_metadata
+from midway_hub.inference.core import models as loading
+from midway_hub.inference.core.model_cache import ModelCache
 from midway_hub.jobs.embeddings import extract_embeddings
 from midway_hub.jobs.features import extract_features, extract_motion
 from midway_hub.jobs.index import build_index

@@ -11,7 +11,7 @@ from task_values import frames
 
 import midway_hub as mh
 from midway_hub.hub.errors import WeightsError
-from midway_hub.models.identity import network_identity
+from midway_hub.models.storage.identity import network_identity
 from midway_hub.registry import DEFAULT_CHECKPOINT, get_entry
 
 

@@ -93,7 +93,12 @@ def test_readme_quotes_the_figures_of_the_results():
 
 def test_every_benchmark_is_cited_or_used():
     scripts = {path: path.read_text(encoding="utf-8") for path in ROOT.glob("benchmarks/*/*.py")}
-    citing = [*TEXTS, ROOT / "Makefile", ROOT / "benchmarks/gpu_day.sh", ROOT / "midway_hub/inference/reliability.py"]
+    citing = [
+        *TEXTS,
+        ROOT / "Makefile",
+        ROOT / "benchmarks/gpu_day.sh",
+        ROOT / "midway_hub/inference/flow/reliability.py",
+    ]
     cited = "\n".join(path.read_text(encoding="utf-8") for path in citing)
     for path in scripts:
         siblings = "\n".join(code for other, code in scripts.items() if other.parent == path.parent and other != path)

@@ -13,12 +13,13 @@ from tiny_networks import make_tiny_net
 
 import midway_hub as mh
 from midway_hub._utils import progress as _progress
-from midway_hub.inference import collecting, loading
+from midway_hub.inference.core import collecting
+from midway_hub.inference.core import models as loading
 from midway_hub.jobs.features import extract_features, extract_motion
 from midway_hub.media.flow import read_flow
 from midway_hub.media.video.writer import write_video
 from midway_hub.registry import FLOW_MODEL
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.tracking.points.tracks import Tracks
 
 HEIGHT, WIDTH = 64, 80
 SHIFT = 2  # pixels that the scene moves to the left per frame

@@ -16,7 +16,7 @@ from training_runs import SHALLOW
 from video_clips import write_clip
 
 import midway_hub as mh
-from midway_hub._utils.files import read_at
+from midway_hub._utils.files.atomic import read_at
 from midway_hub.inference.retrieval.index import MomentIndex
 
 pytestmark = [pytest.mark.portable, pytest.mark.whole]

@@ -11,7 +11,7 @@ from locations import ROOT, TESTS
 from safetensors.torch import load_file, save_file
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.hashes import hash_file
+from midway_hub._utils.files.hashes import hash_file
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.registry.names import CURRENT
 

@@ -8,8 +8,8 @@ import av
 import numpy as np
 
 from midway_hub import MidwayImageProcessor
-from midway_hub._utils.changes import differences
-from midway_hub._utils.hashes import fingerprint_files, sampled_hash
+from midway_hub._utils.files.changes import differences
+from midway_hub._utils.files.hashes import fingerprint_files, sampled_hash
 from midway_hub.jobs.receipt_store import RECEIPTS, ReceiptStore
 from midway_hub.media.identity import InputFiles
 

@@ -32,11 +32,11 @@ from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.pca import PcaBasis, motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.cli import app as hub_commands
-from midway_hub.inference.keyframes import smooth_along_flow
+from midway_hub.inference.masks.keyframes import smooth_along_flow
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.batching import Batcher
-from midway_hub.tracking.mask_refiner import refine_moving
+from midway_hub.tracking.objects.refiner import refine_moving
 from midway_hub.training.__main__ import app as training_commands
 from midway_hub.training.data.dataset import RawFrames
 from midway_hub.training.engine.numerics import preserved_numerics

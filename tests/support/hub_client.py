@@ -164,8 +164,8 @@ def auto_model_is_same(repo_id: str, name: str) -> bool:
     """Tell whether `AutoModel` loads from a repository what `from_pretrained` loads by a registry name."""
     from transformers import AutoModel
 
-    from midway_hub.models.identity import weights_digest
     from midway_hub.models.network import MidwayNetwork
+    from midway_hub.models.storage.identity import weights_digest
 
     nets = (AutoModel.from_pretrained(repo_id), MidwayNetwork.from_pretrained(name))
     loaded, expected = ((weights_digest(net), net.config.head_configs, net.image_processor.to_dict()) for net in nets)
@@ -212,7 +212,7 @@ def run_code(code: str, folder: str) -> None:
 
 def prefetch(name: str, cache_dir: str) -> dict[str, Any]:
     """Do what `midway-hub download` does."""
-    from midway_hub.inference.prefetch import prefetch
+    from midway_hub.cli.prefetch import prefetch
 
     return prefetch(name, cache_dir=Path(cache_dir))
 

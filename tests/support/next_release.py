@@ -13,11 +13,11 @@ import midway_hub as mh
 from midway_hub.app import overview
 from midway_hub.app.clips import VideoClip
 from midway_hub.app.session import Models
-from midway_hub.inference import loading
+from midway_hub.inference.core import models as loading
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.registry import RELEASES
-from midway_hub.tracking import online_tracker
+from midway_hub.tracking.points import online_tracker
 from midway_hub.training.evaluation import objects
 
 SMALL = {"size": 28, "progress": False}

@@ -20,7 +20,7 @@ from PIL import Image, ImageDraw
 from safetensors.torch import load_file, save_file
 
 import midway_hub as mh
-from midway_hub.inference.feature_files import read_metadata
+from midway_hub.inference.core.array_files import read_metadata
 from midway_hub.inference.retrieval.descriptors import WindowSettings, describe_moment
 from midway_hub.inference.retrieval.index import TABLE, MomentIndex
 from midway_hub.inference.retrieval.search import search

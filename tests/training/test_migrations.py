@@ -10,7 +10,7 @@ from locations import SHARED
 from safetensors.torch import save_file
 from training_runs import command
 
-from midway_hub._utils.changes import flatten
+from midway_hub._utils.files.changes import flatten
 from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.training import migrations
 from midway_hub.training.configuration.text import ConfigError, dump_yaml, overridden

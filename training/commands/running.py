@@ -362,7 +362,7 @@ def reproduce_refiner(
 
     Example: reproduce-refiner -o runs/mask_refiner
     """
-    from midway_hub.tracking.mask_refiner import WEIGHTS as BUNDLED
+    from midway_hub.tracking.objects.refiner import WEIGHTS as BUNDLED
     from midway_hub.training.refiner.training import WEIGHTS, RefinerSettings, train_refiner
     from midway_hub.training.runs.run import last_values
 

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from midway_hub._utils.json_files import read_json
+from midway_hub._utils.files.json import read_json
 from midway_hub.training.data.clip import ClipSource
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.sources import build_source

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from PIL import Image
 
-from midway_hub.models.flow_peers import DIS
+from midway_hub.models.running.flow_baselines import DIS
 from midway_hub.training.comparison.footage import data_settings, open_footage
 from midway_hub.training.data.clip import ClipSource, SampleError, order_of
 from midway_hub.training.evaluation.probes.labels import split_by_video

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from PIL import Image, ImageOps
 
-from midway_hub.models.devices import choose_device
+from midway_hub.models.running.devices import choose_device
 from midway_hub.training.comparison.agreement import label_frames
 from midway_hub.training.comparison.candidates import Candidate
 from midway_hub.training.comparison.filters import FixedFilters

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from midway_hub import MidwayConfig
-from midway_hub._utils.changes import flatten
+from midway_hub._utils.files.changes import flatten
 from midway_hub.training.comparison.candidates import Candidate
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.engine.settings import MAY_CHANGE

@@ -18,12 +18,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.changes import as_json
-from midway_hub._utils.deletion import delete_files
-from midway_hub._utils.files import no_empty_folder
-from midway_hub._utils.json_files import read_json
-from midway_hub._utils.reuse import IDENTITY, claim
-from midway_hub.inference.feature_files import StorageError, remove_leftovers
+from midway_hub._utils.files.atomic import no_empty_folder
+from midway_hub._utils.files.changes import as_json
+from midway_hub._utils.files.deletion import delete_files
+from midway_hub._utils.files.json import read_json
+from midway_hub._utils.files.reuse import IDENTITY, claim
+from midway_hub.inference.core.array_files import StorageError, remove_leftovers
 from midway_hub.media.identity import files_identity
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.models.processing.validation import need_finite

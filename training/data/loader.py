@@ -23,7 +23,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from midway_hub._utils.files import IS_WINDOWS
+from midway_hub._utils.files.atomic import IS_WINDOWS
 from midway_hub.training.configuration.settings import Oddities, Settings
 from midway_hub.training.data.clip import ClipSource, FilteredSource, SampleError, ShardedSource
 from midway_hub.training.data.dataset import ClipDataset, SceneSeedDataset, VisitDataset, collate_visits

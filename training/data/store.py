@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
-from midway_hub._utils.deletion import delete_files
-from midway_hub._utils.file_names import fitting
-from midway_hub._utils.json_files import DamagedFileError, damaged
-from midway_hub.inference.feature_files import Spool, remove_leftovers
+from midway_hub._utils.files.deletion import delete_files
+from midway_hub._utils.files.json import DamagedFileError, damaged
+from midway_hub._utils.files.names import fitting
+from midway_hub.inference.core.array_files import Spool, remove_leftovers
 from midway_hub.training.data.clip import Clip, Gap, IndexedVideo, SampleError
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.packs.layout import contained_name

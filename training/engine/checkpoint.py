@@ -27,11 +27,11 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from midway_hub._utils.changes import differences
-from midway_hub._utils.deletion import delete_tree
-from midway_hub._utils.files import remove_partials, whole_folder
-from midway_hub._utils.folders import entries
-from midway_hub._utils.json_files import read_json
+from midway_hub._utils.files.atomic import remove_partials, whole_folder
+from midway_hub._utils.files.changes import differences
+from midway_hub._utils.files.deletion import delete_tree
+from midway_hub._utils.files.json import read_json
+from midway_hub._utils.files.listing import entries
 from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.engine.protocol import Keep, Run
 from midway_hub.training.engine.settings import refuse_changes

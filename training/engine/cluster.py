@@ -15,7 +15,7 @@ from lightning_fabric.plugins.environments import (
     SLURMEnvironment,
 )
 
-from midway_hub._utils.files import IS_WINDOWS
+from midway_hub._utils.files.atomic import IS_WINDOWS
 from midway_hub._utils.launch import Launch, current_allocation, current_launch, whole_number
 from midway_hub.training.engine.settings import EngineSettings
 

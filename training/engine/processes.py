@@ -25,8 +25,8 @@ from lightning_fabric.strategies import DDPStrategy
 from torch.nn.parallel import DistributedDataParallel
 
 from midway_hub._utils.launch import current_allocation, current_launch, whole_number
-from midway_hub.models.devices import checked_device, choose_device
-from midway_hub.models.precision import native_bfloat16
+from midway_hub.models.running.devices import checked_device, choose_device
+from midway_hub.models.running.precision import native_bfloat16
 from midway_hub.training.engine import cluster
 from midway_hub.training.engine.numerics import configure_numerics, preserved_numerics
 from midway_hub.training.engine.requeue import EXIT_CODE as EXIT_CODE

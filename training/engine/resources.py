@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from midway_hub._utils.launch import whole_number
-from midway_hub.inference.collecting import total_memory
+from midway_hub.inference.core.collecting import total_memory
 
 GIB = 2**30  # bytes
 USABLE_FRACTION = 0.85  # of a GPU's memory; the rest is for CUDA's context, fragmentation and the backward pass

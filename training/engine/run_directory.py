@@ -27,10 +27,10 @@ from typing import Any, Literal
 import torch
 from filelock import FileLock, Timeout
 
-from midway_hub._utils.changes import differences
-from midway_hub._utils.files import IS_WINDOWS, remove_partials, sync, write_text
+from midway_hub._utils.files.atomic import IS_WINDOWS, remove_partials, sync, write_text
+from midway_hub._utils.files.changes import differences
+from midway_hub._utils.files.json import DamagedFileError, damaged, need_keys, read_json, write_json
 from midway_hub._utils.installation import versions_of
-from midway_hub._utils.json_files import DamagedFileError, damaged, need_keys, read_json, write_json
 from midway_hub._utils.plugins import loaded_plugins
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.training.configuration.text import YamlError, dump_yaml, read_yaml

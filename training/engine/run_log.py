@@ -14,7 +14,7 @@ import torch
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 
 from midway_hub._utils.console import ERR
-from midway_hub._utils.files import explain_full_disk, sync
+from midway_hub._utils.files.atomic import explain_full_disk, sync
 from midway_hub._utils.plugins import how_to_install
 from midway_hub._utils.progress import Lines, duration
 from midway_hub.training.engine.protocol import Review, Run, RunLength

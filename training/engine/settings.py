@@ -7,7 +7,7 @@ from typing import Any, Literal, Self
 
 from pydantic import PositiveFloat, PositiveInt, model_validator
 
-from midway_hub._utils.changes import differences
+from midway_hub._utils.files.changes import differences
 from midway_hub.training.configuration.settings import Settings
 
 CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")

@@ -16,17 +16,17 @@ import torch.nn.functional as F
 from PIL import Image
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.hashes import fingerprint_files
+from midway_hub._utils.files.hashes import fingerprint_files
+from midway_hub._utils.files.reuse import cached
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.reuse import cached
 from midway_hub.inference.actions.descriptor import DESCRIPTOR, GRID, WEIGHTS, flow_statistics
 from midway_hub.inference.actions.embedding import ClipEncoder, open_video_clip, sample_frames, square_processor
 from midway_hub.inference.actions.examples import find_examples
 from midway_hub.inference.actions.ridge import fit_ridge
 from midway_hub.media.clip import ALL_FRAMES, Clip
 from midway_hub.media.identity import files_identity
-from midway_hub.models.flow_peers import FlowPeer, is_peer, make_peer
-from midway_hub.models.identity import network_identity, network_request
+from midway_hub.models.running.flow_baselines import FlowPeer, is_peer, make_peer
+from midway_hub.models.storage.identity import network_identity, network_request
 
 SHOTS = (1, 3)  # examples per class, besides all of them
 DRAWS = 50  # random choices of these

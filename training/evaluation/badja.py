@@ -11,11 +11,11 @@ from typing import Any, Unpack
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.json_files import load_json
-from midway_hub.inference.drawing.tracks import TrackStyle
+from midway_hub._utils.files.json import load_json
+from midway_hub.inference.points.drawing import TrackStyle
 from midway_hub.media.labels import read_binary_mask
 from midway_hub.media.picture_files import read_picture
-from midway_hub.tracking.tracks import TrackedFrame
+from midway_hub.tracking.points.tracks import TrackedFrame
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, part, shown

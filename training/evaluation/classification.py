@@ -15,8 +15,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub import MidwayImageProcessor, MidwayNetwork
-from midway_hub._utils.folders import files_below, folders
-from midway_hub._utils.reuse import IDENTITY, cached, without_identity
+from midway_hub._utils.files.listing import files_below, folders
+from midway_hub._utils.files.reuse import IDENTITY, cached, without_identity
 from midway_hub.media.finding import kind_of
 from midway_hub.media.identity import files_identity
 from midway_hub.media.splits import SPLITS, find_splits, split_folder

@@ -15,12 +15,12 @@ from midway_hub import MidwayNetwork
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import error_picture, flow_picture
-from midway_hub.models.flow_inference import DEFAULT_OVERLAP
-from midway_hub.models.flow_peers import PEERS, FlowPeer, is_peer, make_peer
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.flow import latent_flow
 from midway_hub.models.processing.validation import need_finite
+from midway_hub.models.running.flow import DEFAULT_OVERLAP
+from midway_hub.models.running.flow_baselines import PEERS, FlowPeer, is_peer, make_peer
 from midway_hub.training.data.flow.files import FlowDataset, FlowSample
 from midway_hub.training.evaluation.loop import (
     HeadProbe,

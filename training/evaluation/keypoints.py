@@ -9,8 +9,8 @@ import torch
 from PIL import Image, ImageDraw
 from torch import Tensor
 
-from midway_hub.tracking.propagation import Encoder, encoded_frames, propagate_maps
-from midway_hub.tracking.propagation_protocols import PropagationProtocol, object_palette
+from midway_hub.tracking.objects.propagation import Encoder, encoded_frames, propagate_maps
+from midway_hub.tracking.objects.protocols import PropagationProtocol, object_palette
 
 SIGMA = 0.5  # spread of a keypoint's Gaussian on the patch grid, in patches; it is cut off at three times that
 

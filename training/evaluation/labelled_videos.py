@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.files import refuse_irregular
-from midway_hub._utils.folders import folders
+from midway_hub._utils.files.atomic import refuse_irregular
+from midway_hub._utils.files.listing import folders
 from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import opened_picture
 from midway_hub.media.text import read_lines

@@ -15,18 +15,18 @@ from PIL import Image
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.backups import Backup
-from midway_hub._utils.file_names import fitting
-from midway_hub._utils.files import write_text
-from midway_hub._utils.hashes import HASH_DIGITS
-from midway_hub._utils.json_files import damaged, need_keys, read_json, write_json
-from midway_hub._utils.reuse import IDENTITY, claim, settings_changes
-from midway_hub._utils.shared_paths import with_relative_paths
+from midway_hub._utils.files.atomic import write_text
+from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.hashes import HASH_DIGITS
+from midway_hub._utils.files.json import damaged, need_keys, read_json, write_json
+from midway_hub._utils.files.names import fitting
+from midway_hub._utils.files.reuse import IDENTITY, claim, settings_changes
+from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.arrays import frame_tensor
 from midway_hub.media.identity import files_identity
 from midway_hub.media.outputs import refuse_existing
-from midway_hub.models.identity import network_identity
+from midway_hub.models.storage.identity import network_identity
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions

@@ -10,15 +10,15 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub.inference.drawing.labels import overlay_moving
-from midway_hub.inference.inputs import open_clip
-from midway_hub.inference.moving import SectionSegmentation
-from midway_hub.inference.moving_masks import MovingOptions
+from midway_hub.inference.core.inputs import open_clip
+from midway_hub.inference.masks.drawing import overlay_moving
+from midway_hub.inference.moving.function import SectionSegmentation
+from midway_hub.inference.moving.options import MovingOptions
 from midway_hub.media.drawing import strip
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.tracking.explained_flow import FlowBetween
-from midway_hub.tracking.moving_objects import otsu_threshold
+from midway_hub.tracking.moving.by_features import otsu_threshold
+from midway_hub.tracking.moving.explained_flow import FlowBetween
 from midway_hub.training.data.flow_provider import FlowProvider
 from midway_hub.training.data.synthetic import WorldSettings
 from midway_hub.training.data.synthetic.scenes import Worlds, correspondence

@@ -14,15 +14,15 @@ import torch.nn.functional as F
 from PIL import Image, ImageDraw
 
 from midway_hub import MidwayNetwork, propagate
-from midway_hub._utils.json_files import read_json
-from midway_hub.inference.keyframes import PROPAGATION_INTERVAL
-from midway_hub.inference.stored_models import DAMAGE, StoredModel, located_model, object_at, split_source, text_at
+from midway_hub._utils.files.json import read_json
+from midway_hub.inference.core.stored_models import DAMAGE, StoredModel, located_model, object_at, split_source, text_at
+from midway_hub.inference.masks.keyframes import PROPAGATION_INTERVAL
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.drawing import strip
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.models.global_state import quiet_loading
-from midway_hub.tracking.object_prompts import SAM, SAM_SIDE, load_sam, sam_folder, sam_input
+from midway_hub.models.auto.global_state import quiet_loading
+from midway_hub.tracking.objects.prompts import SAM, SAM_SIDE, load_sam, sam_folder, sam_input
 from midway_hub.tracking.regions import as_image, box_extent, box_of
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.evaluation.loop import (

@@ -16,8 +16,8 @@ from scipy.ndimage import map_coordinates
 
 from midway_hub.media.drawing import strip
 from midway_hub.media.flow import flow_picture
-from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.processing.validation import need_finite
+from midway_hub.models.running.flow_baselines import FlowPeer
 from midway_hub.training.evaluation.loop import Lines, Options, Rows, by_name, evaluate, part, shown
 from midway_hub.training.evaluation.tapvid import PointVideo, PointVideos
 

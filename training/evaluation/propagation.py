@@ -13,25 +13,31 @@ from PIL import Image
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork, propagate
-from midway_hub._utils.array_files import save_npy
-from midway_hub._utils.reuse import IDENTITY
+from midway_hub._utils.files.arrays import save_npy
+from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub.checkpoints import encoders
-from midway_hub.inference.keyframes import propagate_by_keyframes
+from midway_hub.inference.masks.keyframes import propagate_by_keyframes
 from midway_hub.media.clip import check_integer
 from midway_hub.media.drawing import strip
 from midway_hub.media.labels import IGNORE, label_map, object_numbers
 from midway_hub.media.outputs import refuse_existing
-from midway_hub.models.auxiliary import auxiliary_of
-from midway_hub.models.devices import checked_device
 from midway_hub.models.encoders.conv import ConvNetwork
 from midway_hub.models.encoders.libraries import ANY_SIZE, load_timm
-from midway_hub.models.identity import network_identity, weights_digest
-from midway_hub.models.precision import best_precision, checked_precision
 from midway_hub.models.processing.processor import normalisation
+from midway_hub.models.running.auxiliary import auxiliary_of
+from midway_hub.models.running.devices import checked_device
+from midway_hub.models.running.precision import best_precision, checked_precision
+from midway_hub.models.storage.identity import network_identity, weights_digest
 from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.segmentation.labels.prompts import ObjectMask
-from midway_hub.tracking.propagation import Encoder, FeatureSource, FrameEncoder, fitted_protocol, network_features
-from midway_hub.tracking.propagation_protocols import PropagationProtocol, object_palette, overlay_objects
+from midway_hub.tracking.objects.propagation import (
+    Encoder,
+    FeatureSource,
+    FrameEncoder,
+    fitted_protocol,
+    network_features,
+)
+from midway_hub.tracking.objects.protocols import PropagationProtocol, object_palette, overlay_objects
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.keypoints import draw_keypoints, propagate_keypoints
 from midway_hub.training.evaluation.labelled_videos import VIP_CLASSES, LabelledSequence, SequenceSet, joint_positions

@@ -13,7 +13,7 @@ from PIL import Image
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.messages import some_of
-from midway_hub.inference.drawing.names import drawable_names
+from midway_hub.inference.masks.printable_names import drawable_names
 from midway_hub.media.drawing import PAPER, strip
 from midway_hub.media.labels import IGNORE, Palette, class_legend, overlay_labels
 from midway_hub.models.heads.base import MissingHeadError

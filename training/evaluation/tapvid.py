@@ -11,9 +11,9 @@ from typing import Any, Literal, Protocol, Unpack, get_args
 import numpy as np
 from PIL import Image
 
-from midway_hub.inference.drawing.tracks import TrackStyle
+from midway_hub.inference.points.drawing import TrackStyle
 from midway_hub.media.drawing import strip
-from midway_hub.tracking.tracks import TrackedFrame
+from midway_hub.tracking.points.tracks import TrackedFrame
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.loop import Dataset, Lines, Options, Rows, by_name, evaluate, part, shown
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.files import whole_file
-from midway_hub._utils.json_files import damaged, need_keys, read_json
-from midway_hub._utils.pickles import ConversionError, load_pickle
+from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.files.json import damaged, need_keys, read_json
+from midway_hub._utils.files.pickles import ConversionError, load_pickle
 from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import read_picture, upright_pixels
 from midway_hub.training.data.clip import SampleError

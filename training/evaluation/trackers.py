@@ -12,15 +12,15 @@ import torch
 
 from midway_hub import MidwayNetwork
 from midway_hub._utils.plugins import how_to_install
-from midway_hub.inference.flow import FlowOptions, estimate_flow
-from midway_hub.models.flow_peers import make_peer
+from midway_hub.inference.flow.function import FlowOptions, estimate_flow
 from midway_hub.models.layers.flow import occluded
 from midway_hub.models.processing import MidwayImageProcessor
-from midway_hub.tracking import flow_tracking
-from midway_hub.tracking.point_features import FeatureMap
-from midway_hub.tracking.point_options import TrackOptions
-from midway_hub.tracking.points import PointQueries, track_points, track_queries
-from midway_hub.tracking.tracks import TrackedFrame, Tracks
+from midway_hub.models.running.flow_baselines import make_peer
+from midway_hub.tracking.points import flow_tracker as flow_tracking
+from midway_hub.tracking.points.backend import PointQueries, track_points, track_queries
+from midway_hub.tracking.points.descriptors import FeatureMap
+from midway_hub.tracking.points.options import TrackOptions
+from midway_hub.tracking.points.tracks import TrackedFrame, Tracks
 from midway_hub.training.evaluation.loop import network_settings
 from midway_hub.training.evaluation.tapvid import PredictedTracks, Queries
 

@@ -5,12 +5,12 @@ from typing import Literal
 
 import numpy as np
 
-from midway_hub._utils.reuse import IDENTITY
-from midway_hub.models.identity import network_identity, weights_digest
+from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub.models.motion_segmenter import MotionSegmenter
-from midway_hub.tracking import segmenter_masks as motion_masks
-from midway_hub.tracking.explained_flow import FlowBetween
-from midway_hub.tracking.moving_section import patch_aligned_size
+from midway_hub.models.storage.identity import network_identity, weights_digest
+from midway_hub.tracking.moving import segmenter_masks as motion_masks
+from midway_hub.tracking.moving.explained_flow import FlowBetween
+from midway_hub.tracking.moving.section import patch_aligned_size
 from midway_hub.training.evaluation.motion import MovingVideo
 
 

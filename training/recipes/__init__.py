@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.files import refuse_irregular
+from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub.training import migrations
 from midway_hub.training.configuration.text import merged, parse_yaml, read_yaml
 

@@ -13,7 +13,7 @@ from pydantic import Field, PrivateAttr, ValidationError, model_validator
 from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 
-from midway_hub._utils.changes import flatten
+from midway_hub._utils.files.changes import flatten
 from midway_hub.training.configuration.settings import (
     Settings,
     did_you_mean,

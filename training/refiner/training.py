@@ -9,15 +9,15 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
+from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.reuse import IDENTITY
 from midway_hub.media.clip import check_integer
 from midway_hub.media.identity import files_identity
-from midway_hub.models.identity import network_identity
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.storage.identity import network_identity
 from midway_hub.registry import DEFAULT_CHECKPOINT
-from midway_hub.tracking.object_appearance import CELLS
-from midway_hub.tracking.refiner_network import RefinerNetwork
+from midway_hub.tracking.objects.appearance import CELLS
+from midway_hub.tracking.objects.refiner_network import RefinerNetwork
 from midway_hub.training.data.collages.materials import labelled_images
 from midway_hub.training.data.sampler import generator
 from midway_hub.training.data.supervised import LoadingSettings, SupervisedBatches

@@ -18,10 +18,10 @@ from safetensors.torch import load_file, save_file
 from scipy import ndimage
 from torch import Tensor
 
-from midway_hub._utils.files import whole_file
+from midway_hub._utils.files.atomic import whole_file
 from midway_hub.media.picture_files import opened_picture, read_picture
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.tracking.object_appearance import CELLS, View
+from midway_hub.tracking.objects.appearance import CELLS, View
 from midway_hub.tracking.regions import Window, box_centre, box_extent, box_of
 
 ROWS = 16  # patches along each side of a window

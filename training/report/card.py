@@ -9,9 +9,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.changes import differences, flatten
-from midway_hub._utils.json_files import load_json
-from midway_hub._utils.shared_paths import without_folders
+from midway_hub._utils.files.changes import differences, flatten
+from midway_hub._utils.files.json import load_json
+from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub.hub.credits import read_credits
 from midway_hub.models.storage.cards import CARD, card_header, encoder_note, made_from
 from midway_hub.models.storage.markdown import markdown_block, markdown_code, markdown_table, markdown_text

@@ -15,8 +15,8 @@ from torch import Tensor
 from transformers import PreTrainedModel
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub._utils.files import need_empty, remove_partials, whole_folder
-from midway_hub._utils.json_files import read_json
+from midway_hub._utils.files.atomic import need_empty, remove_partials, whole_folder
+from midway_hub._utils.files.json import read_json
 from midway_hub.checkpoints.encoders import load_encoder
 from midway_hub.checkpoints.verify import GOLDEN, save_golden
 from midway_hub.checkpoints.verify import verify as verify_network

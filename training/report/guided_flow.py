@@ -7,7 +7,7 @@ import torch
 from PIL import Image, ImageDraw
 from torch import Tensor
 
-from midway_hub.inference.drawing.flow import FlowStyle
+from midway_hub.inference.flow.drawing import FlowStyle
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from markupsafe import Markup, escape
 
-from midway_hub._utils.changes import flatten
+from midway_hub._utils.files.changes import flatten
 from midway_hub.training.report.record import RunRecord
 
 # A metric belongs to the first group whose pattern matches its entire name

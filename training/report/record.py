@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from midway_hub._utils.shared_paths import without_folders
+from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub.training.configuration.text import parse_yaml
 from midway_hub.training.migrations import upgrade_run
 

@@ -11,8 +11,8 @@ from jinja2 import FileSystemLoader
 from markupsafe import Markup
 from PIL import Image
 
-from midway_hub._utils.changes import flatten
-from midway_hub._utils.files import write_text
+from midway_hub._utils.files.atomic import write_text
+from midway_hub._utils.files.changes import flatten
 from midway_hub.app import pages
 from midway_hub.media.picture_files import read_picture
 from midway_hub.training.report.plots import COLOURS

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.progress import told
-from midway_hub.inference.feature_files import remove_leftovers
+from midway_hub.inference.core.array_files import remove_leftovers
 from midway_hub.media.video import VideoError
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training import migrations

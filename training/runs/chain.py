@@ -15,10 +15,10 @@ from typing import Any, Literal
 import torch
 from pydantic import Field, field_validator, model_validator
 
-from midway_hub._utils.files import need_empty
-from midway_hub._utils.json_files import write_json
-from midway_hub._utils.reuse import IDENTITY, claim
-from midway_hub._utils.shared_paths import without_folders
+from midway_hub._utils.files.atomic import need_empty
+from midway_hub._utils.files.json import write_json
+from midway_hub._utils.files.reuse import IDENTITY, claim
+from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub.checkpoints.verify import save_golden
 from midway_hub.media.identity import files_identity
 from midway_hub.models.config import MidwayConfig

@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub import MidwayConfig
-from midway_hub._utils.hashes import hash_file
-from midway_hub._utils.json_files import write_json
-from midway_hub._utils.reuse import IDENTITY, claim
-from midway_hub._utils.shared_paths import without_folders
+from midway_hub._utils.files.hashes import hash_file
+from midway_hub._utils.files.json import write_json
+from midway_hub._utils.files.reuse import IDENTITY, claim
+from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub.hub.cache import read_note
 from midway_hub.hub.completed import TRIAL
 from midway_hub.hub.credits import origin_of
 from midway_hub.hub.weight_files import CONVERSION, is_pickle
-from midway_hub.models.identity import config_identity
 from midway_hub.models.storage.convert import convert_checkpoint
+from midway_hub.models.storage.identity import config_identity
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
 from midway_hub.training.engine.settings import ConfigurationChangedError

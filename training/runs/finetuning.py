@@ -9,8 +9,8 @@ from statistics import fmean
 from typing import Any, cast
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub._utils.files import write_text
-from midway_hub._utils.json_files import read_json
+from midway_hub._utils.files.atomic import write_text
+from midway_hub._utils.files.json import read_json
 from midway_hub.hub.errors import WeightsNotFoundError
 from midway_hub.hub.weight_files import PREPROCESSOR
 from midway_hub.media.outputs import save_picture

@@ -3,7 +3,7 @@
 import hashlib
 from pathlib import Path
 
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.media.finding import files_in
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.tasks.base import WeightsSettings

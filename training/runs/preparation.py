@@ -11,7 +11,7 @@ import torch
 
 from midway_hub.jobs.runner import this_process
 from midway_hub.jobs.sharing import may_be_alone, ranks_to_do
-from midway_hub.models.devices import choose_device
+from midway_hub.models.running.devices import choose_device
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data import features
 from midway_hub.training.data.loader import ReplaySettings

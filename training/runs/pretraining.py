@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import torch
 
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.hub import WeightsNotFoundError
 from midway_hub.hub.paths import as_path
 from midway_hub.training.configuration.text import ConfigError

@@ -10,7 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar
 
-from midway_hub._utils.json_files import write_json
+from midway_hub._utils.files.json import write_json
 from midway_hub.hub import WeightsNotFoundError
 from midway_hub.hub.credits import origin_of
 from midway_hub.training import migrations

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.training.engine.protocol import Probe, Review, Trainable
 
 MIN_MIOU_GAIN = 2.0  # points by which a mean IoU has to rise to count as a gain

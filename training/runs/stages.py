@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from midway_hub import registry
-from midway_hub._utils.changes import as_json, differences
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.changes import as_json, differences
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.progress import told
-from midway_hub.models.devices import checked_device
+from midway_hub.models.running.devices import checked_device
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.training.data import mixed_clips
 from midway_hub.training.engine.processes import choose_accelerator

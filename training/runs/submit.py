@@ -12,8 +12,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from midway_hub._utils.files import IS_WINDOWS
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.atomic import IS_WINDOWS
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.plugins import how_to_install
 from midway_hub.training.engine.requeue import EXIT_CODE
 

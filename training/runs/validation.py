@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.media.outputs import save_picture
 from midway_hub.media.samples import sample_clip
 from midway_hub.training.data.clip import ClipSource, SampleError

@@ -18,13 +18,13 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
 from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
-from midway_hub.models.identity import weights_digest
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.processing import IMAGENET, Normalisation
+from midway_hub.models.storage.identity import weights_digest
 from midway_hub.models.storage.resolving import resolve_heads
 from midway_hub.models.storage.states import without_published_weights
 from midway_hub.registry import is_encoder

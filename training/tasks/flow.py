@@ -18,12 +18,12 @@ from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.dynamics.subpatch import MATCH_SHARPNESS
-from midway_hub.models.flow_inference import flow_sequence
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, Matching
 from midway_hub.models.layers.flow import latent_flow, resize_flow
 from midway_hub.models.outputs import Motion
 from midway_hub.models.processing.validation import lengths
+from midway_hub.models.running.flow import flow_sequence
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.losses import prediction_loss

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.labels import IGNORE
-from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.segmentation import OPTIONAL_KEYS, AuxiliaryHead, SegmentationHeadConfig
-from midway_hub.models.segmentation_inference import head_features
+from midway_hub.models.running.encoded_frame import EncodedFrame
+from midway_hub.models.running.segmentation import head_features
 from midway_hub.segmentation.crops import crop_loss
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.segmentation import coco_panoptic

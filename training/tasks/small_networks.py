@@ -9,8 +9,8 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from midway_hub._utils.files import whole_file
-from midway_hub._utils.reuse import claim
+from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.files.reuse import claim
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.training.engine.processes import make_fabric
 from midway_hub.training.engine.protocol import Batches, Probe, Run, RunLength, Trainable

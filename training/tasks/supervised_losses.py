@@ -14,7 +14,7 @@ from torch import Tensor
 from midway_hub.models.heads.flow import Matching, bounded_scale
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.processing.validation import lengths
-from midway_hub.models.windows import pad_to, round_up
+from midway_hub.models.running.windows import pad_to, round_up
 from midway_hub.training.methods.losses import at_least_float32
 
 MAX_FLOW = 10_000.0  # pixels; larger ground-truth flow is excluded from the losses

@@ -9,11 +9,11 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from midway_hub._utils.files import whole_file
+from midway_hub._utils.files.atomic import whole_file
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import IMAGENET
-from midway_hub.tracking.flow_tracking import FLOW_SCALE, StreamingFlow
-from midway_hub.tracking.point_features import FeatureMap
+from midway_hub.tracking.points.descriptors import FeatureMap
+from midway_hub.tracking.points.flow_tracker import FLOW_SCALE, StreamingFlow
 from midway_hub.training.data.collages.clips import draw_clip
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.sampler import generator

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from midway_hub.tracking.frame_motion import FrameMotion
 from midway_hub.tracking.patch_matching import RADIUS, patches
-from midway_hub.tracking.point_candidates import EARLIER, Candidates, Points
-from midway_hub.tracking.point_filter import advance
-from midway_hub.tracking.point_network import MEMORY_DIM, PointNetwork
+from midway_hub.tracking.points.candidates import EARLIER, Candidates, Points
+from midway_hub.tracking.points.filter import advance
+from midway_hub.tracking.points.network import MEMORY_DIM, PointNetwork
 from midway_hub.training.data.collages.fields import log_uniform, smooth_noise
 from midway_hub.training.tracker.clips import StoredClip
 

@@ -14,16 +14,16 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from midway_hub._utils.json_files import read_json
+from midway_hub._utils.files.json import read_json
+from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.reuse import IDENTITY
 from midway_hub.media.clip import check_integer
 from midway_hub.media.identity import files_identity
-from midway_hub.models.auxiliary import auxiliary_of
-from midway_hub.models.identity import network_identity
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.running.auxiliary import auxiliary_of
+from midway_hub.models.storage.identity import network_identity
 from midway_hub.registry import DEFAULT_CHECKPOINT
-from midway_hub.tracking.point_network import PointNetwork
+from midway_hub.tracking.points.network import PointNetwork
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.sampler import generator
 from midway_hub.training.engine.loop import Outcome, train

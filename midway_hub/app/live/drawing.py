@@ -8,8 +8,8 @@ from PIL import Image, ImageChops
 
 from midway_hub.app.live.runner import View
 from midway_hub.app.live.tracks import aligned
-from midway_hub.inference.drawing.flow import common_length, step_above
-from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
+from midway_hub.inference.flow.drawing import common_length, step_above
+from midway_hub.inference.points.drawing import DEFAULT_LOOK
 from midway_hub.media.flow import flow_picture
 
 SCALE_FRAMES = 60  # number of frames that the colour scale is computed from

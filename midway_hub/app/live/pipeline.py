@@ -11,16 +11,16 @@ import numpy as np
 import midway_hub as mh
 from midway_hub._utils.device_lock import device_lock
 from midway_hub.app.live.scaling import INPUT_SIDE, reduce_frame
-from midway_hub.inference.results import FlowResult
-from midway_hub.inference.trackers import PointTracker
-from midway_hub.inference.writers.tracks import tracked_frame
-from midway_hub.models.default_heads import with_default_head
-from midway_hub.models.flow_peers import FlowPeer
+from midway_hub.inference.flow.result import FlowResult
+from midway_hub.inference.points.tracker import PointTracker
+from midway_hub.inference.points.writer import tracked_frame
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.running.flow_baselines import FlowPeer
+from midway_hub.models.storage.default_heads import with_default_head
 from midway_hub.registry import FLOW_MODEL
-from midway_hub.tracking.flow_tracking import flow_network
-from midway_hub.tracking.point_options import Method, TrackOptions
-from midway_hub.tracking.tracks import TrackedFrame
+from midway_hub.tracking.points.flow_tracker import flow_network
+from midway_hub.tracking.points.options import Method, TrackOptions
+from midway_hub.tracking.points.tracks import TrackedFrame
 
 MIN_INPUT_SIDE = 64  # pixels
 MAX_FLOW_ITERATIONS = 4  # of a recurrent flow head, which is initialised with the previous flow

@@ -12,14 +12,14 @@ from typing import IO, Any
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.backups import Backup
+from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app.live.drawing import TRAIL_VIEWS, RecentScale, draw_tracks
 from midway_hub.app.live.runner import Live, View
 from midway_hub.app.live.tracks import collect_tracks
 from midway_hub.media.outputs import check_places
 from midway_hub.media.video.writer import check_video_ending, write_video
-from midway_hub.tracking.tracks import checked_tracks_file
+from midway_hub.tracking.points.tracks import checked_tracks_file
 
 KEPT_SECONDS = 30.0  # duration that `RecentViews` keeps
 MAX_KEPT_FRAMES = 600

@@ -15,7 +15,7 @@ from midway_hub.app.live.pipeline import Pipeline, Prediction
 from midway_hub.app.live.scaling import DISPLAY_SIDE, reduce_frame, rescale_points
 from midway_hub.app.live.sources import FrameSource, TimedFrame
 from midway_hub.media.video.writer import SQUARE
-from midway_hub.tracking.tracks import checked_inside
+from midway_hub.tracking.points.tracks import checked_inside
 
 RATE_WINDOW = 30  # number of frames that the frame rate and the fraction of dropped frames are averaged over
 MAX_GAP = 2.0  # seconds of pause after which two frames no longer count as consecutive

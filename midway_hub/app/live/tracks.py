@@ -8,7 +8,7 @@ import numpy as np
 from midway_hub.app.live.pipeline import Prediction
 from midway_hub.app.live.runner import View
 from midway_hub.app.live.scaling import DISPLAY_SIDE, reduced_size, rescale_points
-from midway_hub.tracking.tracks import TrackedFrame, Tracks
+from midway_hub.tracking.points.tracks import TrackedFrame, Tracks
 
 
 def collect_tracks(views: Sequence[View], index: int, source: str) -> Tracks | None:

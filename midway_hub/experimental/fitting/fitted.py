@@ -13,18 +13,18 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub._utils.json_files import damaged, read_json
+from midway_hub._utils.files.json import damaged, read_json
 from midway_hub.experimental.fitting.field import TrackField
 from midway_hub.experimental.fitting.optimization import REFIT_ADVICE
 from midway_hub.experimental.fitting.similarity import matches_field, matches_preview
-from midway_hub.inference.drawing.tracks import DEFAULT_LOOK, TrackStyle
-from midway_hub.inference.queries import query_points, spread_points
+from midway_hub.inference.points.drawing import DEFAULT_LOOK, TrackStyle
+from midway_hub.inference.points.queries import query_points, spread_points
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places
 from midway_hub.media.video import VideoError, as_uint8
 from midway_hub.migrations.motion_field import FieldConfig, MotionField, has_volume
-from midway_hub.tracking.points import checked_points, checked_query_frames, grid_points
-from midway_hub.tracking.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
+from midway_hub.tracking.points.backend import checked_points, checked_query_frames, grid_points
+from midway_hub.tracking.points.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
 
 logger = logging.getLogger("midway_hub")
 

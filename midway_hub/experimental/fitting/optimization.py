@@ -10,8 +10,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.console import stop_signals
-from midway_hub._utils.files import whole_file
-from midway_hub._utils.json_files import damaged
+from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.files.json import damaged
 from midway_hub._utils.progress import Progress
 from midway_hub.experimental.fitting.field import TrackField
 

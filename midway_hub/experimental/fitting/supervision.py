@@ -9,15 +9,15 @@ from torch import Tensor
 
 from midway_hub._utils.progress import Progress
 from midway_hub.media.clip import as_pixels
-from midway_hub.models.auxiliary import auxiliary_of
-from midway_hub.models.flow_peers import FlowPeer
 from midway_hub.models.layers.flow import resize_flow, resized
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import IMAGENET
-from midway_hub.tracking.flow_tracking import KEYFRAME_INTERVAL, MIN_FLOW_SIDE, SUBSTITUTE_SCALE
-from midway_hub.tracking.online_tracker import OnlineTracker
-from midway_hub.tracking.point_features import pretrained_encoder
-from midway_hub.tracking.points import PointQueries
+from midway_hub.models.running.auxiliary import auxiliary_of
+from midway_hub.models.running.flow_baselines import FlowPeer
+from midway_hub.tracking.points.backend import PointQueries
+from midway_hub.tracking.points.descriptors import pretrained_encoder
+from midway_hub.tracking.points.flow_tracker import KEYFRAME_INTERVAL, MIN_FLOW_SIDE, SUBSTITUTE_SCALE
+from midway_hub.tracking.points.online_tracker import OnlineTracker
 
 MAX_TRACKS = 3200  # they take most of the time of a fit
 PIXELS_PER_TRACK = 16  # of one frame, so that small frames get fewer tracks

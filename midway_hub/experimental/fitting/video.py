@@ -15,11 +15,11 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from midway_hub._utils.deletion import delete_tree
-from midway_hub._utils.files import need_folder, whole_file
-from midway_hub._utils.json_files import need_keys, read_json
+from midway_hub._utils.files.atomic import need_folder, whole_file
+from midway_hub._utils.files.deletion import delete_tree
+from midway_hub._utils.files.json import need_keys, read_json
+from midway_hub._utils.files.reuse import IDENTITY, cached, claim, settings_changes
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.reuse import IDENTITY, cached, claim, settings_changes
 from midway_hub.experimental.fitting.field import TrackField, cue_maps
 from midway_hub.experimental.fitting.fitted import (
     PREVIEW,
@@ -31,16 +31,16 @@ from midway_hub.experimental.fitting.fitted import (
 )
 from midway_hub.experimental.fitting.optimization import DEFAULT_SETTINGS, REFIT_ADVICE, Fit, FitSettings
 from midway_hub.experimental.fitting.supervision import choose_points, estimate_flows, track_one_way
-from midway_hub.inference.drawing.tracks import DEFAULT_LOOK
+from midway_hub.inference.points.drawing import DEFAULT_LOOK
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.media.video.writer import SQUARE, write_video
 from midway_hub.migrations.motion_field import has_volume, restart_fit
-from midway_hub.models.flow_peers import FlowPeer
-from midway_hub.models.identity import network_identity
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.validation import need_finite
+from midway_hub.models.running.flow_baselines import FlowPeer
+from midway_hub.models.storage.identity import network_identity
 
 logger = logging.getLogger("midway_hub")
 
@@ -293,7 +293,7 @@ def _describe_estimator(flow: MidwayNetwork | FlowPeer) -> Any:
     """Return what identifies a flow estimator in the record of a fit."""
     if not isinstance(flow, MidwayNetwork):
         return flow.settings
-    from midway_hub.models.identity import weights_digest
+    from midway_hub.models.storage.identity import weights_digest
 
     return {"kind": "flow head", "sha256": weights_digest(flow)}
 

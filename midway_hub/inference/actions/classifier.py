@@ -13,10 +13,10 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 from scipy.special import softmax
 
-from midway_hub._utils.files import need_folder, whole_file
-from midway_hub._utils.json_files import load_json
+from midway_hub._utils.files.atomic import need_folder, whole_file
+from midway_hub._utils.files.json import load_json
+from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.memory import TooLargeError
-from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub._utils.urls import redact_urls
 from midway_hub.inference.actions.collection import read_collection
 from midway_hub.inference.actions.copies import find_originals
@@ -24,11 +24,11 @@ from midway_hub.inference.actions.descriptor import DESCRIPTOR
 from midway_hub.inference.actions.embedding import ClipEncoder
 from midway_hub.inference.actions.examples import embed_examples
 from midway_hub.inference.actions.ridge import RidgeFit, fit_ridge
-from midway_hub.inference.collecting import total_memory
-from midway_hub.inference.feature_files import read_metadata
-from midway_hub.inference.loading import model_name
-from midway_hub.inference.sizes import Size, short_side
-from midway_hub.inference.stored_models import located_model, name_to_store
+from midway_hub.inference.core.array_files import read_metadata
+from midway_hub.inference.core.collecting import total_memory
+from midway_hub.inference.core.models import model_name
+from midway_hub.inference.core.sizes import Size, short_side
+from midway_hub.inference.core.stored_models import located_model, name_to_store
 from midway_hub.media.clip import Reading
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.storage.parts import Trunk, mismatches

@@ -17,8 +17,8 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
-from midway_hub.inference.features import input_sizes
-from midway_hub.inference.streaming import MotionEncoder, MotionFrames
+from midway_hub.inference.features.stages import input_sizes
+from midway_hub.inference.features.stream import MotionEncoder, MotionFrames
 from midway_hub.models.batching import Batcher, Marked, Row
 from midway_hub.models.layers.rope import grid_places
 from midway_hub.models.network import MidwayNetwork

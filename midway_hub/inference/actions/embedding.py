@@ -17,8 +17,8 @@ from torch import Tensor
 
 from midway_hub.inference.actions.collection import ClipEntry
 from midway_hub.inference.actions.descriptor import PAIRS, FrameDescriptor, describe, frame_features
-from midway_hub.inference.inputs import open_clip, open_frame_folder
-from midway_hub.inference.sizes import Size, of_one_clip, short_side
+from midway_hub.inference.core.inputs import open_clip, open_frame_folder
+from midway_hub.inference.core.sizes import Size, of_one_clip, short_side
 from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
 from midway_hub.media.video import VideoError
 from midway_hub.models.batching import Batcher, Marked, check_batch

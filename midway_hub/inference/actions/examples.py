@@ -14,10 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.folders import entries
-from midway_hub._utils.hashes import fingerprint_files
+from midway_hub._utils.files.hashes import fingerprint_files
+from midway_hub._utils.files.listing import entries
+from midway_hub._utils.files.reuse import load_cached, store_cached
 from midway_hub._utils.messages import some_of
-from midway_hub._utils.reuse import load_cached, store_cached
 from midway_hub._utils.urls import redact_urls
 from midway_hub.hub.cache import own_cache
 from midway_hub.inference.actions.collection import MAX_NAMED, ClipCollection, ClipEntry, read_collection
@@ -29,7 +29,7 @@ from midway_hub.media.finding import kind_of
 from midway_hub.media.identity import files_identity
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.splits import SPLITS
-from midway_hub.models.identity import network_identity, network_request
+from midway_hub.models.storage.identity import network_identity, network_request
 
 LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
 

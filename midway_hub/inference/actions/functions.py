@@ -15,11 +15,11 @@ from midway_hub.inference.actions.collection import read_collection
 from midway_hub.inference.actions.embedding import ClipEncoder, Part, check_window, map_windows, open_video_clip
 from midway_hub.inference.actions.examples import read_examples
 from midway_hub.inference.actions.result import ClassificationResult
-from midway_hub.inference.array_result import ArrayResult
-from midway_hub.inference.collecting import reporter
-from midway_hub.inference.loading import Device, Dtype, Model, model_for
-from midway_hub.inference.sizes import Size
-from midway_hub.inference.stored_models import StoredModel
+from midway_hub.inference.core.array_result import ArrayResult
+from midway_hub.inference.core.collecting import reporter
+from midway_hub.inference.core.models import Device, Dtype, Model, model_for
+from midway_hub.inference.core.sizes import Size
+from midway_hub.inference.core.stored_models import StoredModel
 from midway_hub.media.clip import Reading
 from midway_hub.media.sources import StrPath
 

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.shared_paths import with_relative_paths
+from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub.inference.actions.classifier import ClipClassifier
-from midway_hub.inference.drawing.actions import draw_caption, draw_probabilities
-from midway_hub.inference.drawing.names import drawable_names
+from midway_hub.inference.actions.drawing import draw_caption, draw_probabilities
+from midway_hub.inference.masks.printable_names import drawable_names
 from midway_hub.media.clip import Clip, FrameOrigin
 from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, output_suffix, save_picture
 from midway_hub.media.tables import write_csv

@@ -9,9 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from midway_hub._utils.files import whole_file
+from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub._utils.shared_paths import with_relative_paths
 from midway_hub.inference.retrieval.index import STILL, MomentIndex, unit
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video

@@ -11,12 +11,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub._utils.files import IS_WINDOWS
-from midway_hub._utils.json_files import damaged, load_json
-from midway_hub._utils.shared_paths import located
-from midway_hub.inference.feature_files import read_metadata
+from midway_hub._utils.files.atomic import IS_WINDOWS
+from midway_hub._utils.files.json import damaged, load_json
+from midway_hub._utils.files.shared_paths import located
+from midway_hub.inference.core.array_files import read_metadata
+from midway_hub.inference.core.stored_models import located_model
 from midway_hub.inference.retrieval.descriptors import Described
-from midway_hub.inference.stored_models import located_model
 from midway_hub.media.sources import StrPath
 
 STILL = 0.006

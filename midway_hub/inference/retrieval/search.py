@@ -7,12 +7,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from midway_hub._utils.reuse import IDENTITY, describe_mismatch
+from midway_hub._utils.files.reuse import IDENTITY, describe_mismatch
 from midway_hub.inference.retrieval.descriptors import WindowSettings, describe_moment
 from midway_hub.inference.retrieval.index import By, Moment, MomentIndex
-from midway_hub.models.identity import network_digest, network_identity
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
+from midway_hub.models.storage.identity import network_digest, network_identity
 
 _TIME = re.compile(r"(?:(?:(\d+):)?(\d+):)?(\d+(?:\.\d*)?|\.\d+)")
 

@@ -18,7 +18,7 @@ from typing import IO, Any, Self
 import av
 import numpy as np
 
-from midway_hub._utils.files import refuse_irregular, whole_file
+from midway_hub._utils.files.atomic import refuse_irregular, whole_file
 from midway_hub._utils.plugins import how_to_install
 
 

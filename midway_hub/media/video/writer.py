@@ -14,7 +14,7 @@ import av
 import numpy as np
 from av.video.reformatter import ColorRange, Colorspace, VideoReformatter
 
-from midway_hub._utils.files import whole_file
+from midway_hub._utils.files.atomic import whole_file
 from midway_hub.media.video.container import FilterGraph
 from midway_hub.media.video.reader import VideoError
 

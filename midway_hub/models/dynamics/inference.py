@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Literal
 
 from torch import Tensor
 
-from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.outputs import Motion
+from midway_hub.models.running.encoded_frame import EncodedFrame
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork

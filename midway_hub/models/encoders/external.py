@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from midway_hub.hub.errors import CorruptWeightsError
+from midway_hub.models.auto.global_state import quiet_loading
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.published import PublishedMixin
-from midway_hub.models.global_state import quiet_loading
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.recording import make_recordable, recorded
 from midway_hub.models.processing.validation import check_size

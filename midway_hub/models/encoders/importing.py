@@ -6,13 +6,13 @@ from typing import Any
 
 import torch
 
+from midway_hub.models.auto.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.encoders.vit import MidwayEncoder, timm_keys
-from midway_hub.models.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.layers.initialisation import SkipMetaInitialisation
 
 VIT_SMALL = {

@@ -29,9 +29,9 @@ from midway_hub.hub.errors import NOT_DOWNLOADED, MissingFromRepositoryError, We
 from midway_hub.hub.repository import Repository, commit_of
 from midway_hub.hub.sources import missing_path
 from midway_hub.hub.weight_files import CONFIG, INDEX, PREPROCESSOR, WEIGHTS
+from midway_hub.models.auto.global_state import quiet_loading
 from midway_hub.models.encoders.config import FOLDER_OF_TIMMS, FrozenEncoderConfig
 from midway_hub.models.encoders.external import ExternalEncoder, check_same_weights, first_line
-from midway_hub.models.global_state import quiet_loading
 from midway_hub.models.processing import IMAGENET, Normalisation
 
 ANY_SIZE = "dynamic_img_size"

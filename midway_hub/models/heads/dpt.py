@@ -15,7 +15,7 @@ from midway_hub.models.layers.modes import full_precision
 from midway_hub.models.outputs import Motion
 from midway_hub.models.processing.validation import sizes_are_free
 from midway_hub.models.rules import WIDTH, Rule, one_of, several
-from midway_hub.models.windows import Size, round_up
+from midway_hub.models.running.windows import Size, round_up
 
 WINDOWS_PER_SIDE = 2  # along the short side of a frame, by default, for a tiled head
 LARGEST_SIDE = 384  # default limit of the short side in pixels; the paper trains on 320 (App. B.4)

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.autograd.forward_ad import unpack_dual
 from torch.overrides import TorchFunctionMode
 
-from midway_hub.models.precision import CPU_FACTS
+from midway_hub.models.running.precision import CPU_FACTS
 
 MIN_WEIGHTS = 2**13  # of a linear layer; with fewer, oneDNN's overhead per call outweighs its speed
 MIN_SCORES = 2**16  # of an attention head, per thread; likewise

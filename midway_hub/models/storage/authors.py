@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from midway_hub._utils.files.pickles import ConversionError, unwrap
 from midway_hub._utils.messages import shown
-from midway_hub._utils.pickles import ConversionError, unwrap
 from midway_hub.hub.weight_files import count_blocks
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.dynamics.attention import Dynamics

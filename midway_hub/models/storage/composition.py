@@ -11,8 +11,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from midway_hub._utils.hashes import hashed_name
-from midway_hub._utils.json_files import write_json
+from midway_hub._utils.files.hashes import hashed_name
+from midway_hub._utils.files.json import write_json
 from midway_hub._utils.version import __version__
 from midway_hub.hub.cache import derived_folder, digest, link_or_copy
 from midway_hub.hub.sources import Resolved

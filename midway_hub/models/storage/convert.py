@@ -15,11 +15,11 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor
 
-from midway_hub._utils.array_files import safetensors_header
-from midway_hub._utils.files import refuse_irregular, whole_file, whole_folder
-from midway_hub._utils.json_files import write_json
+from midway_hub._utils.files.arrays import safetensors_header
+from midway_hub._utils.files.atomic import refuse_irregular, whole_file, whole_folder
+from midway_hub._utils.files.json import write_json
+from midway_hub._utils.files.pickles import ConversionError, Inert, UnsafePickleError, load_checkpoint
 from midway_hub._utils.messages import shown
-from midway_hub._utils.pickles import ConversionError, Inert, UnsafePickleError, load_checkpoint
 from midway_hub._utils.version import __version__
 from midway_hub.hub.weight_files import CONFIG, CONVERSION, HEADS, PREPROCESSOR, WEIGHTS, is_weight_file
 from midway_hub.models.config import MidwayConfig

@@ -19,22 +19,22 @@ import torch
 from torch import nn
 
 from midway_hub import registry
-from midway_hub._utils.files import IS_WINDOWS
+from midway_hub._utils.files.atomic import IS_WINDOWS
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.hub.credits import origins_of
 from midway_hub.hub.errors import NOT_DOWNLOADED
 from midway_hub.hub.sources import Resolved
 from midway_hub.hub.weight_files import Shape, shapes_of
+from midway_hub.models.auto.global_state import quiet_loading
 from midway_hub.models.config import LABEL_KEYWORDS, MidwayConfig, checked_precision
-from midway_hub.models.devices import checked_device, choose_device
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.importing import empty_encoder, imported, includes_encoder, is_importable
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.global_state import quiet_loading
-from midway_hub.models.precision import best_precision, explain_precision
+from midway_hub.models.running.devices import checked_device, choose_device
+from midway_hub.models.running.precision import best_precision, explain_precision
 from midway_hub.models.storage.load_report import LoadReport
 from midway_hub.models.storage.own_classes import requested_classes, set_classes
 from midway_hub.models.storage.parts import attach_heads, map_tensors, require_heads, stored_processor

@@ -21,10 +21,10 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from midway_hub._utils.files import whole_file
-from midway_hub._utils.json_files import write_json
+from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.files.json import write_json
+from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.messages import some_of
-from midway_hub._utils.shared_paths import without_folders
 from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.hub.credits import merged, origins_of, write_credits
 from midway_hub.hub.errors import CorruptWeightsError
@@ -40,11 +40,11 @@ from midway_hub.hub.weight_files import (
     weight_files,
 )
 from midway_hub.migrations.records import RESIZING, upgrade_reads
-from midway_hub.models.auxiliary import auxiliary_of
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.importing import includes_encoder
 from midway_hub.models.heads.base import Head, build_head, head_config
 from midway_hub.models.processing import MidwayImageProcessor, Normalisation, read_processor
+from midway_hub.models.running.auxiliary import auxiliary_of
 from midway_hub.models.storage.states import below, stored_form, weight_samples
 from midway_hub.registry import HEAD_TASKS, HeadSource
 

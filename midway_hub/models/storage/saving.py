@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from midway_hub.hub.credits import encoder_origin, merged, write_credits
 from midway_hub.hub.weight_files import PREPROCESSOR, relative_source, replacing_checkpoint, weight_names
+from midway_hub.models.auto.global_state import without_bars
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.importing import is_importable
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.global_state import without_bars
 from midway_hub.models.storage.states import below, stored_form
 
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.files import refuse_irregular
-from midway_hub._utils.folders import entries, files_below
-from midway_hub._utils.json_files import load_json
+from midway_hub._utils.files.atomic import refuse_irregular
+from midway_hub._utils.files.json import load_json
+from midway_hub._utils.files.listing import entries, files_below
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media.finding import files_in

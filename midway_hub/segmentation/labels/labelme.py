@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.json_files import load_json
+from midway_hub._utils.files.json import load_json
 from midway_hub.media.picture_files import opened_picture, read_picture
 from midway_hub.segmentation.labels.class_files import read_class_file
 from midway_hub.segmentation.labels.samples import Size

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, UnidentifiedImageError
 
-from midway_hub._utils.files import refuse_irregular
+from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub.media.labels import check_lossless, read_label_map
 from midway_hub.media.picture_files import opened_picture, upright
 from midway_hub.media.tiff import TIFF_SUFFIXES

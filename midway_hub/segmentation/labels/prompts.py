@@ -12,8 +12,8 @@ import numpy as np
 from PIL import Image
 from torch import Tensor
 
-from midway_hub._utils.files import refuse_irregular
-from midway_hub._utils.json_files import load_json
+from midway_hub._utils.files.atomic import refuse_irregular
+from midway_hub._utils.files.json import load_json
 from midway_hub.media.labels import IGNORE, LossyFormatError, object_numbers, read_label_map
 from midway_hub.media.picture_files import opened_picture, upright
 from midway_hub.segmentation.labels import labelme

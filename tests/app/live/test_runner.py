@@ -16,9 +16,9 @@ from midway_hub.app.live.pipeline import Prediction
 from midway_hub.app.live.recording import RecentViews
 from midway_hub.app.live.sources import TimedFrame
 from midway_hub.app.live.tracks import aligned
-from midway_hub.models.flow_peers import make_peer
+from midway_hub.models.running.flow_baselines import make_peer
 from midway_hub.registry import TOY_MODEL
-from midway_hub.tracking.tracks import TrackedFrame, Tracks
+from midway_hub.tracking.points.tracks import TrackedFrame, Tracks
 
 SHIFT = (3, 2)
 SIZE = (96, 128)

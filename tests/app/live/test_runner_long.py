@@ -20,7 +20,7 @@ from midway_hub import MidwayNetwork, open_video
 from midway_hub.app.live import Live, Pipeline, play_video, write_live
 from midway_hub.app.live.session import LiveSession
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.flow_peers import make_peer
+from midway_hub.models.running.flow_baselines import make_peer
 from midway_hub.registry import TOY_MODEL
 
 FRAMES, WITH_NETWORK = 5000, 2000

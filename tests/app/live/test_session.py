@@ -8,7 +8,7 @@ from PIL import Image
 
 from midway_hub.app.live import Pipeline, PushedFrames
 from midway_hub.app.live.session import LiveSession
-from midway_hub.models.flow_peers import make_peer
+from midway_hub.models.running.flow_baselines import make_peer
 
 pytest.importorskip("cv2")
 

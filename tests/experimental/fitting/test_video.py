@@ -14,12 +14,12 @@ from sliding_texture import ShiftFlow, moving
 from small_heads import CORRELATION
 from tiny_networks import make_minimal_net
 
-from midway_hub._utils.json_files import DamagedFileError
+from midway_hub._utils.files.json import DamagedFileError
 from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames, fit_video, video, write_fitted_tracks
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.flow_peers import DIS
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.models.running.flow_baselines import DIS
+from midway_hub.tracking.points.tracks import Tracks
 from midway_hub.training.evaluation.tapvid import Queries
 from midway_hub.training.experimental.fitted_tracks import FitTracker
 
@@ -96,7 +96,7 @@ KILLED = """
 import sys
 from sliding_texture import moving
 from midway_hub.experimental.fitting import FitSettings, fit_frames
-from midway_hub.models.flow_peers import DIS
+from midway_hub.models.running.flow_baselines import DIS
 fit_frames(DIS(), moving(3), sys.argv[1], settings=FitSettings(steps=400, pairs=2), size=24)
 """
 

@@ -14,7 +14,7 @@ import pytest
 from picture_bytes import RGB, write_png
 from PIL import Image
 
-from midway_hub._utils.files import IrregularFileError
+from midway_hub._utils.files.atomic import IrregularFileError
 from midway_hub.media.flow import FLOW_SUFFIXES, FlowFileError, read_flow, write_flow
 
 EXACT = [suffix for suffix in FLOW_SUFFIXES if suffix != ".png"]

@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub.inference.inputs import open_clip
+from midway_hub.inference.core.inputs import open_clip
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import open_video
 from midway_hub.models.processing import load_frame

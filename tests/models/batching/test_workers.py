@@ -11,7 +11,7 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 import midway_hub as mh
-from midway_hub.inference.inputs import open_clip
+from midway_hub.inference.core.inputs import open_clip
 from midway_hub.models.batching.workers import ahead, interruptible, parallel_map, with_workers
 from midway_hub.registry import FLOW_MODEL
 

@@ -5,7 +5,6 @@ import torch
 import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.flow_inference import flow_sequence
 from midway_hub.models.heads import affine
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.global_update import SHARPNESS, match_all_pairs
@@ -14,6 +13,7 @@ from midway_hub.models.layers.candidates import leaving
 from midway_hub.models.layers.correlation import unit
 from midway_hub.models.layers.flow import halved_antialiased, places, splat, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
+from midway_hub.models.running.flow import flow_sequence
 
 
 def noise(*shape):

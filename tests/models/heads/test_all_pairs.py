@@ -7,8 +7,8 @@ from small_heads import ALL_PAIRS
 from tiny_networks import TINY, WARPING
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.flow_inference import flow_sequence
 from midway_hub.models.heads.all_pairs.head import MOST_CELLS, matched_level
+from midway_hub.models.running.flow import flow_sequence
 from midway_hub.models.storage.parts import IncompatibleHeadError
 
 

@@ -21,7 +21,7 @@ from midway_hub.export.runtime import load
 from midway_hub.media.flow import read_flow
 from midway_hub.models.heads import base
 from midway_hub.models.heads.base import KIND_KEYS, TASKS, build_head, head_classes, register_head
-from midway_hub.models.segmentation_inference import predict_classes
+from midway_hub.models.running.segmentation import predict_classes
 from midway_hub.training.__main__ import app as training_app
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.evaluation.flow import NetworkFlow

@@ -9,7 +9,7 @@ from tiny_networks import make_minimal_net
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads.base import build_head, head_config
 from midway_hub.models.heads.class_sets import ListWithProbabilities
-from midway_hub.models.segmentation_inference import predict_classes
+from midway_hub.models.running.segmentation import predict_classes
 
 GROUPS = ("animal", "wall", "food", "rest")
 CLASSES = ("dog", "cat", "wall", "wall-brick", "pizza", "food", "road")

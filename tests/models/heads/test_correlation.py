@@ -12,7 +12,6 @@ from torch import nn
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.analysis.perturbation import without_gates
-from midway_hub.models.flow_inference import estimate_pair, flow_sequence, prepare_frame
 from midway_hub.models.heads.correlation import CorrelationHeadConfig, halvings
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.heads.flow import FlowSequence, encoder_size
@@ -28,6 +27,7 @@ from midway_hub.models.layers.flow import (
     upsample_convex,
     warp,
 )
+from midway_hub.models.running.flow import estimate_pair, flow_sequence, prepare_frame
 
 SMALL = {
     "image_size": 32, "patch_size": 8, "embed_dim": 16, "depth": 2, "num_heads": 2, "levels": [0], "motion_dim": 8,

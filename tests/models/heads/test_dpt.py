@@ -14,11 +14,11 @@ from torch import nn
 from torch._dynamo.testing import CompileCounterWithBackend
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.backbone import MidwayBackbone
-from midway_hub.models.flow_inference import FlowEstimator, predict_flow
+from midway_hub.models.auto.backbone import MidwayBackbone
 from midway_hub.models.heads.base import MissingHeadError, patch_map
 from midway_hub.models.heads.dpt import DPT, DPTHead, FlowHeadConfig
 from midway_hub.models.heads.flow import confidence
+from midway_hub.models.running.flow import FlowEstimator, predict_flow
 
 HEAD = {"layer_dims": [8, 12, 16, 24], "feature_dim": 16, "last_dim": 8, "tile": [64, 96]}
 RESIDUAL_UNIT_PARAMETERS = 2 * (256 * 256 * 9 + 256)

@@ -7,7 +7,7 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork, open_video
-from midway_hub.models.flow_peers import DIS
+from midway_hub.models.running.flow_baselines import DIS
 from midway_hub.registry import DEFAULT_CHECKPOINT, get_entry
 from midway_hub.training.data.flow import PhotographedFlow
 

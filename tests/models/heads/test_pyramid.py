@@ -7,12 +7,12 @@ import torch.nn.functional as F
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.inference.flow import estimate_flow, predict
-from midway_hub.inference.inputs import ImageClip
-from midway_hub.models.flow_inference import flow_sequence, predict_flow
-from midway_hub.models.flow_peers import DIS
+from midway_hub.inference.core.inputs import ImageClip
+from midway_hub.inference.flow.function import estimate_flow, predict
 from midway_hub.models.layers.candidates import SHARPNESS, soft_peak
 from midway_hub.models.layers.correlation import local_correlation
+from midway_hub.models.running.flow import flow_sequence, predict_flow
+from midway_hub.models.running.flow_baselines import DIS
 from midway_hub.training.data.flow import PhotographedFlow
 
 

@@ -12,10 +12,10 @@ from torch import nn
 from transformers.models.upernet.modeling_upernet import UperNetHead
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.segmentation import AuxiliaryHead, SegmentationHead, SegmentationHeadConfig
-from midway_hub.models.segmentation_inference import predict_classes, segment_frame
+from midway_hub.models.running.encoded_frame import EncodedFrame
+from midway_hub.models.running.segmentation import predict_classes, segment_frame
 
 CLASSES = ("road", "sky", "tree")
 PALETTE = ((128, 64, 128), (70, 130, 180), (107, 142, 35))
@@ -247,7 +247,7 @@ class Seen:
 def slide_over(images, slide, predict):
     """Segment with `predict` in place of encoder and head."""
     net = make_tiny_net(segmentation_head=LINEAR)
-    with mock.patch("midway_hub.models.segmentation_inference.head_logits", lambda frame, _: predict(frame.pixels)):
+    with mock.patch("midway_hub.models.running.segmentation.head_logits", lambda frame, _: predict(frame.pixels)):
         return segment_frame(EncodedFrame(net, images), slide)
 
 

@@ -21,14 +21,14 @@ from midway_hub.app.clips import VideoClip
 from midway_hub.app.demo import run_demo
 from midway_hub.app.figures import features, flow_from_heatmaps
 from midway_hub.checkpoints.verify import describe_network
-from midway_hub.inference.inputs import open_clip
+from midway_hub.inference.core.inputs import open_clip
 from midway_hub.jobs.features import extract_features
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD, bundled_folder, get_entry
-from midway_hub.tracking.points import track_points
-from midway_hub.tracking.propagation import propagate_labels
-from midway_hub.tracking.propagation_protocols import DINO, FrameSize
+from midway_hub.tracking.objects.propagation import propagate_labels
+from midway_hub.tracking.objects.protocols import DINO, FrameSize
+from midway_hub.tracking.points.backend import track_points
 from midway_hub.training.evaluation.dynamics import Matching, Perturbation, StandStill, evaluate_dynamics
 from midway_hub.training.evaluation.flow import FeatureMatching, NetworkFlow, flow_probe
 from midway_hub.training.evaluation.propagation import network_encoder

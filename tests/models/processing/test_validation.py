@@ -16,10 +16,10 @@ import midway_hub as mh
 from midway_hub._utils import console as _console
 from midway_hub.analysis.pca import cls_attention, motion_path
 from midway_hub.analysis.perturbation import jacobian_heatmaps, perturbation_heatmaps
-from midway_hub.models.flow_inference import predict_flow
 from midway_hub.models.processing.validation import need_finite
-from midway_hub.models.segmentation_inference import predict_classes
-from midway_hub.tracking.tracks import Tracks
+from midway_hub.models.running.flow import predict_flow
+from midway_hub.models.running.segmentation import predict_classes
+from midway_hub.tracking.points.tracks import Tracks
 from midway_hub.training.data.synthetic import CLASSES as WORLD_CLASSES
 from midway_hub.training.data.synthetic import PALETTE as WORLD_PALETTE
 

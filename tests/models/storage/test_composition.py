@@ -17,13 +17,13 @@ from safetensors.torch import load_file
 from transformers import AutoConfig, AutoImageProcessor, AutoModel
 
 from midway_hub import MidwayBackbone, MidwayNetwork, registry
-from midway_hub._utils.hashes import hash_file
+from midway_hub._utils.files.hashes import hash_file
 from midway_hub.checkpoints import resolve
 from midway_hub.checkpoints.verify import golden_outputs, save_golden, verify
 from midway_hub.hub.credits import origin_of
 from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.models.heads.base import MissingHeadError
-from midway_hub.models.identity import weights_digest
+from midway_hub.models.storage.identity import weights_digest
 from midway_hub.models.storage.parts import IncompatibleHeadError
 from midway_hub.registry import HeadSource, bundled_folder, compose, get_entry, list_models, register_checkpoint
 

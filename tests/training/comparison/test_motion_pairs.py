@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import ndimage
 
-from midway_hub._utils.json_files import write_json
+from midway_hub._utils.files.json import write_json
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.comparison.motion_pairs import label_pairs
 from midway_hub.training.report.record import read_run

@@ -14,7 +14,7 @@ from transformers import Dinov2Config, Dinov2Model
 from video_clips import number_of, write_clip
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.json_files import DamagedFileError
+from midway_hub._utils.files.json import DamagedFileError
 from midway_hub.cli import app as hub_app
 from midway_hub.training.__main__ import app
 from midway_hub.training.configuration.text import ConfigError

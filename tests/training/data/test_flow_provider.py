@@ -18,9 +18,9 @@ from torch import Tensor
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.flow import FlowFileError, read_flow, write_flow
-from midway_hub.models.flow_peers import DIS, RAFT
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.layers.flow import warp
+from midway_hub.models.running.flow_baselines import DIS, RAFT
 from midway_hub.training.data.flow_provider import (
     CachedFlow,
     FlowProviderSettings,

@@ -9,9 +9,9 @@ import pytest
 import yaml
 from engine_job import Job, Started, no_process_stays, run, wait_for_step  # noqa: F401
 
-from midway_hub._utils.changes import differences
-from midway_hub._utils.files import write_text
-from midway_hub._utils.json_files import DamagedFileError
+from midway_hub._utils.files.atomic import write_text
+from midway_hub._utils.files.changes import differences
+from midway_hub._utils.files.json import DamagedFileError
 from midway_hub.training.engine.run_directory import RunRecord, drop_lines_after
 from midway_hub.training.engine.settings import MAY_CHANGE, EngineSettings
 
@@ -150,7 +150,7 @@ def test_failed_write_keeps_old_content(tmp_path, monkeypatch):
     def fail(path):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("midway_hub._utils.files.sync", fail)
+    monkeypatch.setattr("midway_hub._utils.files.atomic.sync", fail)
     with pytest.raises(OSError, match=r"No space left on device.*MiB free"):
         write_text(path, "new")
     assert path.read_text() == "old"

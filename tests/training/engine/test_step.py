@@ -435,7 +435,7 @@ def test_loader_workers_ignore_signals():
 @pytest.mark.parametrize(("flags", "chosen", "warned"), [("avx2", "fp32", True), ("avx2 avx512_bf16", "bf16", False)])
 def test_auto_precision_follows_cpu_support(tmp_path, monkeypatch, caplog, flags, chosen, warned):
     (tmp_path / "cpuinfo").write_text(f"flags\t\t: {flags}\n")
-    monkeypatch.setattr("midway_hub.models.precision.CPU_FACTS", tmp_path / "cpuinfo")
+    monkeypatch.setattr("midway_hub.models.running.precision.CPU_FACTS", tmp_path / "cpuinfo")
     assert choose_precision(EngineSettings(precision="auto"), "cpu") == chosen
     assert choose_precision(EngineSettings(precision="fp16"), "cpu") == "fp16"
     make_fabric(EngineSettings(accelerator="cpu", precision="auto"))

@@ -13,7 +13,7 @@ from flow_trees import make_tree
 from PIL import Image
 from tiny_networks import make_minimal_net
 
-from midway_hub.models.flow_peers import DIS
+from midway_hub.models.running.flow_baselines import DIS
 from midway_hub.training.data.flow import build_flow_dataset
 from midway_hub.training.evaluation.flow import (
     NetworkFlow,

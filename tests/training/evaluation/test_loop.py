@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from midway_hub._utils.json_files import DamagedFileError
+from midway_hub._utils.files.json import DamagedFileError
 from midway_hub.training.evaluation.loop import EvaluationRecord
 
 

@@ -12,7 +12,7 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub._utils.json_files import DamagedFileError
+from midway_hub._utils.files.json import DamagedFileError
 from midway_hub.training.evaluation.flow import LatentFlow, ZeroMotion
 from midway_hub.training.evaluation.point_flow import evaluate_point_flow, point_pairs
 from midway_hub.training.evaluation.tapvid_data import open_tracks

@@ -15,8 +15,8 @@ from tiny_networks import make_tiny_net
 from midway_hub import MidwayNetwork
 from midway_hub.media.finding import files_in
 from midway_hub.models.encoders.libraries import load_timm
-from midway_hub.tracking.propagation import fitted_protocol, propagate_labels
-from midway_hub.tracking.propagation_protocols import CROPMAE, DINO, FrameSize, adjusted, find_protocol
+from midway_hub.tracking.objects.propagation import fitted_protocol, propagate_labels
+from midway_hub.tracking.objects.protocols import CROPMAE, DINO, FrameSize, adjusted, find_protocol
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.evaluation.labelled_videos import (
     VIP_CLASSES,

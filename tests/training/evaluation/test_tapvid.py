@@ -14,10 +14,10 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
-from midway_hub.inference.flow import FlowEstimate
+from midway_hub.inference.flow.function import FlowEstimate
 from midway_hub.models.layers.flow import occluded
-from midway_hub.tracking.point_options import TrackOptions
-from midway_hub.tracking.points import track_points
+from midway_hub.tracking.points.backend import track_points
+from midway_hub.tracking.points.options import TrackOptions
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
 from midway_hub.training.data.synthetic.scenes import render_tracks

@@ -11,7 +11,7 @@ from doc_pages import DOCS, python_blocks
 from safetensors.torch import load_file
 from training_runs import SHALLOW
 
-from midway_hub._utils.hashes import hash_file
+from midway_hub._utils.files.hashes import hash_file
 from midway_hub._utils.plugins import VARIABLE, load_plugins
 from midway_hub.training.methods import extra_losses, register_loss
 from midway_hub.training.methods.losses import prediction_loss

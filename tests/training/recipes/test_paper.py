@@ -3,7 +3,7 @@
 import pytest
 
 from midway_hub import MidwayConfig
-from midway_hub._utils.changes import differences
+from midway_hub._utils.files.changes import differences
 from midway_hub.models.storage.cards import card_of
 from midway_hub.training.recipes import list_recipes, read_recipe
 from midway_hub.training.runs.pretraining_config import load_config, make_plan

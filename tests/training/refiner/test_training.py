@@ -12,7 +12,7 @@ from commands import run_training
 from PIL import Image
 from safetensors.torch import load_file
 
-from midway_hub.tracking.refiner_network import RefinerNetwork
+from midway_hub.tracking.objects.refiner_network import RefinerNetwork
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.refiner.examples import MIN_OVERLAP, RefinerExamples, overlap
 from midway_hub.training.refiner.training import RefinerSettings, train_refiner

@@ -16,10 +16,10 @@ from tiny_networks import make_tiny_net as make_net
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.labels import IGNORE
-from midway_hub.models.flow_inference import predict_flow
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.heads.pyramid import PyramidHeadConfig
-from midway_hub.models.segmentation_inference import predict_classes
+from midway_hub.models.running.flow import predict_flow
+from midway_hub.models.running.segmentation import predict_classes
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods.losses import prediction_loss
 from midway_hub.training.methods.optimization import (

@@ -10,9 +10,9 @@ from tiny_networks import make_tiny_net
 from training_runs import SMALL, command
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.flow_inference import flow_sequence
 from midway_hub.models.heads.correlation import CorrelationHeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig
+from midway_hub.models.running.flow import flow_sequence
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods.optimization import OptimizationSettings, layer_groups
 from midway_hub.training.report.export import JoinError, join_heads

@@ -9,7 +9,7 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 from midway_hub import MidwayNetwork
-from midway_hub.inference.labels import segmentation_sizes
+from midway_hub.inference.masks.per_frame import segmentation_sizes
 from midway_hub.training.configuration.text import dump_yaml
 from midway_hub.training.data.manifests.nano import CAMVID_CLASSES
 from midway_hub.training.data.segmentation.histogram import check_class_pixels

@@ -12,7 +12,7 @@ from collage_files import write_materials
 from commands import run_training
 from safetensors.torch import load_file
 
-from midway_hub.tracking.point_network import PointNetwork, bundled_network
+from midway_hub.tracking.points.network import PointNetwork, bundled_network
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.tasks.small_networks import SmallTask

@@ -9,7 +9,7 @@ import typer
 
 from midway_hub.cli.options import Device, PrecisionRuntime
 from midway_hub.registry import DEFAULT_CHECKPOINT
-from midway_hub.tracking.propagation_protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
+from midway_hub.tracking.objects.protocols import DEFAULT_PROTOCOL, adjusted, find_protocol
 from midway_hub.training.commands._common import command, parsed_options
 from midway_hub.training.commands.evaluating.group import app
 from midway_hub.training.commands.evaluating.options import (
@@ -80,7 +80,7 @@ def propagation(
 
     evaluate propagation --dataset davis --root /data/DAVIS -m timm:vit_small_patch16_224.dino --protocol dino
     """
-    from midway_hub.models.devices import choose_device
+    from midway_hub.models.running.devices import choose_device
     from midway_hub.training.evaluation.labelled_videos import PROPAGATED, davis_sequences
     from midway_hub.training.evaluation.loop import stored_protocol
     from midway_hub.training.evaluation.propagation import (
@@ -200,14 +200,14 @@ def segment_motion(
 
     Examples: evaluate segment-motion --dataset davis2016/val --root /data/DAVIS --flow dis
     """
-    from midway_hub.inference.loading import get_model
-    from midway_hub.inference.moving import get_motion_model
-    from midway_hub.inference.moving_masks import MovingOptions
-    from midway_hub.models.auxiliary import auxiliary_of
-    from midway_hub.models.devices import choose_device
+    from midway_hub.inference.core.models import get_model
+    from midway_hub.inference.moving.function import get_motion_model
+    from midway_hub.inference.moving.options import MovingOptions
     from midway_hub.models.motion_segmenter import MotionSegmenter
+    from midway_hub.models.running.auxiliary import auxiliary_of
+    from midway_hub.models.running.devices import choose_device
     from midway_hub.registry import DEFAULT_CHECKPOINT
-    from midway_hub.tracking.segmenter_masks import SHORT_SIDE
+    from midway_hub.tracking.moving.segmenter_masks import SHORT_SIDE
     from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
     from midway_hub.training.evaluation import motion
     from midway_hub.training.experimental.segmenter_masks import SegmenterMasks

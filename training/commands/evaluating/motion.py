@@ -14,7 +14,7 @@ from midway_hub.training.commands.evaluating.group import app
 from midway_hub.training.commands.evaluating.options import WORLDS_HELP, Data, Models, Place, Results, words_of
 
 if TYPE_CHECKING:
-    from midway_hub.models.flow_peers import FlowPeer
+    from midway_hub.models.running.flow_baselines import FlowPeer
     from midway_hub.training.evaluation.dynamics import Reader
 
 PAIRS = "Dataset name, e.g. sintel/subval/clean, kitti2015/train, "
@@ -89,7 +89,7 @@ def _estimators(
     models: list[str], peers: list[str], place: Place, *, tile: str, overlap: float | None
 ) -> list[FlowPeer]:
     """Return networks with a flow head, then baselines; `matching` and `latents` use the first network."""
-    from midway_hub.models.devices import choose_device
+    from midway_hub.models.running.devices import choose_device
     from midway_hub.training.evaluation.flow import NETWORK_BASELINES, NetworkFlow, build_baselines
 
     networks = {name: place.network(name) for name in models}

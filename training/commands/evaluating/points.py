@@ -26,7 +26,7 @@ from midway_hub.training.commands.evaluating.options import (
 )
 
 if TYPE_CHECKING:
-    from midway_hub.tracking.point_options import TrackOptions
+    from midway_hub.tracking.points.options import TrackOptions
     from midway_hub.training.evaluation.loop import Options
     from midway_hub.training.evaluation.tapvid import PointTracker
 
@@ -101,7 +101,7 @@ def tapvid(
 
     evaluate tapvid --dataset badja --root /data/BADJA -m midway_pico_fast --features dinov2_small
     """
-    from midway_hub.tracking.point_options import TrackOptions
+    from midway_hub.tracking.points.options import TrackOptions
     from midway_hub.training.evaluation.badja import BadjaVideos, badja_table, evaluate_badja
     from midway_hub.training.evaluation.tapvid import PointVideos, evaluate_tapvid, tapvid_table
     from midway_hub.training.evaluation.tapvid_data import FolderVideos, PickledVideos, find_layout, open_tracks

@@ -75,7 +75,7 @@ def actions(
 
     Examples: evaluate actions --root /data/gestures --baselines dinov2_small,dis -o results/actions
     """
-    from midway_hub.models.devices import choose_device
+    from midway_hub.models.running.devices import choose_device
     from midway_hub.training.evaluation.actions import ActionSet, ClipMethod, evaluate_actions
     from midway_hub.training.evaluation.loop import write_results
 

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from midway_hub._utils.files import refuse_irregular
-from midway_hub._utils.folders import entries
+from midway_hub._utils.files.atomic import refuse_irregular
+from midway_hub._utils.files.listing import entries
 from midway_hub.media.flow import read_flow
 from midway_hub.media.flow.formats import array_of
 from midway_hub.media.picture_files import opened_picture, read_picture, upright_pixels

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterator
 from pathlib import Path
 
-from midway_hub._utils.folders import files_below
+from midway_hub._utils.files.listing import files_below
 from midway_hub.media.finding import kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.natural_order import natural_path_key

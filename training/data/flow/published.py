@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from midway_hub._utils.folders import entries, folders
+from midway_hub._utils.files.listing import entries, folders
 from midway_hub.media.flow import read_flow
 from midway_hub.media.splits import split_folder
 from midway_hub.training.data.flow.files import FileForm, FlowSet, PairFiles

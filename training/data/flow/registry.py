@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from midway_hub._utils.folders import folders
+from midway_hub._utils.files.listing import folders
 from midway_hub.training.configuration.settings import did_you_mean
 from midway_hub.training.data.flow.files import FileForm, FlowSet, PairList
 from midway_hub.training.data.flow.folders import FLOW_FOLDER, IMAGES_FOLDER, LIST_FILE, folder_pairs

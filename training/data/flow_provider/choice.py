@@ -8,7 +8,7 @@ from typing import Literal
 import torch
 from pydantic import Field, model_validator
 
-from midway_hub.models.flow_peers import PEERS, PTLFLOW, RAFT, make_peer
+from midway_hub.models.running.flow_baselines import PEERS, PTLFLOW, RAFT, make_peer
 from midway_hub.training.configuration.settings import Settings, did_you_mean, from_home
 from midway_hub.training.data.flow_provider.providers import (
     FILES,

@@ -14,16 +14,16 @@ import torch
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.files import delete_oldest, remove_partials, whole_file
-from midway_hub._utils.reuse import IDENTITY, claim
+from midway_hub._utils.files.atomic import delete_oldest, remove_partials, whole_file
+from midway_hub._utils.files.reuse import IDENTITY, claim
 from midway_hub._utils.transfer import to_device
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.finding import kind_of
 from midway_hub.media.flow import FLOW_SUFFIXES, FlowField, FlowFileError, read_flow
-from midway_hub.models.devices import checked_device
-from midway_hub.models.flow_inference import DEFAULT_OVERLAP, check_options
-from midway_hub.models.flow_peers import RAFT, FlowPeer, padded_frames
-from midway_hub.models.identity import network_identity
+from midway_hub.models.running.devices import checked_device
+from midway_hub.models.running.flow import DEFAULT_OVERLAP, check_options
+from midway_hub.models.running.flow_baselines import RAFT, FlowPeer, padded_frames
+from midway_hub.models.storage.identity import network_identity
 from midway_hub.training.data.views.transforms import normalise
 
 logger = logging.getLogger("midway_hub")
@@ -106,7 +106,7 @@ class _FlowEstimator:
 
 
 class PeerFlow(_FlowEstimator):
-    """A baseline estimator from `midway_hub.models.flow_peers`, run on one pair at a time."""
+    """A baseline estimator from `midway_hub.models.running.flow_baselines`, run on one pair at a time."""
 
     def __init__(self, peer: FlowPeer, device: torch.device | str = "cpu") -> None:
         self.peer = peer

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from midway_hub._utils.files import whole_file
+from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.retries import Failure, RetryPolicy
 from midway_hub.media.download import FetchError, RateLimitError, TransientError, UnreachableError
 from midway_hub.training.data.manifests import Row, urls_of

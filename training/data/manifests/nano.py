@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.deletion import delete_tree
+from midway_hub._utils.files.deletion import delete_tree
 from midway_hub.media.download import fetch
 from midway_hub.media.outputs import save_picture
 from midway_hub.media.picture_files import read_picture

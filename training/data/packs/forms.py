@@ -17,7 +17,7 @@ from typing import IO, Any
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.files import read_at
+from midway_hub._utils.files.atomic import read_at
 from midway_hub.media.video import FrameReader
 from midway_hub.training.data.clip import DecodedFrame
 from midway_hub.training.data.contrast import needs_stretch

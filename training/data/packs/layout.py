@@ -20,8 +20,8 @@ from typing import IO, Any, Literal, Self, TypeVar
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from midway_hub._utils.files import publish
-from midway_hub._utils.hashes import hash_file
+from midway_hub._utils.files.atomic import publish
+from midway_hub._utils.files.hashes import hash_file
 from midway_hub.training.configuration.settings import Settings
 
 INFO_FILE = "pack.json"

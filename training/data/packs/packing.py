@@ -15,11 +15,11 @@ from pathlib import Path
 import numpy as np
 from filelock import FileLock, Timeout
 
-from midway_hub._utils.deletion import delete_tree
-from midway_hub._utils.files import no_empty_folder
-from midway_hub._utils.folders import entries
+from midway_hub._utils.files.atomic import no_empty_folder
+from midway_hub._utils.files.deletion import delete_tree
+from midway_hub._utils.files.listing import entries
+from midway_hub._utils.files.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.messages import some_of
-from midway_hub._utils.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.version import __version__
 from midway_hub.media.identity import files_identity
 from midway_hub.media.sources import StrPath, find_clips

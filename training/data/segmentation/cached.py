@@ -13,7 +13,7 @@ import numpy as np
 from pydantic import Field
 from safetensors.numpy import load_file, save_file
 
-from midway_hub._utils.files import whole_file
+from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.progress import told
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.network import MidwayNetwork

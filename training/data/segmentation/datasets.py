@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from pydantic import Field, field_validator
 
-from midway_hub._utils.folders import entries, files_below, folders
+from midway_hub._utils.files.listing import entries, files_below, folders
 from midway_hub._utils.messages import some_of
 from midway_hub.media import labels as label_files
 from midway_hub.media.finding import IMAGE_SUFFIXES

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.folders import files_below
+from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.messages import some_of
 from midway_hub.segmentation.labels.class_files import VOID_NAMES, is_class
 from midway_hub.segmentation.labels.folder import folder_class_file

@@ -20,9 +20,9 @@ from itertools import starmap
 from pathlib import Path, PurePosixPath
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
-from midway_hub._utils.files import read_at
-from midway_hub._utils.folders import is_hidden
-from midway_hub._utils.json_files import load_json
+from midway_hub._utils.files.atomic import read_at
+from midway_hub._utils.files.json import load_json
+from midway_hub._utils.files.listing import is_hidden
 from midway_hub.media.finding import IMAGE_SUFFIXES, VIDEO_SUFFIXES
 from midway_hub.media.natural_order import natural_key
 from midway_hub.media.series import series_of

@@ -16,7 +16,7 @@ from filelock import FileLock, Timeout
 from huggingface_hub import get_session
 from huggingface_hub.utils import build_hf_headers, hf_raise_for_status
 
-from midway_hub._utils.files import delete_oldest
+from midway_hub._utils.files.atomic import delete_oldest
 from midway_hub._utils.plugins import explained
 from midway_hub._utils.retries import PASSING, Failure, RetryPolicy, asked_to_wait
 from midway_hub.training.data.clip import SampleError

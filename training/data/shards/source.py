@@ -18,8 +18,8 @@ import numpy as np
 from filelock import FileLock
 from huggingface_hub import constants
 
-from midway_hub._utils.folders import files_below
-from midway_hub._utils.json_files import read_json, write_json
+from midway_hub._utils.files.json import read_json, write_json
+from midway_hub._utils.files.listing import files_below
 from midway_hub.media import finding
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.path_lists import read_list

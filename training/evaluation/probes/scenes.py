@@ -19,7 +19,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.folders import files_below
+from midway_hub._utils.files.listing import files_below
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.media.finding import kind_of

@@ -12,9 +12,9 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.outputs import Motion
 from midway_hub.models.processing import IMAGENET, Normalisation
+from midway_hub.models.running.encoded_frame import EncodedFrame
 
 Key = TypeVar("Key")
 

@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from midway_hub.tracking.explained_flow import fitted_motions
+from midway_hub.tracking.moving.explained_flow import fitted_motions
 
 RIDGE = 1e-7  # per cell; it keeps the motion of an empty region small
 FLOW_NOISE = 0.1  # pixels; smaller distances are not told apart

@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
-from midway_hub.inference.drawing.labels import MOVING
+from midway_hub.inference.masks.drawing import MOVING
 from midway_hub.models.heads.guided import GuidedHead, GuidedHeadConfig, PatchClassifier
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.experimental.guess_what_moves.loss import motion_loss

@@ -9,7 +9,7 @@ import torch
 from PIL import Image
 
 from midway_hub import MidwayNetwork
-from midway_hub.inference.drawing.labels import overlay_moving
+from midway_hub.inference.masks.drawing import overlay_moving
 from midway_hub.media.drawing import stacked, strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.outputs import save_picture

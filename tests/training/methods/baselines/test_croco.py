@@ -8,8 +8,8 @@ import torch
 from small_methods import LINE, double, encoder, make
 
 from midway_hub import MidwayNetwork
-from midway_hub.models.frames import EncodedFrame
 from midway_hub.models.heads.base import patch_map
+from midway_hub.models.running.encoded_frame import EncodedFrame
 from midway_hub.training.data.views import draw_views
 from midway_hub.training.methods import make_method
 from midway_hub.training.methods.baselines.croco import (

@@ -1,0 +1,1 @@
+"""`perturb`: where a patch of one frame is in another."""

@@ -1,1 +1,0 @@
-"""How flow, segmentations and tracks are drawn, in Python, in the commands and in the web app."""

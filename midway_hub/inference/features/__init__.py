@@ -1,0 +1,1 @@
+"""`features`, `embed`, `motion` and `MotionStream`, with their results and files."""

@@ -1,0 +1,65 @@
+"""Reading the files of motion latents that `extract_motion` writes."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from midway_hub.inference.core.array_files import ExtractedFile, find_extracted, read_arrays
+from midway_hub.media.sources import StrPath
+
+LATENTS = "latents_level_"  # begins the name of each level's array
+PAIR_TIMES = "pair_timestamps"  # in a file that also has features, whose `timestamps` are those of single frames
+
+
+@dataclass(frozen=True)
+class MotionTable:
+    """Motion latents of pairs of frames, one row each, ordered by file name and pair.
+
+    Attributes:
+        sources: For each of the n rows, the name of its clip, or `A--B` for two images.
+        pairs: (n, 2) int64, numbers of the source frame and the target frame.
+        timestamps: (n, 2) float64, their times in seconds since the first frame; 0 for images.
+        latents: (n, M, Dm) by level, coarse to fine.
+    """
+
+    sources: tuple[str, ...]
+    pairs: np.ndarray
+    timestamps: np.ndarray
+    latents: dict[int, np.ndarray]
+
+    def __len__(self) -> int:
+        return len(self.sources)
+
+
+def load_motion(folder: StrPath) -> MotionTable:
+    """Read what `extract_motion` (`midway-hub motion`, or `features --motion`) wrote as one table.
+
+    Args:
+        folder: Its output folder, or one of its files.
+
+    Returns:
+        One row per pair of frames.
+
+    Raises:
+        FileNotFoundError: There is no such folder.
+        ValueError: It contains no motion latents, or those of different networks or settings.
+    """
+    files = find_extracted(Path(folder), "motion")
+    parts = [_read_pairs(file) for file in files]
+    columns = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+    levels = sorted((int(name.removeprefix(LATENTS)) for name in columns if name.startswith(LATENTS)), reverse=True)
+    return MotionTable(
+        sources=tuple(file.source for file, part in zip(files, parts, strict=True) for _ in part["pairs"]),
+        pairs=columns["pairs"],
+        timestamps=columns["timestamps"],
+        latents={level: columns[f"{LATENTS}{level}"] for level in levels},
+    )
+
+
+def _read_pairs(file: ExtractedFile) -> dict[str, np.ndarray]:
+    """Read the arrays that have one row per pair."""
+    times = "timestamps" if file.metadata["kind"] == "motion" else PAIR_TIMES
+    arrays = read_arrays(file.path, lambda name: name in ("pairs", times) or name.startswith(LATENTS))
+    arrays["timestamps"] = arrays.pop(times)
+    return arrays

@@ -1,0 +1,1 @@
+"""`flow`: optical flow, with its result, drawing and files."""

@@ -1,0 +1,1 @@
+"""The result, drawing and files that `segment`, `propagate` and `segment_motion` share."""

@@ -1,0 +1,111 @@
+"""Objects in the formats of other tools: CSV, MOTChallenge's text files, and COCO's JSON."""
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from midway_hub._utils.files.atomic import need_folder, write_text
+from midway_hub.inference.masks.soft_edges import mask_score
+from midway_hub.media.clip import Frame
+from midway_hub.media.tables import write_csv
+from midway_hub.tracking.regions import box_extent, box_of
+
+OBJECT_SUFFIXES = (".csv", ".txt", ".json")
+CSV_COLUMNS = ("frame", "seconds", "id", "name", "visible", "x0", "y0", "x1", "y1", "area")
+
+
+class ObjectFile:
+    """Gathers objects frame by frame, and writes them in the format that the extension selects.
+
+    Args:
+        has_images: The frames are saved as JPEG files in one folder, so COCO's JSON names those.
+
+    Raises:
+        FileNotFoundError: The file's folder does not exist.
+        ValueError: The extension is unsupported.
+    """
+
+    def __init__(self, path: str | Path, *, has_images: bool = False) -> None:
+        self._has_images = has_images
+        self.path = Path(path)
+        self._suffix = self.path.suffix.lower()
+        if self._suffix not in OBJECT_SUFFIXES:
+            raise ValueError(f"unsupported extension of {path}; use .csv, .txt (MOT) or .json (COCO)")
+        need_folder(self.path)
+        self._records: list[Any] = []
+        self._images: list[dict[str, Any]] = []
+        self._names: dict[int, str] = {}
+        self._root: str | None = None
+
+    def add(
+        self,
+        frame: Frame,
+        labels: np.ndarray,
+        ids: Sequence[int],
+        names: Mapping[int, str],
+        uncertainty: np.ndarray | None = None,
+    ) -> None:
+        """Add the objects of a label map (H, W); their scores come from its uncertainty."""
+        origin = frame.origin
+        name = self._file_name(frame)
+        height, width = labels.shape
+        self._images.append({"id": origin.frame + 1, "file_name": name, "height": height, "width": width})
+
+        for object_id in ids:
+            self._names[object_id] = names[object_id]
+            mask = labels == object_id
+            area = int(mask.sum())
+            box = box_of(mask)
+            if self._suffix == ".csv":
+                corners = [""] * 4 if box is None else map(int, box)
+                row = [origin.frame, origin.time, object_id, names[object_id], int(area > 0), *corners, area]
+                self._records.append(row)
+            elif box is not None and self._suffix == ".txt":  # frames and pixels count from 1
+                values = [origin.frame + 1, object_id, *(box[:2] + 1), *box_extent(box), 1, -1, -1, -1]
+                self._records.append(",".join(str(int(value)) for value in values) + "\n")
+            elif box is not None:
+                from midway_hub.segmentation.labels.rle import encode_coco  # its package imports the network
+
+                annotation = {
+                    "id": len(self._records) + 1,
+                    "image_id": origin.frame + 1,
+                    "category_id": object_id,
+                    "track_id": object_id,
+                    "segmentation": {"size": [height, width], "counts": encode_coco(mask)},
+                    "bbox": [int(value) for value in (*box[:2], *box_extent(box))],
+                    "area": area,
+                    "iscrowd": 0,
+                    "score": mask_score(mask, uncertainty),
+                }
+                self._records.append(annotation)
+
+    def _file_name(self, frame: Frame) -> str:
+        """Return an image's path from the folder that contains all images; for a video's frame, its number."""
+        file = frame.origin.file
+        if self._has_images or file is None or not (frame.stem or len(frame.files) > 1):
+            return f"{frame.name()}.jpg"
+        if self._root is None:
+            try:
+                self._root = os.path.commonpath([each.parent for each in (file, *frame.files) if not each.is_dir()])
+            except ValueError:  # they are on several drives
+                self._root = ""
+        return (file.relative_to(self._root) if self._root and file.is_relative_to(self._root) else file).as_posix()
+
+    def write(self) -> None:
+        """Write the file atomically."""
+        if self._suffix == ".csv":
+            write_csv(self.path, CSV_COLUMNS, self._records)
+        elif self._suffix == ".txt":
+            write_text(self.path, "".join(self._records))
+        else:
+            document = {
+                "info": {"description": "Model-labelled by midway_hub"},
+                "images": self._images,
+                "categories": [{"id": key, "name": name} for key, name in self._names.items()],
+                "annotations": self._records,
+            }
+            write_text(self.path, json.dumps(document))

@@ -1,0 +1,208 @@
+"""How segmentations are drawn: semantic classes, propagated objects and moving objects."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import ClassVar, Self
+
+import numpy as np
+from PIL import Image
+
+from midway_hub.inference.masks.printable_names import drawable_names
+from midway_hub.inference.masks.region_names import RegionNamer
+from midway_hub.media.drawing import inset
+from midway_hub.media.labels import IGNORE, LINE, Palette, are_of_worlds, class_legend, label_map, overlay_labels
+from midway_hub.tracking.objects.protocols import object_legend_names, object_palette
+
+LISTED = 16  # classes that a legend or a result lists at most
+MIN_FONT_SIZE = 10  # pixels
+LINES_PER_FRAME = 36  # the short side of a frame divided by the font size
+AREA_DECAY = 0.9  # per frame, of the areas by which a video's legend chooses its classes
+LISTED_FRAMES = 5  # a class stays in a video's legend for this many frames after it was last seen
+NAME_SCALE = 1.2  # font size of the names on regions, relative to the legend's
+MOVING_COLOUR = (255, 64, 64)
+MOVING_OPACITY = 0.45
+OUTLINE_COLOUR = (255, 255, 255)
+
+
+@dataclass(frozen=True)
+class Classes:
+    """The names and colours of a segmentation's labels. Subclasses draw and store other kinds of labels."""
+
+    classes: Sequence[str]
+    palette: Palette
+
+    other: int | None = field(default=None, kw_only=True)  # the label of everything that a list does not name
+    is_semantic: bool = field(default=False, kw_only=True)  # whether the labels are the classes of a head
+
+    first_listed: ClassVar[int] = 0  # lower labels are left out of the legend
+    digits: ClassVar[int] = 6  # of the frame number in the name of a label map
+    names_regions: ClassVar[bool] = True  # whether names are also written on large regions
+
+    @property
+    def names(self) -> dict[int, str]:
+        """The name of every label that can occur."""
+        return dict(enumerate(self.classes))
+
+    @property
+    def background(self) -> int | None:
+        """The label of everything else, if there is one."""
+        named = (label for label, name in enumerate(self.classes) if name.strip("_").lower() == "background")
+        return next(named, None) if self.other is None else self.other
+
+    def labels_of(self, name: str | int) -> list[int]:
+        """Return the labels of a class, given by name or number; a ValueError if there is none."""
+        labels = [label for label, each in enumerate(self.classes) if name in (each, label)]
+        if not labels:
+            advice = f". To segment a class by itself, pass classes=[{name!r}]" if self.is_semantic else ""
+            raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self.names.values())}{advice}")
+        return labels
+
+    def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
+        """Draw labels (H, W) over a frame (H, W, 3) uint8."""
+        return overlay_labels(Image.fromarray(frame), labels, self.palette, opacity=opacity)
+
+    def label_map(self, labels: np.ndarray) -> Image.Image:
+        """Return the image that stores labels (H, W)."""
+        return label_map(labels, self.palette)
+
+
+@dataclass(frozen=True)
+class Objects(Classes):
+    """Numbered objects on a background, which is label 0. Label maps are named as in DAVIS."""
+
+    ids: Sequence[int] = ()  # of the objects that were given
+
+    first_listed = 1
+    digits = 5
+    names_regions = False
+
+    @classmethod
+    def of(
+        cls,
+        ids: Sequence[int],
+        names: Mapping[int, str] | None = None,
+        colours: Mapping[int, tuple[int, int, int]] | None = None,
+    ) -> Self:
+        """Name and colour some ids; `names` and `colours` replace the defaults."""
+        classes = list(object_legend_names(ids))
+        palette = list(object_palette())
+        for label in ids:
+            classes[label] = (names or {}).get(label, classes[label])
+            palette[label] = (colours or {}).get(label, palette[label])
+        return cls(tuple(classes), tuple(palette), ids)
+
+    @property
+    def names(self) -> dict[int, str]:
+        return {label: self.classes[label] for label in (0, *self.ids)} if self.ids else super().names
+
+    def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
+        return super().overlay(frame, np.where(labels == 0, IGNORE, labels), opacity)
+
+
+class MovingObjects(Objects):
+    """What moves, which is label 1. It needs no legend, and is stored as white on black."""
+
+    first_listed = 2
+
+    def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
+        return overlay_moving(frame, labels == 1, MOVING_OPACITY * opacity / DEFAULT_LOOK.opacity)
+
+    def label_map(self, labels: np.ndarray) -> Image.Image:
+        return Image.fromarray(labels * np.uint8(255))
+
+
+MOVING = MovingObjects(("background", "moving"), ((0, 0, 0), MOVING_COLOUR))
+
+
+@dataclass(frozen=True)
+class LabelStyle:
+    """How classes are drawn.
+
+    Attributes:
+        opacity: Opacity of the class colours over the frame, 0 to 1.
+        legend: List the largest classes in a corner, and write their names on large regions.
+        beside: Show the frame to the left of the overlay.
+    """
+
+    opacity: float = 0.6
+    legend: bool = True
+    beside: bool = False
+
+    def picture(self, frame: np.ndarray, labels: np.ndarray, palette: Palette, legend: Image.Image) -> Image.Image:
+        """Draw labels over a frame.
+
+        Args:
+            frame: (H, W, 3) uint8.
+            labels: (H, W) class numbers.
+            palette: The colour of each class.
+            legend: The list of classes for the corner.
+
+        Returns:
+            An image of the frame's size, or with `beside` of twice its width.
+        """
+        return self.compose(
+            frame, overlay_labels(Image.fromarray(frame), labels, palette, opacity=self.opacity), legend
+        )
+
+    def compose(self, frame: np.ndarray, overlay: Image.Image, legend: Image.Image | None) -> Image.Image:
+        """Add the legend and the frame to an overlay."""
+        drawn = inset(overlay, legend) if self.legend and legend else overlay
+        return Image.fromarray(np.concatenate([frame, np.asarray(drawn)], axis=1)) if self.beside else drawn
+
+
+DEFAULT_LOOK = LabelStyle()
+
+
+class LabelPainter:
+    """Draws consecutive frames. The legend lists the largest classes of recent ones, so that it does not flicker."""
+
+    def __init__(self, look: LabelStyle) -> None:
+        self._look = look
+        self._areas = np.zeros(256)
+        self._frames_absent = np.full(256, np.inf)
+        self._namer = RegionNamer()
+        self._names: dict[tuple[str, ...], list[str]] = {}  # so that a video warns of missing fonts once
+
+    def draw(self, frame: np.ndarray, labels: np.ndarray, classes: Classes) -> Image.Image:
+        """Draw the labels (H, W) uint8 of the next frame (H, W, 3) uint8."""
+        areas = np.bincount(labels.ravel(), minlength=len(self._areas))
+        self._areas = AREA_DECAY * self._areas + areas
+        self._frames_absent = np.where(areas > 0, 0, self._frames_absent + 1)
+        listable = range(classes.first_listed, len(classes.classes))
+        present = [label for label in listable if self._frames_absent[label] <= LISTED_FRAMES]
+
+        font_size, lines = legend_layout(labels.shape)
+        room = max(1, lines - are_of_worlds(classes.classes))  # such a legend has a heading
+        listed = sorted(sorted(present, key=lambda label: -self._areas[label])[:room])
+        overlay = classes.overlay(frame, labels, self._look.opacity)
+        if not listed or not self._look.legend:
+            return self._look.compose(frame, overlay, None)
+
+        key = tuple(classes.classes)
+        if key not in self._names:
+            self._names[key] = drawable_names(key)
+        legend = class_legend(self._names[key], classes.palette, listed, font_size=font_size)
+        if classes.names_regions:
+            corner = (overlay.width - legend.width, overlay.height - legend.height, overlay.width, overlay.height)
+            self._namer.draw(overlay, labels, self._names[key], font_size=round(NAME_SCALE * font_size), avoid=[corner])
+        return self._look.compose(frame, overlay, legend)
+
+
+def legend_layout(shape: Sequence[int]) -> tuple[int, int]:
+    """Return the font size of a legend for frames of (height, width), and the lines that fit in half their height."""
+    font_size = max(MIN_FONT_SIZE, min(shape) // LINES_PER_FRAME)
+    return font_size, min(LISTED, int(0.5 * shape[0] / (LINE * font_size)))
+
+
+def overlay_moving(frame: np.ndarray, moving: np.ndarray, opacity: float = MOVING_OPACITY) -> Image.Image:
+    """Colour the moving pixels (H, W) bool of a frame (H, W, 3) uint8, outline them, and darken the rest."""
+    pixels = frame.astype(np.float32)
+    tinted = np.where(moving[..., None], (1 - opacity) * pixels + opacity * np.array(MOVING_COLOUR), 0.65 * pixels)
+    inner = moving.copy()
+    for _ in range(max(1, min(moving.shape) // 240)):
+        beyond = np.pad(inner, 1, mode="edge")
+        inner = inner & beyond[:-2, 1:-1] & beyond[2:, 1:-1] & beyond[1:-1, :-2] & beyond[1:-1, 2:]
+    tinted[moving & ~inner] = OUTLINE_COLOUR
+    return Image.fromarray(tinted.round().astype(np.uint8))

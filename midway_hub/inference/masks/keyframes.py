@@ -1,0 +1,463 @@
+"""Segmentation and propagation with the encoder on keyframes: optical flow carries their scores to the other frames.
+
+A frame between two keyframes blends the scores of both, weighted by how near they are and how well their pixels match.
+The flow of consecutive frames is chained first, so scores are resampled only once and stay sharp. Where the flow does
+not explain a pair, as at a cut, both of its frames become keyframes. `benchmarks/quality/keyframes.py` measures it.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import groupby, pairwise
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from midway_hub._utils.iterators import with_keys
+from midway_hub._utils.memory import release_free_memory
+from midway_hub._utils.transfer import to_device
+from midway_hub.inference.core.inputs import open_clip
+from midway_hub.inference.core.sizes import of_one_clip
+from midway_hub.inference.flow.reliability import unreliable_pairs
+from midway_hub.inference.masks.per_frame import (
+    Labelling,
+    SegmentOptions,
+    restore_labellings,
+    segment_batch,
+    segmentation_sizes,
+)
+from midway_hub.media.arrays import pixels_from_array
+from midway_hub.media.clip import Clip, Frame, VideoClip, check_integer, size_of
+from midway_hub.media.edits import Opening
+from midway_hub.models.batching import Batcher, Marked, mark_first, upload
+from midway_hub.models.layers.conv import channels_last
+from midway_hub.models.layers.flow import constant, inverted, resize_flow, resized, warp
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.processing import IMAGENET, Geometry, load_frame
+from midway_hub.models.running.auxiliary import auxiliary_of
+from midway_hub.models.running.flow import FlowEstimator, FlowFrames
+from midway_hub.models.running.pixel_flow import pixel_flow
+from midway_hub.registry import FIRST_RELEASE, Release
+from midway_hub.tracking.objects.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
+from midway_hub.tracking.objects.protocols import PropagationProtocol
+
+DEFAULT_INTERVAL = 5  # frames from one keyframe to the next
+PROPAGATION_INTERVAL = 4  # the same for propagation, at most
+MIN_ENCODER_WIDTH = 384  # ViT-S; a smaller encoder costs no more than the flow
+FLOW_SIDE = 128  # short side in pixels at which flow is estimated
+SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
+MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
+MAX_OBJECT_ERROR = 0.45  # mean difference of normalised pixels along the flow from which it has lost an object
+
+# The weights of `smooth_along_flow`
+SMOOTHING_DECAY = 0.8  # from one keyframe to the next
+SMOOTHING_TOLERANCE = 0.6  # difference of normalised pixels at which they fall by a further factor of e
+SPREAD_TOLERANCE = 16.0  # the same for the range of the flow in pixels, which is large and unreliable at fast limbs
+SPREAD_CELL = 4  # pixels; that range is taken over 3×3 such cells
+MIN_KEPT = 0.6  # share of a keyframe's mask that the average must have, or else the mask stays as it is
+
+K = TypeVar("K")
+T = TypeVar("T")
+
+
+def keyframe_interval(
+    net: MidwayNetwork, keyframes: int | None = None, *, every: int = 1, default: int = DEFAULT_INTERVAL
+) -> int:
+    """Choose how many frames lie from one keyframe to the next.
+
+    Args:
+        net: The network whose encoder runs on the keyframes.
+        keyframes: The user's choice; None: `default` frames of the video, or 1 for a tiny encoder.
+        every: The stride at which the video is read.
+
+    Returns:
+        The interval in frames that are read; 1 runs the encoder on every frame.
+
+    Raises:
+        ValueError: `keyframes` is not a positive integer.
+    """
+    if keyframes is None:
+        return max(1, default // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
+    check_integer("keyframes", keyframes, minimum=1)
+    return int(keyframes)
+
+
+def clip_keyframes(net: MidwayNetwork, clip: Clip, keyframes: int | None, default: int = DEFAULT_INTERVAL) -> int:
+    """Do as `keyframe_interval` for a clip. Separate images may be unrelated, so by default each is a keyframe."""
+    if keyframes is None and not isinstance(clip, VideoClip):
+        return 1
+    return keyframe_interval(net, keyframes, every=clip.every, default=default)
+
+
+@dataclass(frozen=True)
+class _Step:
+    """A frame at the size of the flow, and how it was reached."""
+
+    pixels: Tensor  # (1, 3, h, w), normalised
+    flow: Tensor | None  # (1, 2, h, w) from the previous frame; None if there is none, or if it is unreliable
+
+
+@dataclass(frozen=True)
+class _Keyframe:
+    """What the network says about a frame."""
+
+    labelling: Labelling
+    scores: Tensor  # (1, S, K, h, w), the softmax of the logits; then the probabilities, if these differ
+    present: Tensor  # (K,) bool on the CPU, the classes that win anywhere
+    geometry: Geometry
+
+
+class Segmenter:
+    """The stages of segmentation, for `Batcher.map_clips`. Labels come once their batch of keyframes has been read.
+
+    Args:
+        net: A network with a segmentation head. The flow comes from the fast head of its `Release`.
+        options: The encoder runs on every `keyframes`-th frame, on the last one, and on both sides of a cut or of
+            unreliable flow. Default: `keyframe_interval`'s choice.
+
+    Raises:
+        ValueError: At once, `keyframes` is invalid. While iterating, frames differ in size, unless all are keyframes.
+        MissingHeadError: The network has no segmentation head.
+    """
+
+    def __init__(self, net: MidwayNetwork, options: SegmentOptions, batcher: Batcher) -> None:
+        net.require_head("segmentation")
+        self.classes = net.segmentation_head.config.class_set(options.classes)
+        self._net = net
+        self._options = options
+        self._batcher = batcher
+        self._interval = keyframe_interval(net, options.keyframes)
+
+    def checked(self, frames: Iterable[Frame]) -> Iterable[Frame]:
+        """Pass on the frames of a clip. Those that flow links must be of one size."""
+        return frames if self._interval == 1 else of_one_clip(frames)
+
+    def __call__(self, frames: Iterable[Marked[Frame]]) -> Iterator[Labelling]:
+        """Yield the classes of every frame."""
+        if self._interval == 1:
+            return self._batcher.map(self._label, (frame for _, frame in frames), self._sizes)
+        keyframes = partial(self._batcher.map, self._keyframes, sizes=self._sizes)
+        steps = partial(_steps, self._batcher, auxiliary_of(self._net))
+        results = _interpolated(_restarted_in_openings(frames), self._interval, steps, keyframes, self._between)
+        return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
+
+    def _sizes(self, frame: Frame) -> list[tuple[int, int]]:
+        return segmentation_sizes(self._net, size_of(frame.pixels), self._options.size)
+
+    def _upload(self, frames: list[Frame]) -> Tensor:
+        return upload([frame.pixels for frame in frames], self._net.device)
+
+    def _label(self, frames: list[Frame]) -> list[Labelling]:
+        return segment_batch(self._net, self._upload(frames), self._options)[0]
+
+    @torch.inference_mode()
+    def _keyframes(self, frames: list[Frame]) -> list[_Keyframe]:
+        release_free_memory()  # memory peaks in the encoder
+        labellings, output, geometry = segment_batch(self._net, self._upload(frames), self._options)
+        size = _reduced(geometry.model_size, SCORE_SIDE)
+        scores = F.interpolate(output.logits, size, mode="bilinear").softmax(1)  # smooth, so no antialiasing
+        present = scores.new_zeros(scores.shape[:2], dtype=torch.bool).scatter_(1, output.labels.flatten(1), True)
+        if output.probabilities is None:
+            scores = scores[:, None]
+        else:
+            scores = torch.stack([scores, F.interpolate(output.probabilities, size, mode="bilinear")], 1)
+        rows = zip(labellings, scores.split(1), present.cpu(), strict=True)
+        return [_Keyframe(*row, geometry=geometry[:1]) for row in rows]
+
+    def _between(self, start: _Keyframe, end: _Keyframe, span: Sequence[_Step]) -> Iterator[Labelling]:
+        """Yield the labels of the frames between two keyframes."""
+        geometry = start.geometry
+
+        @torch.inference_mode()
+        def carry(positions: list[int]) -> list[Labelling]:
+            classes = to_device((start.present | end.present).nonzero()[:, 0], self._net.device)
+            first, last = (keyframe.scores[:, :, classes].flatten(1, 2) for keyframe in (start, end))
+            scores = _blend(first, last, span, positions)
+            scores = F.interpolate(channels_last(scores), geometry.model_size, mode="bilinear")
+            winners = scores[:, : len(classes)].max(1, keepdim=True).indices
+            confidence = None
+            if start.labelling.confidence is not None:
+                confidence = scores[:, -len(classes) :].gather(1, winners)[:, 0]
+            of_batch = replace(geometry, placements=geometry.placements * len(positions))
+            return restore_labellings(classes[winners[:, 0]], confidence, self._net, of_batch)
+
+        return self._batcher.map(carry, range(1, len(span) - 1), lambda _: [*geometry.sizes, geometry.model_size])
+
+
+def _restarted_in_openings(frames: Iterable[Marked[Frame]]) -> Iterator[Marked[Frame]]:
+    """Make keyframes of the frames that fade in from a blank opening, so that the later ones are as without it."""
+    opening = Opening()
+    for is_first, frame in frames:
+        opening = Opening() if is_first else opening
+        yield (opening.includes(frame) and not opening.is_blank) or is_first, frame
+
+
+def propagate_by_keyframes(
+    encode: Encoder,
+    frames: Iterable[Any],
+    first_labels: np.ndarray,
+    protocol: PropagationProtocol,
+    *,
+    interval: int,
+    device: torch.device | str = "cpu",
+    batcher: Batcher | None = None,
+    auxiliary: Release = FIRST_RELEASE,
+) -> Iterator[np.ndarray]:
+    """Do as `propagate_labels` on keyframes, at most `interval` apart; an interval of 1 is the protocol itself.
+
+    Keyframes are closer together at cuts, and while the flow loses an object, as when a body turns quickly.
+    The `batcher` estimates the flow with the head of `auxiliary`; the default is that of `Batcher.for_frames`.
+    """
+    if interval == 1:
+        return propagate_labels(encode, frames, first_labels, protocol, device=device)
+
+    def propagate(keyframes: Iterable[Frame]) -> Iterable[SoftLabels]:
+        images = (load_frame(frame.pixels) for frame in keyframes)
+        return propagate_soft_labels(encode, images, first_labels=first_labels, protocol=protocol, device=device)
+
+    def between(start: SoftLabels, end: SoftLabels, span: Sequence[_Step]) -> Iterator[SoftLabels]:
+        size = _reduced(start.size, SCORE_SIDE)
+        for position in range(1, len(span) - 1):
+            yield replace(end, maps=_blend(start.scores(size), end.scores(size), span, [position])[0], normalise=False)
+
+    batcher = batcher or Batcher.for_frames(frames, torch.device(device))
+    marked = mark_first(of_one_clip(open_clip(iter(frames), stream=True)))
+    steps = partial(_steps, batcher, auxiliary)
+    return (soft.labels() for soft in _interpolated(marked, interval, steps, propagate, between, _follows_objects))
+
+
+def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
+    """Return whether the flow leads every object of a keyframe to pixels like its own at the end of a span."""
+    source = span[0].pixels
+    flow = _chained(_flows_of(span), 1)
+    errors = (warp(span[-1].pixels, flow, outside="border") - source).abs().mean(1).flatten()
+    objects = start.scores((source.shape[-2], source.shape[-1])).argmax(1).flatten()
+    return bool((objects.bincount(errors) <= MAX_OBJECT_ERROR * objects.bincount()).all())
+
+
+def _interpolated(
+    frames: Iterable[Marked[Frame]],
+    interval: int,
+    steps_to: Callable[[Iterable[Marked[Frame]]], Iterator[_Step]],
+    compute: Callable[[Iterator[Frame]], Iterable[K]],
+    between: Callable[[K, K, Sequence[_Step]], Iterable[T]],
+    can_bridge: Callable[[K, Sequence[_Step]], bool] = lambda start, span: True,
+) -> Iterator[K | T]:
+    """Yield a result per frame.
+
+    Args:
+        steps_to: Maps frames to the steps that lead to them.
+        compute: Maps the keyframes to their results. With `can_bridge`, it must not read ahead.
+        between: Given the results of two keyframes and the steps from one to the other, makes those between them.
+        can_bridge: Given a keyframe's result and steps from it, whether the frames inside that span can be made so.
+    """
+    start: Any = None
+    steps = with_keys(((marked[1], marked) for marked in frames), steps_to)
+    spans = _spans(steps, interval, lambda span: can_bridge(start, span))
+
+    for span, end in with_keys(((span, keyframe) for keyframe, span in spans), compute):
+        if len(span) > 2:
+            yield from between(start, end, span)
+        yield end
+        start = end
+
+
+def _spans(
+    steps: Iterable[tuple[Frame, _Step]], interval: int, can_bridge: Callable[[Sequence[_Step]], bool]
+) -> Iterator[tuple[Frame, list[_Step]]]:
+    """Yield every keyframe with the steps from the previous keyframe to it; after a cut, with its own step alone."""
+    span: list[_Step] = []
+    latest: Any = None  # the frame of the span's last step
+    try:
+        for frame, step in steps:
+            if len(span) > 1 and (step.flow is None or not can_bridge([*span, step])):
+                yield latest, span
+                span = span[-1:]
+            span = [step] if step.flow is None else [*span, step]
+            latest = frame
+            if step.flow is None or len(span) > interval:
+                yield latest, span
+                span = [step]
+    except Exception:  # of a later frame, or of the next clip
+        if len(span) > 1:
+            yield latest, span
+        raise
+    if len(span) > 1:
+        yield latest, span
+
+
+# -- flow --------------------------------------------------------------------------------------------------------------
+
+
+def _steps(batcher: Batcher, auxiliary: Release, frames: Iterable[Marked[Frame]]) -> Iterator[_Step]:
+    """Yield the step that leads to every frame."""
+    estimator = FlowEstimator(pixel_flow(batcher.device, auxiliary), prefer_nearest=True)
+
+    def reduce(images: Tensor) -> Tensor:
+        return IMAGENET(resized(pixels_from_array(images, "frames"), _reduced(size_of(images), FLOW_SIDE)))
+
+    @torch.inference_mode()
+    def prepare(images: list[Tensor]) -> FlowFrames:
+        return estimator.frames(torch.stack(images))
+
+    @torch.inference_mode()
+    def link(sources: FlowFrames, targets: FlowFrames) -> list[Tensor | None]:
+        flows = estimator.flow(estimator.encoded(sources), estimator.encoded(targets))
+        unreliable = unreliable_pairs(sources.pixels, targets.pixels, flows)
+        return [None if is_cut else flow for flow, is_cut in zip(flows.split(1), unreliable, strict=True)]
+
+    def flows_to(images: Iterable[Marked[Tensor]]) -> Iterator[Tensor | None]:
+        return batcher.map_pairs(link, batcher.map_rows(prepare, images, lambda image: [size_of(image)]))
+
+    reduced = batcher.load(reduce, frames)
+    return (_Step(image[None], flow) for image, flow in with_keys(((each[1], each) for each in reduced), flows_to))
+
+
+def carry_between(
+    batcher: Batcher, spans: Iterable[tuple[Sequence[Tensor], Tensor, Tensor]], auxiliary: Release = FIRST_RELEASE
+) -> Iterator[list[Tensor] | None]:
+    """Carry maps from the first and the last of some frames to those between them.
+
+    Args:
+        batcher: Estimates the flow, in batches of several spans.
+        spans: At least three frames (3, H, W) in [0, 1], and the maps (1, K, h, w) of the first and of the last.
+        auxiliary: Names the flow head.
+
+    Yields:
+        For every span, one map per inner frame; None if the flow does not link all frames.
+    """
+    frames = (
+        ((number, start, end), marked)
+        for number, (images, start, end) in enumerate(spans)
+        for marked in mark_first(open_clip(images))
+    )
+    for _, group in groupby(with_keys(frames, partial(_steps, batcher, auxiliary)), lambda keyed: keyed[0][0]):
+        keys, steps = zip(*group, strict=True)
+        _, start, end = keys[0]
+        if any(step.flow is None for step in steps[1:]):
+            yield None
+            continue
+        maps = _blend(to_device(start, batcher.device), to_device(end, batcher.device), steps, range(1, len(steps) - 1))
+        yield list(maps.to(start.device).split(1))
+
+
+def smooth_along_flow(
+    batcher: Batcher,
+    images: Sequence[Tensor],
+    keyframes: Iterable[int],
+    compute: Callable[[Sequence[int]], Sequence[Tensor]],
+    auxiliary: Release = FIRST_RELEASE,
+) -> list[Tensor]:
+    """Return a soft mask for every frame, which averages those of the nearby keyframes along the flow.
+
+    Unlike `carry_between`, this changes the masks of keyframes too, so that their separate errors do not flicker.
+
+    Args:
+        batcher: Estimates the flow.
+        images: Consecutive frames (3, H, W) in [0, 1].
+        keyframes: Their positions, with the first and the last. Both frames of a pair without flow are added.
+        compute: Maps positions to their masks (1, 1, h, w), from 0 to 1.
+        auxiliary: Names the flow head.
+    """
+    steps = [*_steps(batcher, auxiliary, mark_first(open_clip(images)))]
+    breaks = [position for position, step in enumerate(steps) if position and step.flow is None]
+    positions = sorted({*keyframes, *breaks, *(position - 1 for position in breaks)})
+    maps = compute(positions)
+
+    # The last channel is the weight, which frames between keyframes lack
+    weighted = to_device(F.pad(torch.cat([*maps]), (0, 0, 0, 0, 0, 1), value=1.0), batcher.device)
+    by_position = dict(zip(positions, weighted.split(1), strict=True))
+    nothing = torch.zeros_like(weighted[:1])
+
+    decay = SMOOTHING_DECAY ** (len(positions) / len(steps))
+    means = []
+    for start, end in pairwise([0, *breaks, len(steps)]):
+        terms = [by_position.get(position, nothing) for position in range(start, end)]
+        sums = torch.cat(terms)
+        if len(terms) > 1:
+            pixels = torch.cat([step.pixels for step in steps[start:end]])
+            flows = _flows_of(steps[start:end])
+            sums[1:] += _sums_of_earlier(terms, pixels, inverted(flows), decay)
+            sums[:-1] += _sums_of_earlier(terms[::-1], pixels.flip(0), flows.flip(0), decay).flip(0)
+        means += (sums[:, :-1] / sums[:, -1:]).to(maps[0].device).split(1)
+
+    # The flow can miss a small, fast object altogether
+    for position, own in zip(positions, maps, strict=True):
+        if (means[position].minimum(own) > 0.5).sum() < MIN_KEPT * (own > 0.5).sum():
+            means[position] = own
+    return means
+
+
+def _sums_of_earlier(terms: Sequence[Tensor], pixels: Tensor, flows: Tensor, decay: float) -> Tensor:
+    """Carry the maps (1, K, h, w) of L + 1 frames to all later ones, with weights that fall on the way.
+
+    Args:
+        terms: The maps.
+        pixels: (L + 1, 3, H, W), normalised.
+        flows: (L, 2, H, W) from each frame but the first to the one before.
+        decay: Of the weights per frame, where the flow is exact.
+
+    Returns:
+        (L, K, h, w), the sum of what arrives in each frame but the first.
+    """
+    size = size_of(terms[0])
+    errors = (warp(pixels[:-1], flows, outside="border") - pixels[1:]).abs().mean(1, keepdim=True)
+    coarse = F.avg_pool2d(flows, SPREAD_CELL, ceil_mode=True)
+    ranges = F.max_pool2d(coarse, 3, stride=1, padding=1) + F.max_pool2d(-coarse, 3, stride=1, padding=1)
+    spreads = resized(ranges.norm(dim=1, keepdim=True), size_of(flows))
+    doubts = (errors / SMOOTHING_TOLERANCE).square() + (spreads / SPREAD_TOLERANCE).square()
+    weights = decay * (-doubts).clamp(min=-8).exp()  # never zero
+
+    sums = [torch.zeros_like(terms[0])]
+    for term, flow, weight in zip(terms[:-1], flows.split(1), weights.split(1), strict=True):
+        sums.append(resized(weight, size) * warp(sums[-1] + term, resize_flow(flow, size), outside="border"))
+    return torch.cat(sums[1:])
+
+
+def _blend(start: Tensor, end: Tensor, steps: Sequence[_Step], positions: Sequence[int]) -> Tensor:
+    """Carry the scores (1, K, h, w) of the first and the last step to n consecutive `positions`, and blend them.
+
+    Returns:
+        (n, K, h, w).
+    """
+    count = len(positions)
+    flows = _flows_of(steps)
+    to_start = _chained(inverted(flows[: positions[-1]]).flip(0), count).flip(0)
+    to_end = _chained(flows[positions[0] :], count)
+
+    def fetch(maps: Tensor, flow: Tensor) -> Tensor:
+        return warp(maps.expand(count, -1, -1, -1), resize_flow(flow, size_of(maps)), outside="border")
+
+    # The nearer keyframe counts more, unless its pixels differ, as where they are occluded.
+    pixels = torch.cat([steps[position].pixels for position in positions])
+    start_error = (fetch(steps[0].pixels, to_start) - pixels).abs().mean(1, keepdim=True)
+    end_error = (fetch(steps[-1].pixels, to_end) - pixels).abs().mean(1, keepdim=True)
+    nearness = constant([math.log(position / (len(flows) - position)) for position in positions], pixels)
+    end_weight = (nearness.view(-1, 1, 1, 1) + (start_error - end_error) / MATCH_TOLERANCE).sigmoid()
+
+    return fetch(start, to_start).lerp(fetch(end, to_end), resized(end_weight, size_of(start)))
+
+
+def _flows_of(span: Sequence[_Step]) -> Tensor:
+    """Return the flows (L, 2, h, w) between the L + 1 steps of a span."""
+    return torch.cat([step.flow for step in span[1:] if step.flow is not None])
+
+
+def _chained(flows: Tensor, count: int) -> Tensor:
+    """Follow flows (L, 2, h, w) one after the other; return those from the first `count` frames to the last frame."""
+    totals = flows[:count].clone()
+    for offset in range(1, len(flows)):
+        following = flows[offset : offset + count]
+        unfinished = totals[: len(following)]
+        unfinished += warp(following, unfinished, outside="border")
+    return totals
+
+
+def _reduced(size: Sequence[int], short_side: int) -> tuple[int, int]:
+    """Return a height and width whose shorter one is at most `short_side`."""
+    scale = min(1.0, short_side / min(size))
+    return round(size[0] * scale), round(size[1] * scale)

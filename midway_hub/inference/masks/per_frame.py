@@ -1,0 +1,139 @@
+"""Segmentation of frames, each by itself."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal, NamedTuple, cast
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from midway_hub._utils.scales import rescaled_size
+from midway_hub.inference.core.sizes import Size, short_side
+from midway_hub.media.clip import size_of
+from midway_hub.models.batching import check_batch, download
+from midway_hub.models.batching.workers import interruptible
+from midway_hub.models.heads.class_sets import (
+    ClassSelection,
+    ClassSet,
+    ListedClasses,
+    ListWithCoarseProbabilities,
+    ListWithProbabilities,
+    as_keyword,
+    checked_selection,
+)
+
+if TYPE_CHECKING:
+    from midway_hub.models.network import MidwayNetwork
+    from midway_hub.models.outputs import SegmentationOutput
+    from midway_hub.models.processing import Geometry, MidwayImageProcessor
+
+UNLABELLED = 255  # the label of pixels that the processor cropped away
+MAX_DEFAULT_SIDE = 432  # pixels; logits have the size of the input, and take 1.3 GB for a photo of 12 megapixels
+PANORAMA_RATIO = 2.5  # of the sides, above which a frame is not scaled down to fit the head; cinema has 2.4
+WINDOW_STEP = 0.75  # of the side of the windows that it is segmented in instead
+
+Slide = tuple[int, int] | Literal["default"] | None
+
+
+@dataclass(frozen=True)
+class SegmentOptions:
+    """How frames are segmented; `midway_hub.segment` describes the fields."""
+
+    size: Size = None
+    slide: Slide = "default"
+    keyframes: int | None = None
+    confidence: bool = False
+    batch: int | None = None
+    classes: ClassSelection = None
+
+    def __post_init__(self) -> None:
+        check_batch(self.batch)
+        short_side(self.size)
+        object.__setattr__(self, "classes", checked_selection(self.classes))
+
+
+class Labelling(NamedTuple):
+    """The classes of a frame at its original size."""
+
+    labels: np.ndarray  # (H, W) uint8
+    confidence: np.ndarray | None  # (H, W) float32, the probability of each pixel's class; None if it is not needed
+
+
+def segmentation_sizes(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> list[tuple[int, int]]:
+    """Return the (height, width) of a frame, and about that of its model input."""
+    scale = (_input_side(net, frame, size) or min(frame)) / min(frame)
+    return [frame, (round(scale * frame[0]), round(scale * frame[1]))]
+
+
+def _input_side(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> int | None:
+    """Return the short side in pixels that a frame is resized to; None if it keeps its size."""
+    scale = net.segmentation_head.config.scale
+    if size is None and scale is not None:
+        return min(rescaled_size(*frame, scale))
+    if size is None and caps_size(net) and min(frame) > MAX_DEFAULT_SIDE:
+        return MAX_DEFAULT_SIDE
+    return short_side(size, default=None)
+
+
+@torch.inference_mode()
+def segment_batch(
+    net: MidwayNetwork, frames: Tensor, options: SegmentOptions
+) -> tuple[list[Labelling], SegmentationOutput, Geometry]:
+    """Segment frames (B, 3, H, W) on the network's device, uint8 or in [0, 1].
+
+    Returns:
+        The classes of each; and the network's output at the size of its input, with the frames' place in that.
+    """
+    side = _input_side(net, size_of(frames), options.size)
+    inputs = net.image_processor.with_short_side(side, multiple=1)(frames)  # the network pads
+    slide = slide_for(net, size_of(inputs["pixel_values"]), options)
+    classes: ClassSelection | ClassSet = options.classes
+    if isinstance(listed := net.segmentation_head.config.class_set(classes), ListedClasses):
+        # Listed classes can be cut out, which takes their probabilities.
+        classes = (ListWithProbabilities if options.confidence else ListWithCoarseProbabilities)(**vars(listed))
+    with interruptible():
+        output = net.segment(inputs["pixel_values"], slide=slide, **as_keyword(classes))
+
+    confidence = None
+    if output.probabilities is not None:
+        confidence = output.probabilities.gather(1, output.labels[:, None])[:, 0]
+    elif options.confidence:
+        confidence = output.logits.float().softmax(1).amax(1)
+    return restore_labellings(output.labels, confidence, net, inputs.geometry), output, inputs.geometry
+
+
+def slide_for(net: MidwayNetwork, size: tuple[int, int], options: SegmentOptions) -> Slide:
+    """Choose windows where the head would scale down a panorama, or an input of a size that the user asked for."""
+    head = net.segmentation_head
+    if options.slide != "default" or head.config.slide is not None or head.max_patches is None:
+        return options.slide
+    patch = net.config.patch_size
+    fits = math.prod(math.ceil(side / patch) for side in size) <= head.max_patches
+    if fits or (options.size is None and max(size) <= PANORAMA_RATIO * min(size)):
+        return options.slide
+    side = patch * max(math.isqrt(head.max_patches), head.max_patches // math.ceil(min(size) / patch))
+    return side, round(WINDOW_STEP * side)
+
+
+def caps_size(net: MidwayNetwork) -> bool:
+    """Return whether the default size of a network's input may differ from the original size."""
+    return net.segmentation_head.max_patches is not None or net.segmentation_head.config.scale is not None
+
+
+def restore_labellings(
+    labels: Tensor, confidence: Tensor | None, net: MidwayNetwork, geometry: Geometry
+) -> list[Labelling]:
+    """Bring the labels and their confidence, each (B, h, w), of a model input back to the original size."""
+    restored = restore_labels(labels, net.image_processor, geometry)
+    if confidence is None:
+        return [Labelling(each, None) for each in restored]
+    resized = net.image_processor.undo(confidence, geometry, mode="nearest", fill=0)
+    return [*map(Labelling, restored, download(cast(Tensor, resized).float()))]
+
+
+def restore_labels(labels: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> list[np.ndarray]:
+    """Bring the labels (B, h, w) of frames of one size back to that size, each (H, W) uint8."""
+    return download(cast(Tensor, processor.undo(labels.to(torch.uint8), geometry, mode="nearest", fill=UNLABELLED)))

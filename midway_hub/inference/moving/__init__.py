@@ -1,0 +1,1 @@
+"""`segment_motion`: the masks of what moves."""

@@ -1,0 +1,1 @@
+"""`propagate` and `ObjectTracker`: the masks of prompted objects."""

@@ -1,0 +1,1 @@
+"""`track` and `PointTracker`, with their result, drawing and files."""

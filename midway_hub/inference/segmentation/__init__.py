@@ -1,0 +1,1 @@
+"""`segment`: the class of every pixel."""

@@ -1,0 +1,1 @@
+"""The network in transformers' Auto classes and pipelines."""

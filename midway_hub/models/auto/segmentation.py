@@ -1,0 +1,88 @@
+"""`MidwayForSemanticSegmentation`: a checkpoint's segmentation head behind the interface of transformers."""
+
+from contextlib import suppress
+
+import torch.nn.functional as F
+from torch import Tensor
+from transformers.modeling_outputs import SemanticSegmenterOutput
+
+from midway_hub.media.labels import IGNORE
+from midway_hub.models.config import DEFAULT_LABELS
+from midway_hub.models.heads.base import MissingHeadError
+from midway_hub.models.heads.class_sets import ClassSelection
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.storage.default_heads import attach_default_head
+from midway_hub.models.storage.own_classes import requested_classes, set_classes
+
+
+class MidwayForSemanticSegmentation(MidwayNetwork):
+    """A `MidwayNetwork` whose `forward` segments, for `AutoModelForSemanticSegmentation` and the pipeline.
+
+    `from_pretrained(NAME, id2label=...)` gives it a new head for your own classes, which `Trainer` can train.
+
+    The logits are those of the head's groups, unless you choose the classes when loading: `classes="all"` for
+    `from_pretrained`, and `model_kwargs={"classes": "all"}` for the pipeline. `config.id2label` has their names.
+
+    Examples:
+        >>> segmenter = transformers.pipeline("image-segmentation", model="midway_dinov2_v3")
+        >>> [segment["label"] for segment in segmenter("street.jpg")]
+    """
+
+    def _prepare_segmentation(self, classes: ClassSelection) -> None:
+        """Give the network the head that `config.id2label` names, or the default one, whose names a pipeline reads."""
+        names = None if self.has_segmentation_head else requested_classes({"id2label": self.config.id2label})
+        if names is not None and names != DEFAULT_LABELS:
+            set_classes(self, names)
+        with suppress(MissingHeadError):  # `forward` reports it, unless another head is attached by then
+            attach_default_head(self, "segmentation")
+        super()._prepare_segmentation(classes)
+
+    def forward(  # type: ignore[override]
+        self,
+        pixel_values: Tensor,
+        *,
+        labels: Tensor | None = None,
+        output_hidden_states: bool | None = None,
+        output_attentions: bool | None = None,
+        return_dict: bool | None = None,
+    ) -> SemanticSegmenterOutput:
+        """Classify every pixel.
+
+        Args:
+            pixel_values: (B, 3, H, W), normalised; any H and W.
+            labels: (B, H, W) class ids, with 255 for pixels to ignore.
+            output_hidden_states: As for `MidwayNetwork.forward`; H and W must then be multiples of the patch size.
+            output_attentions: As for `MidwayNetwork.forward`.
+            return_dict: As for `MidwayNetwork.forward`.
+
+        Returns:
+            `logits` (B, K, H, W), whose classes `config.id2label` names; with `labels`, also their mean
+            cross-entropy as `loss`.
+
+        Raises:
+            MissingHeadError: The checkpoint has no segmentation head.
+            ValueError: The images are invalid, or the labels have another size or an id without a class.
+        """
+        self.require_head("segmentation")  # `config.id2label` does not name the classes of a default head
+        blocks = self._hidden_blocks(output_hidden_states, output_attentions)
+        hidden_states = self.encode(pixel_values, layers=blocks, output_format="tokens").layers if blocks else None
+        logits = self.segment(pixel_values).logits
+        loss = None if labels is None else _cross_entropy(logits, labels)
+        output = SemanticSegmenterOutput(loss=loss, logits=logits, hidden_states=hidden_states)  # type: ignore[arg-type]
+        return self._as_requested(output, return_dict)
+
+
+def _cross_entropy(logits: Tensor, labels: Tensor) -> Tensor:
+    """Average over the labelled pixels; 0 if there are none."""
+    if labels.shape != logits[:, 0].shape:
+        raise ValueError(
+            f"labels must have the shape {tuple(logits[:, 0].shape)} of the images, got {tuple(labels.shape)}"
+        )
+    unknown = labels[(labels != IGNORE) & ((labels < 0) | (labels >= logits.shape[1]))]
+    if len(unknown):
+        raise ValueError(
+            f"labels contain the id {int(unknown[0])}, but the head has the classes 0 to {logits.shape[1] - 1}. Set "
+            f"pixels to ignore to {IGNORE}, or name all classes in from_pretrained(..., id2label=...)"
+        )
+    total = F.cross_entropy(logits, labels.long(), ignore_index=IGNORE, reduction="sum")
+    return total / (labels != IGNORE).sum().clamp(min=1)

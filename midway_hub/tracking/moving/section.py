@@ -1,0 +1,310 @@
+"""The moving objects in a section of a video, by background subtraction where that explains the flow, else by features.
+
+Subtraction is exact to the pixel and needs no encoder. But it needs a fixed camera, and subjects that move on.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
+from itertools import islice, pairwise
+from typing import NamedTuple
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from midway_hub._utils.progress import Progress
+from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.models.batching.workers import interruptible, parallel_map
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.tracking.moving.background import Background
+from midway_hub.tracking.moving.by_features import CELL, Appearance, MotionCues, MovingObjectModel
+from midway_hub.tracking.moving.travelling import TravelCues, camera_travels, has_parallax, is_ambiguous
+from midway_hub.tracking.regions import resize_image
+
+FLOW_SIDE = 240  # short side in pixels at which flow is estimated
+REPEATED = 0.015  # largest difference of two frames' cells, of 1, below which they are the same frame
+CLEAR_CHANGE = 0.06  # the same, from which flow is worth estimating
+MAX_GAP = 4  # frames that flow spans to reach such a change
+PROBES = 7  # frames in which subtraction is compared with the flow
+MIN_EXPLAINED = 0.5  # share of the moving cells that it must find
+WELL_EXPLAINED = 0.85  # the same, unless the features show that the subjects move on
+MAX_LINGERING = 0.25  # share of their area that is then covered in most frames
+MODEL_FRAMES = 48  # that one `MovingObjectModel` serves
+FITTED_FRAMES = 13  # of these, with flow
+TRAVEL_PROBES = 7  # of these, which say whether the camera travels
+PARALLAX = 0.025  # short sides of `TravelCues.parallax` that flow should span, so that slow things exceed its noise
+
+Span = tuple[Sequence[Tensor], Tensor, Tensor]
+"""Consecutive frames, and the masks of the first and of the last."""
+
+
+class Refinement(NamedTuple):
+    """The steps from the rough masks of keyframes to whole objects in every frame."""
+
+    complete: Callable[..., list[Tensor]]  # as `refine_moving`
+    smooth: Callable[  # as `smooth_along_flow`
+        [Sequence[Tensor], Iterable[int], Callable[[Sequence[int]], Sequence[Tensor]]], list[Tensor]
+    ]
+
+
+class _Fit(NamedTuple):
+    model: MovingObjectModel
+    appearances: dict[int, Appearance]  # by position, of the frames that it was fitted to
+    camera_travels: bool
+
+
+class MovingSection:
+    """Consecutive frames (3, H, W), uint8 or in [0, 1], and what moves in them.
+
+    Args:
+        input_size: Height and width at which the network encodes them.
+        estimate_flows: Maps pairs of frames (3, h, w) in [0, 1] to their flows (2, h, w).
+        interval: The most frames from one encoded frame to the next.
+        carry: Maps spans to the masks between their first and their last frame; to None where it fails.
+        progress: Called for the steps `flow` and `learning`.
+        method: As for `midway_hub.segment_motion`.
+        refinement: Without it, the masks of keyframes are smoothed along edges, and `carry` fills the gaps.
+
+    Attributes:
+        distinct: The positions of the frames that do not repeat the one before.
+        cues: By position, for the frames whose flow has been estimated.
+        is_doubtful: Whether the masks so far may confuse motion with the parallax of a travelling camera.
+    """
+
+    def __init__(
+        self,
+        frames: Sequence[Tensor],
+        net: MidwayNetwork,
+        input_size: tuple[int, int],
+        estimate_flows: Callable[[Iterable[tuple[Tensor, Tensor]]], Iterator[Tensor]],
+        interval: int,
+        carry: Callable[[Iterable[Span]], Iterator[list[Tensor] | None]],
+        progress: Progress,
+        method: str | None = None,
+        refinement: Refinement | None = None,
+    ) -> None:
+        self._refinement = refinement
+        self._method = method
+        self._frames = frames
+        self._net = net
+        self._input_size = input_size
+        self._estimate_flows = estimate_flows
+        self._interval = interval
+        self._carry = carry
+        self._progress = progress
+        scale = min(1.0, FLOW_SIDE / min(frames[0].shape[1:]))
+        self._flow_size = (round(frames[0].shape[1] * scale), round(frames[0].shape[2] * scale))
+        self._thumbnails = [F.avg_pool2d(resize_image(each, self._flow_size), CELL, ceil_mode=True) for each in frames]
+
+        self.cues: dict[int, MotionCues] = {}
+        self._min_gap = 1  # frames that flow spans
+        self._paired: dict[int, list[int]] = {}  # the frames that the flows of `cues` lead to
+        self.is_doubtful = False
+        self.distinct = [0]
+        for position in range(1, len(frames)):
+            if self._change(self.distinct[-1], position) > REPEATED:
+                self.distinct.append(position)
+
+    def masks(self) -> Iterator[Tensor]:
+        """Yield a soft mask (1, 1, h, w) of any resolution for every frame."""
+        # The fits need float32, and a context must not span a `yield`
+        with torch.autocast("cpu", enabled=False):
+            masks = self._by_subtraction() or self._by_features()
+        for repeats in np.diff([*self.distinct, len(self._frames)]):
+            with torch.autocast("cpu", enabled=False):
+                mask = next(masks)
+            yield from [mask] * repeats
+
+    def _by_subtraction(self) -> Iterator[Tensor] | None:
+        """Return the masks of the distinct frames; None if they miss what the flow shows."""
+        if len(self.distinct) == 1:
+            return iter([torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")])
+        background = None if self._method == "features" else Background.fit(self._frames)
+        if background is None and self._method == "background":
+            raise ValueError("method 'background' needs a fixed camera, but this one moves or cuts; use 'features'")
+        if background is None or (self._method is None and background.camera_travels):
+            return None
+
+        def subtract(position: int) -> Tensor:
+            return torch.from_numpy(background.subtract(position))[None, None].float()
+
+        if self._method == "background":
+            return parallel_map(subtract, self.distinct)
+        moving = explained = 0
+        for position, cues in self._cues_of(self.distinct, PROBES).items():
+            cells = cues.confirmed & (cues.saliency > 0.5)
+            moving += int(cells.sum())
+            explained += int(F.adaptive_max_pool2d(subtract(position), cells.shape)[0, 0, cells].sum())
+        if explained < MIN_EXPLAINED * moving or (explained < WELL_EXPLAINED * moving and self._subjects_linger()):
+            return None
+        return parallel_map(subtract, self.distinct)
+
+    def _subjects_linger(self) -> bool:
+        """Return whether what moves stays in one place, so that it is part of the median frame."""
+        model, appearances, _ = self._fit(self._cues_of(self.distinct, PROBES))
+        self.is_doubtful = False  # these masks are only a trial
+        masks = torch.cat([*map(model.soft_mask, appearances.values())]) > 0.5
+        is_covered = masks.float().mean(0) > 0.5
+        return bool((masks & is_covered).sum() > MAX_LINGERING * masks.sum())
+
+    def _by_features(self) -> Iterator[Tensor]:
+        """Yield the masks of the distinct frames. A model serves few of them, so that it sees brief events."""
+        for positions in np.array_split(self.distinct, math.ceil(len(self.distinct) / MODEL_FRAMES)):
+            fitted = evenly_spaced(len(positions), FITTED_FRAMES)
+            travels = self._choose_gap(int(positions[fitted[len(fitted) // 2]]))
+            cues = self._cues_of(positions.tolist(), FITTED_FRAMES)
+            if not (travels or any(each.saliency.any() for each in cues.values())):
+                yield from [torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")] * len(positions)
+                continue
+            if self._refinement is None:
+                yield from self._carried(positions.tolist(), self._fit(cues))
+            else:
+                yield from self._refined(positions.tolist(), self._fit(cues), self._refinement)
+
+    def _choose_gap(self, position: int) -> bool:
+        """Return whether the camera travels at a frame. If it does so slowly, let the next flows span more frames."""
+        self._min_gap = 1
+        probe = TravelCues.of(self._cues_of([position], 1)[position], self._flow_frame(position))
+        if not camera_travels([probe]):
+            return False
+        self._min_gap = min(MAX_GAP, max(1, int(PARALLAX * min(self._flow_size) / max(probe.parallax, 1))))
+        if self._min_gap > 1:
+            del self.cues[position]
+        return True
+
+    def _keyframes(self, positions: list[int], fitted: Iterable[int]) -> list[int]:
+        """Return the keyframes as indices of `positions`. They include the fitted frames, and so the first and last."""
+        bounds = [*map(positions.index, fitted), len(positions)]
+        return [index for start, end in pairwise(bounds) for index in range(start, end, self._interval)]
+
+    def _refined(self, positions: list[int], fit: _Fit, refinement: Refinement) -> list[Tensor]:
+        """Return a model's masks, completed on keyframes and averaged along the flow."""
+
+        def rough_mask(position: int) -> Tensor:
+            return fit.model.rough_mask(fit.appearances.get(position) or self._encode(position))
+
+        def masks_at(indices: Iterable[int]) -> list[Tensor]:
+            chosen = [positions[index] for index in indices]
+            masks = [*parallel_map(rough_mask, chosen)]
+            frames = [self._frames[each] for each in chosen]
+            if not fit.camera_travels:
+                return refinement.complete(frames, masks, [*self._cues_of(chosen, len(chosen)).values()])
+
+            # A travelling camera finds only small pieces of what moves, so none of them is given up
+            completed = refinement.complete(frames, masks)
+            size = completed[0].shape[2:]
+            pairs = zip(completed, masks, strict=True)
+            return [mask.maximum(F.interpolate(rough, size, mode="bilinear")) for mask, rough in pairs]
+
+        keyframes = self._keyframes(positions, fit.appearances)
+        return refinement.smooth([*map(self._flow_frame, positions)], keyframes, masks_at)
+
+    def _carried(self, positions: list[int], fit: _Fit) -> Iterator[Tensor]:
+        """Yield a model's masks, smoothed along edges on keyframes and carried to the frames between them."""
+
+        def soft_mask(position: int) -> Tensor:
+            return fit.model.soft_mask(fit.appearances.get(position) or self._encode(position))
+
+        def masks_at(indices: Iterable[int]) -> list[Tensor]:
+            return [*parallel_map(soft_mask, [positions[index] for index in indices])]
+
+        indices = self._keyframes(positions, fit.appearances)
+        keyframes = list(zip(indices, masks_at(indices), strict=True))
+        carried = self._carry(
+            ([self._flow_frame(each) for each in positions[start : end + 1]], first, last)
+            for (start, first), (end, last) in pairwise(keyframes)
+            if end - start > 1
+        )
+
+        yield keyframes[0][1]
+        for (start, _), (end, last) in pairwise(keyframes):
+            if end - start > 1:
+                yield from next(carried) or masks_at(range(start + 1, end))
+            yield last
+
+    def _fit(self, cues: dict[int, MotionCues]) -> _Fit:
+        """Encode the frames at some positions, and fit a model to their cues."""
+        appearances = {}
+        for position, appearance in zip(cues, parallel_map(self._encode, cues), strict=True):
+            appearances[position] = appearance
+            self._progress("learning", len(appearances), len(cues))
+
+        names = self._net.segmentation_head.config.class_set().names if self._net.has_segmentation_head else ()
+
+        @cache
+        def travel_cues(position: int) -> TravelCues:
+            return TravelCues.of(cues[position], self._flow_frame(position), appearances[position].classes, names)
+
+        def travel_saliency(position: int) -> Tensor:
+            neighbours = torch.stack([*map(self._flow_frame, self._paired[position])])
+            return travel_cues(position).saliency(self._flow_frame(position), neighbours)
+
+        probes = [*parallel_map(travel_cues, [[*cues][index] for index in evenly_spaced(len(cues), TRAVEL_PROBES)])]
+        travels = camera_travels(probes)
+        saliencies = [*parallel_map(travel_saliency, cues)] if travels else [each.saliency for each in cues.values()]
+        model = MovingObjectModel.fit([*appearances.values()], saliencies)
+
+        # What touches the border never stands out from it, so look again by the camera's motion alone.
+        if model.threshold == math.inf and not travels:
+            model = MovingObjectModel.fit([*appearances.values()], [*parallel_map(travel_saliency, cues)])
+
+        is_unchecked = is_ambiguous(probes) and (travels or not names)
+        self.is_doubtful |= has_parallax(probes) and (is_unchecked or model.threshold == math.inf)
+        return _Fit(model, appearances, travels)
+
+    def _encode(self, position: int) -> Appearance:
+        pixels = self._net.image_processor.normalisation(resize_image(self._frames[position], self._input_size))
+        with interruptible():
+            return Appearance.of(self._net, pixels.to(self._net.device, self._net.dtype))
+
+    def _cues_of(self, positions: Sequence[int], count: int) -> dict[int, MotionCues]:
+        """Estimate the flow of up to `count` evenly spaced frames among some."""
+        chosen = [positions[index] for index in evenly_spaced(len(positions), count)]
+        missing = [position for position in chosen if position not in self.cues]
+        self._paired |= {position: [*self._neighbours(position)] for position in missing}
+        images = [[*map(self._flow_frame, (position, *self._paired[position]))] for position in missing]
+        flows = self._estimate_flows((frame, neighbour) for frame, *neighbours in images for neighbour in neighbours)
+        arguments = (
+            (frame, torch.stack(neighbours), torch.stack([*islice(flows, len(neighbours))]))
+            for frame, *neighbours in images
+        )
+        for index, cues in enumerate(parallel_map(lambda each: MotionCues.of(*each), arguments)):
+            self.cues[missing[index]] = cues
+            self._progress("flow", index + 1, len(missing))
+        return {position: self.cues[position] for position in chosen}
+
+    def _flow_frame(self, position: int) -> Tensor:
+        """Return a frame (3, h, w) in [0, 1] at the size of the flow."""
+        return resize_image(self._frames[position], self._flow_size)[0].clamp(0, 1)
+
+    def _neighbours(self, position: int) -> Iterator[int]:
+        """Yield the nearest frame that clearly differs on either side, as compressed repeats and slow motion do not."""
+        index = self.distinct.index(position)
+        for side in (self.distinct[:index][::-1][:MAX_GAP], self.distinct[index + 1 :][:MAX_GAP]):
+            if side:
+                yield next(
+                    (other for other in side[self._min_gap - 1 :] if self._change(position, other) > CLEAR_CHANGE),
+                    side[-1],
+                )
+
+    def _change(self, first: int, second: int) -> float:
+        return float((self._thumbnails[first] - self._thumbnails[second]).abs().max())
+
+
+def patch_aligned_size(frame: tuple[int, int], short_side: int, patch_size: int) -> tuple[int, int]:
+    """Return the input height and width, in whole patches, nearest to a frame's aspect ratio."""
+    scale = short_side / min(frame)
+    height, width = (max(2, round(side * scale / patch_size)) * patch_size for side in frame)
+    return height, width
+
+
+class NothingMovesError(ValueError):
+    """A video has no motion to learn from; the message says why."""
+
+
+def check_length(count: int) -> None:
+    """Raise a NothingMovesError if a video of so many frames has no pair."""
+    if count < 2:
+        raise NothingMovesError(f"motion segmentation needs at least 2 frames; the video has {count}")

@@ -1,0 +1,1 @@
+"""The algorithms that follow prompted objects."""

@@ -1,0 +1,185 @@
+"""Segmentation with the encoder on keyframes."""
+
+import json
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from tiny_networks import make_minimal_net
+
+import midway_hub as mh
+from midway_hub import MidwayConfig, SegmentationOutput
+from midway_hub.inference.masks import keyframes
+from midway_hub.inference.masks.per_frame import SegmentOptions
+from midway_hub.jobs.records import OutputExistsError
+from midway_hub.jobs.segmentation import run_segmentation_job
+from midway_hub.media.clip import Reading
+from midway_hub.media.sources import find_clips
+from midway_hub.media.video.writer import write_video
+from midway_hub.models.batching import Batcher
+
+HEAD = {"classes": ("red", "green", "blue"), "palette": ((255, 0, 0), (0, 255, 0), (0, 0, 255))}
+SHIFT = 3  # pixels per frame
+
+
+def pan(count, seed=0):
+    """Frames of a camera that pans over blobs of colour."""
+    cells = np.random.default_rng(seed).integers(0, 256, (6, 12, 3), dtype=np.uint8)
+    scene = np.asarray(Image.fromarray(cells).resize((128, 64), Image.Resampling.BICUBIC))
+    return [scene[:, SHIFT * number :][:, :64].copy() for number in range(count)]
+
+
+@pytest.fixture
+def net():
+    """A network that labels every pixel with its strongest colour, and counts the frames that it sees."""
+    net = make_minimal_net(target_network="shared", segmentation_head=HEAD)
+    net.calls = 0
+
+    def segment(pixels, slide):
+        net.calls += len(pixels)
+        logits = 10 * net.image_processor.normalisation.undo(pixels)
+        return SegmentationOutput(logits=logits, labels=logits.argmax(1), **HEAD)
+
+    net.segment = segment
+    return net
+
+
+def test_labels_follow_the_motion_between_keyframes(net):
+    frames = pan(7)
+    labels = mh.segment(frames, model=net, keyframes=4).labels
+    truth = np.stack(frames).argmax(-1)
+    assert net.calls == 3  # frames 0 and 4, and the last
+    assert labels.dtype == np.uint8
+    assert (labels == truth).mean((1, 2)).min() > 0.95
+    assert (truth[0] == truth[2]).mean() < 0.7  # what holding the keyframe would give
+
+
+def test_nothing_is_carried_across_a_cut(net):
+    frames = [*pan(3), *pan(3, seed=1)]
+    labels = mh.segment(frames, model=net, keyframes=10).labels
+    assert net.calls == 4
+    assert (labels == np.stack(frames).argmax(-1)).mean((1, 2)).min() > 0.95
+
+
+def test_frames_are_read_only_up_to_the_next_keyframe_and_may_share_a_buffer(net):
+    frames = [*pan(4), *pan(1, seed=1)]
+    read = []
+
+    def camera():
+        buffer = np.empty((64, 64, 3), np.float32)
+        for frame in frames:
+            read.append(frame)
+            buffer[:] = frame / 255
+            yield buffer
+
+    ahead = []
+    for frame, result in zip(frames, mh.segment(camera(), model=net, keyframes=2, size=48, stream=True), strict=True):
+        ahead.append(len(read))
+        assert (result.labels == frame.argmax(-1)).mean() > 0.9
+    assert ahead == [1, 3, 3, 5, 5]
+
+
+@pytest.mark.parametrize("value", [0, -1, 2.5, True])
+def test_an_invalid_interval_is_refused_at_once(net, value):
+    with pytest.raises(ValueError, match=f"keyframes.*{value}"):
+        mh.segment(pan(2), model=net, keyframes=value, stream=True)
+
+
+def test_keyframes_are_the_default_only_for_large_encoders_and_nearby_frames(net):
+    assert keyframes.keyframe_interval(net) == 1
+    net.config = MidwayConfig()
+    assert keyframes.keyframe_interval(net) == keyframes.DEFAULT_INTERVAL
+    assert keyframes.keyframe_interval(net, every=30) == 1
+
+
+def test_a_folder_resumes_with_its_interval_and_gives_the_same_labels(net, tmp_path):
+    write_video(tmp_path / "clip.mp4", pan(4), fps=12)
+    sources = find_clips(tmp_path / "clip.mp4").items
+
+    def run(keyframes=None, **options):
+        out = tmp_path / "out"
+        run_segmentation_job(
+            net, sources, out, SegmentOptions(keyframes=keyframes), Reading(), labels_out=tmp_path / "maps", **options
+        )
+        return [file.read_bytes() for file in sorted((tmp_path / "maps" / "clip").iterdir())]
+
+    def interrupt(event):
+        if event.done == event.total == 4 and any((tmp_path / "maps").rglob("*.png")):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        run(keyframes=3, progress=interrupt)
+    assert not (tmp_path / "out" / "clip.mp4").exists()
+    resumed = run()
+    with pytest.raises(OutputExistsError, match="--keyframes 3"):
+        run(keyframes=1)
+    assert resumed == run(keyframes=3, overwrite=True)
+    assert resumed != run(overwrite=True)
+
+
+def test_a_folder_of_an_earlier_release_stays_per_frame(net, tmp_path, monkeypatch):
+    write_video(tmp_path / "clip.mp4", pan(3), fps=12)
+    sources = find_clips(tmp_path / "clip.mp4").items
+    run_segmentation_job(net, sources, tmp_path / "out", SegmentOptions(), Reading())
+    assert "keyframes" not in json.loads((tmp_path / "out" / "classes.json").read_text())["request"]
+
+    (tmp_path / "out" / "clip.mp4").unlink()
+    monkeypatch.setattr(keyframes, "MIN_ENCODER_WIDTH", 1)
+    net.calls = 0
+    assert [
+        each.source.name
+        for each in run_segmentation_job(net, sources, tmp_path / "out", SegmentOptions(), Reading()).done
+    ] == ["clip.mp4"]
+    assert net.calls == 3
+
+
+def smoothed(frames, positions, maps):
+    """Return the smoothed maps (N, H, W), and the positions whose maps were asked for."""
+    images = [torch.from_numpy(frame).permute(2, 0, 1) / 255 for frame in frames]
+    asked = []
+
+    def compute(positions):
+        asked.extend(positions)
+        return [torch.from_numpy(maps[position]).float()[None, None] for position in positions]
+
+    results = keyframes.smooth_along_flow(Batcher(torch.device("cpu")), images, positions, compute)
+    return torch.cat(results)[:, 0].numpy(), asked
+
+
+def test_smoothing_follows_the_motion_and_outvotes_one_keyframe():
+    frames = pan(9)
+    truth = np.stack(frames)[..., 0] > 128
+    maps = truth.copy()
+    maps[4] = False
+    masks, asked = smoothed(frames, range(0, 9, 2), maps)
+    assert asked == [0, 2, 4, 6, 8]
+    assert ((masks > 0.5) == truth).mean((1, 2)).min() > 0.93
+    assert (truth[0] == truth[2]).mean() < 0.8
+
+
+def test_smoothing_stops_at_a_cut():
+    maps = np.ones((7, 64, 64))
+    maps[3:] = 0
+    masks, asked = smoothed([*pan(3), *pan(3, seed=1), *pan(1, seed=2)], [0, 6], maps)
+    assert asked == [0, 2, 3, 5, 6]
+    np.testing.assert_allclose(masks, maps, atol=1e-5)
+
+
+def test_smoothing_keeps_what_shows_in_one_keyframe():
+    frames = np.stack(pan(9)) // 3
+    frames[4, 28:36, 28:36] = 255  # a ball that is too fast for the flow
+    ball = frames[..., 0] == 255
+    truth = ball.copy()
+    truth[:, :12] = True  # so that most of the keyframe's mask remains in any case
+    masks, _ = smoothed(frames, range(0, 9, 2), truth)
+    assert (masks[ball] > 0.5).mean() > 0.9
+    assert (masks[~truth] > 0.5).sum() < 10
+
+
+def test_smoothing_keeps_an_object_that_the_flow_misses():
+    truth = np.zeros((5, 64, 64), bool)
+    for number, mask in enumerate(truth):
+        mask[12 * number :][:8, 28:36] = True
+    masks, _ = smoothed(pan(5), range(5), truth)
+    np.testing.assert_array_equal(masks > 0.5, truth)
