@@ -19,7 +19,7 @@ from midway_hub.registry import (
 )
 
 if TYPE_CHECKING:
-    from midway_hub.inference.masks.cutouts import MaskOutputs
+    from midway_hub.inference.masks.outputs import MaskOutputs
 
 CLASSES_PANEL = "Your own classes"
 
@@ -42,7 +42,7 @@ class MaskOptions:
     images: Annotated[Path | None, Option(help="Write the frames that COCO's JSON names.", metavar="FOLDER")] = None
 
     def outputs(self) -> "MaskOutputs":
-        from midway_hub.inference.masks.cutouts import MaskOutputs
+        from midway_hub.inference.masks.outputs import MaskOutputs
 
         return MaskOutputs(self.cutout, self.tracks or (), self.images)
 

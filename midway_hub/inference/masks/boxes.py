@@ -1,19 +1,29 @@
 """Objects in the formats of other tools: CSV, MOTChallenge's text files, and COCO's JSON."""
 
+from __future__ import annotations
+
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from PIL import Image
 
 from midway_hub._utils.files.atomic import need_folder, write_text
+from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.warnings import warn_user
 from midway_hub.inference.masks.soft_edges import mask_score
 from midway_hub.media.clip import Frame
+from midway_hub.media.outputs import save_picture
 from midway_hub.media.tables import write_csv
 from midway_hub.tracking.regions import box_extent, box_of
 
+if TYPE_CHECKING:
+    from midway_hub.inference.masks.result import SegmentationResult
+
+JPEG_QUALITY = 95
 OBJECT_SUFFIXES = (".csv", ".txt", ".json")
 CSV_COLUMNS = ("frame", "seconds", "id", "name", "visible", "x0", "y0", "x1", "y1", "area")
 
@@ -109,3 +119,30 @@ class ObjectFile:
                 "annotations": self._records,
             }
             write_text(self.path, json.dumps(document))
+
+
+def with_object_files(
+    results: Iterable[SegmentationResult], files: Sequence[ObjectFile]
+) -> Iterator[SegmentationResult]:
+    """Pass results on, and write their objects to some files after the last."""
+    for position, result in enumerate(results):
+        if position == 0 and result._head.is_semantic:
+            warn_user(
+                f"{files[0].path} has one region for all objects of a class, since segmentation finds no instances. To "
+                "follow single objects, use propagate."
+            )
+        ids = [number for number in result.ids if number != result._head.other]
+        for file in files:
+            file.add(result._frame(0), np.asarray(result.labels), ids, result.names, result._frame_uncertainty)
+        yield result
+    for file in files:
+        file.write()
+
+
+def with_images(results: Iterable[SegmentationResult], files: Sequence[Path]) -> Iterator[SegmentationResult]:
+    """Pass results on, and write their frames as JPEG files. Other images of these names go to a backup."""
+    with Backup(files[0].parent) as backup:
+        for result, file in zip(results, files, strict=True):
+            backup.move(file)
+            save_picture(Image.fromarray(result.frame), file, quality=JPEG_QUALITY)
+            yield result

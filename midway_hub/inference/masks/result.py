@@ -11,8 +11,8 @@ import numpy as np
 from PIL import Image
 
 from midway_hub.inference.core.result import Result
-from midway_hub.inference.masks import cutouts as mask_outputs
-from midway_hub.inference.masks.boxes import OBJECT_SUFFIXES, ObjectFile
+from midway_hub.inference.masks.boxes import OBJECT_SUFFIXES, ObjectFile, with_images, with_object_files
+from midway_hub.inference.masks.cutouts import Chosen, chosen_labels, cutout_suffix, with_cutouts
 from midway_hub.inference.masks.drawing import Classes, LabelPainter, LabelStyle, Objects
 from midway_hub.inference.masks.writer import with_label_maps, write_label_video
 from midway_hub.media.clip import Clip
@@ -100,7 +100,7 @@ class SegmentationResult(Result):
         self,
         path: str | os.PathLike[str],
         *,
-        cutout: mask_outputs.Chosen | None = False,
+        cutout: Chosen | None = False,
         images: str | os.PathLike[str] | None = None,
         **style: Any,
     ) -> Path:
@@ -140,15 +140,15 @@ class SegmentationResult(Result):
         if images is not None:
             if out.suffix.lower() != ".json" or cutout is not False or isinstance(images, bool):
                 raise ValueError(f"images= names a folder for the frames of COCO's .json; got {images!r} for {out}")
-            files = self._files(Path(images).expanduser(), ".jpg", mask_outputs.DIGITS)
-            self._save_objects(mask_outputs.with_images(rows, files), ObjectFile(out, has_images=True))
+            files = self._files(Path(images).expanduser(), ".jpg", Objects.digits)
+            self._save_objects(with_images(rows, files), ObjectFile(out, has_images=True))
             return out
 
-        mask_outputs.chosen_labels(self._head, cutout)
-        suffix = mask_outputs.cutout_suffix(os.fspath(path))
-        files = [out] if suffix else self._files(out, ".png", mask_outputs.DIGITS)
+        chosen_labels(self._head, cutout)
+        suffix = cutout_suffix(os.fspath(path))
+        files = [out] if suffix else self._files(out, ".png", Objects.digits)
         rows = [self[0]] if suffix == ".png" else rows
-        deque(mask_outputs.with_cutouts(rows, clip, files, None if suffix else out, cutout), maxlen=0)
+        deque(with_cutouts(rows, clip, files, None if suffix else out, cutout), maxlen=0)
         return out
 
     @property
@@ -177,7 +177,7 @@ class SegmentationResult(Result):
             deque(with_label_maps(self, self._files(out, ".png", self._head.digits)), maxlen=0)
 
     def _save_objects(self, rows: Iterable["SegmentationResult"], file: ObjectFile) -> None:
-        deque(mask_outputs.with_object_files(rows, [file]), maxlen=0)
+        deque(with_object_files(rows, [file]), maxlen=0)
 
     def _header(self) -> dict[str, Any]:
         head = self._head
