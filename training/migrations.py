@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import json
 import logging
 import re
 from collections import Counter
@@ -19,9 +20,11 @@ import numpy as np
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
+from midway_hub._utils.files.atomic import write_text
+from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.changes import flatten
 from midway_hub._utils.files.deletion import delete_files
-from midway_hub._utils.files.json import read_json
+from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.files.shared_paths import with_relative_paths
 
 if TYPE_CHECKING:
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("midway_hub")
 
 S = TypeVar("S", bound=BaseModel)
+ResultLines = dict[tuple[str, int], dict[str, Any]]  # of an evaluation, by method and item
 
 FORMAT = 2
 """Format of the configuration in `config.yaml` and in a checkpoint's manifest. Format 1 had no number."""
@@ -247,6 +251,15 @@ def tracker_things(encoder: str, default: Path) -> Path | None:
     return earlier if encoder == FIRST_RELEASE.full_model or (earlier.is_dir() and not default.is_dir()) else None
 
 
+# Chains
+
+
+def completion_for_data(data: Path) -> str | None:
+    """Return the chain that `complete` ran up to 0.2.0, if a folder has the data that were prepared for it."""
+    folders = ("coco_stuff", "coco_things", "coco_held_out")
+    return "complete_groups" if all((data / name).is_dir() for name in folders) else None
+
+
 # Optimizer states
 
 
@@ -332,6 +345,75 @@ def scored_classes(folder: Path | None, classes: Sequence[str]) -> bool:
     return _evaluation_section(folder, "protocol").get("classes") == list(classes)
 
 
+def propagation_protocol(folder: Path | None) -> str | None:
+    """Return the protocol of an evaluation folder of label propagation, which it keeps since the default changed."""
+    return _evaluation_section(folder, "protocol").get("propagation", {}).get("name", "").partition(",")[0] or None
+
+
+class SupersededMethods:
+    """The methods of an evaluation folder that work differently today: `fit`, whose field was a canonical volume.
+
+    Args:
+        folder: The evaluation folder, if there is one.
+        measured: The settings that each method has today.
+
+    Attributes:
+        settings: For each such method, the settings that the same call had then.
+    """
+
+    KIND = "a field fitted to the video"
+
+    def __init__(self, folder: Path | None, measured: Mapping[str, dict[str, Any]]) -> None:
+        self._measured = measured
+        self.settings = {
+            name: stored | self._unchanged_settings(measured[name])
+            for name, stored in _evaluation_section(folder, "measured").items()
+            if isinstance(stored, dict)
+            and stored.get("kind") == self.KIND
+            and measured.get(name, {}).get("kind") == f"{self.KIND}'s tracks"
+        }
+
+    @staticmethod
+    def _unchanged_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+        from midway_hub.experimental.fitting import FitSettings
+        from midway_hub.experimental.fitting.video import DEFAULT_SIZE
+
+        changed = {"kind": settings["kind"], "size": DEFAULT_SIZE, "steps": FitSettings.steps, "lr": FitSettings.lr}
+        return {name: value for name, value in settings.items() if (name, value) not in changed.items()}
+
+    def upgrade_results(self, file: Path, lines: ResultLines, indices: Sequence[int]) -> ResultLines:
+        """Return the lines of a results file. Such a method keeps its own only if it has all of these items."""
+        folder = file.parent
+        unfinished = [name for name in self.settings if not all((name, index) in lines for index in indices)]
+        for name in self.settings.keys() - unfinished:
+            _log.warning("%s has the scores of %s by an earlier method; for today's, use another folder", folder, name)
+
+        lines = {key: line for key, line in lines.items() if key[0] not in unfinished}
+        if unfinished:
+            self._restart(file, lines, unfinished)
+        return lines | {
+            key: {**line, "settings": self.settings[key[0]]} for key, line in lines.items() if key[0] in self.settings
+        }
+
+    def _restart(self, file: Path, lines: ResultLines, names: Sequence[str]) -> None:
+        # The lines go first, so that an interruption leaves none of them under the new settings.
+        backup = Backup(file.parent)
+        backup.move(file.with_name("results.json"))
+        backup.move(file)
+        write_text(file, "".join(json.dumps(line) + "\n" for line in lines.values()))
+
+        configuration_file = file.with_name("configuration.json")
+        configuration = read_json(configuration_file)
+        configuration["measured"] |= {name: self._measured[name] for name in names}
+        old_configuration = backup.move(configuration_file)
+        write_json(configuration_file, configuration)
+        _log.warning(
+            "moved the unfinished results of %s by an earlier method to %s; starting again with today's",
+            ", ".join(names),
+            old_configuration and old_configuration.parent,
+        )
+
+
 def _evaluation_section(folder: Path | None, name: str) -> dict[str, Any]:
     """Return a section of an evaluation folder's configuration; empty if it has none."""
     if folder is None or not (file := folder / "configuration.json").is_file():
@@ -343,16 +425,28 @@ def _evaluation_section(folder: Path | None, name: str) -> dict[str, Any]:
 # The caches of a run
 
 
-def earlier_footage(
-    videos: Sequence[tuple[str, str]], *, fps: float | None, max_frames: int | None, held_out: float, reader: str
-) -> dict[str, Any]:
-    """Return the `footage.json` of a run that cached features without recording one: equal shares, split by count.
+def upgrade_footage(
+    stored: Mapping[str, Any],
+    paths: Mapping[str, str],
+    *,
+    has_features: bool,
+    fps: float | None,
+    max_frames: int | None,
+    held_out: float,
+    reader: str,
+) -> dict[str, Any] | None:
+    """Return the `footage.json` of a run that cached features without recording one; None for any other run.
 
-    Unusable videos stay in the list, since the order of training depends on its length.
+    Such a run had equal shares, split by count. Unusable videos stay in the list, since the order of training depends
+    on its length.
     """
     from midway_hub.media.video import VideoError, open_video
     from midway_hub.training.data.packs.layout import PackSettings, frames_to_keep
 
+    if not (stored.get("earlier_release") if stored else has_features):
+        return None
+
+    videos = list(paths.items())
     share = None
     if max_frames is not None:
         count = min(len(videos), max(1, max_frames // 32))  # at least 32 frames of each
@@ -371,6 +465,14 @@ def earlier_footage(
         if held_out:
             footage["held_out"][name] = numbers[split:].tolist()
     return footage
+
+
+def skips_damaged_video(footage: Mapping[str, Any], name: str) -> bool:
+    """Return whether a run does without a damaged video, as runs did before they scanned their footage."""
+    if footage.get("scanned"):
+        return False
+    _log.warning("skipping %s, which is damaged, as the release that began this run did", name)
+    return True
 
 
 def delete_earlier_frames(folder: Path, videos: Iterable[str]) -> None:

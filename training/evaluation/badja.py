@@ -203,9 +203,8 @@ def evaluate_badja(
         return BadjaEvaluation(dataset=dataset.name, videos=len(results[0].sequences), of=len(dataset), results=results)
 
     settings = {name: tracker.settings for name, tracker in trackers_by_name.items()}
-    earlier = {tracker.name: tracker.earlier_settings for tracker in trackers if hasattr(tracker, "earlier_settings")}
     shared = {"threshold": PCK_THRESHOLD}
-    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol=shared, earlier=earlier, **options)
+    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol=shared, **options)
 
 
 def badja_table(result: BadjaEvaluation) -> Rows:

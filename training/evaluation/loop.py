@@ -18,7 +18,7 @@ from midway_hub import MidwayNetwork
 from midway_hub._utils.files.atomic import write_text
 from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.hashes import HASH_DIGITS
-from midway_hub._utils.files.json import damaged, need_keys, read_json, write_json
+from midway_hub._utils.files.json import damaged, need_keys, write_json
 from midway_hub._utils.files.names import fitting
 from midway_hub._utils.files.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.files.shared_paths import with_relative_paths
@@ -30,7 +30,7 @@ from midway_hub.models.storage.identity import network_identity
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.data.views.transforms import normalise
 from midway_hub.training.engine.run_directory import versions
-from midway_hub.training.migrations import recorded_name, upgrade_evaluation
+from midway_hub.training.migrations import SupersededMethods, recorded_name, upgrade_evaluation
 
 CONFIGURATION = "configuration.json"
 RESULTS = "results.json"
@@ -129,7 +129,6 @@ def evaluate(
     gather: Callable[[Lines], T],
     *,
     protocol: Mapping[str, Any] | None = None,
-    earlier: Mapping[str, Mapping[str, Any]] | None = None,
     **options: Unpack[Options],
 ) -> T:
     """Evaluate methods on the items of a dataset, skipping the results that the output folder already contains.
@@ -141,7 +140,6 @@ def evaluate(
             and the preview image or None.
         gather: Aggregates the per-item results.
         protocol: Further settings that all methods share.
-        earlier: As for `EvaluationRecord`. The per-item results of such a method have its stored `settings`.
 
     Returns:
         The result of `gather`, which is also written to results.json.
@@ -161,9 +159,7 @@ def evaluate(
     protocol = {**shared, **(protocol or {})}
     names = {method: recorded_name(method, out) for method in methods}
     measured = {names[method]: settings for method, settings in methods.items()}
-    earlier = {names.get(method, method): settings for method, settings in (earlier or {}).items()}
-    record = EvaluationRecord(out, layout.file, protocol=protocol, measured=measured, files=files, earlier=earlier)
-    record.restart_superseded(indices)
+    record = EvaluationRecord(out, layout.file, protocol=protocol, measured=measured, files=files, indices=indices)
     folder = out or Path()
     preview_indices: set[int] = set()
     if out is not None:
@@ -310,8 +306,7 @@ class EvaluationRecord:
         protocol: Settings that all results in the folder share: task, data, version.
         measured: Settings by method name. A later run may add other methods to the folder.
         files: A hash of the files of each item to evaluate, by index.
-        earlier: For a method that worked differently in earlier releases, the settings that the same call had there,
-            with their `kind`. A setting that is left out matches any value.
+        indices: The items to evaluate.
 
     Raises:
         RecordMismatchError: The folder has another protocol, other settings for a method of the same name, or results
@@ -326,7 +321,7 @@ class EvaluationRecord:
         protocol: Mapping[str, Any],
         measured: Mapping[str, Mapping[str, Any]],
         files: Mapping[int, str] | None = None,
-        earlier: Mapping[str, Mapping[str, Any]] | None = None,
+        indices: Sequence[int] = (),
     ) -> None:
         self.folder = folder
         self.protocol = plain(protocol)
@@ -336,51 +331,20 @@ class EvaluationRecord:
             self.measured = {name: with_relative_paths(settings, folder) for name, settings in self.measured.items()}
         self._lines_file = None if folder is None else folder / items
         self._lines: dict[tuple[str, int], dict[str, Any]] = {}
-        self._superseded: dict[str, dict[str, Any]] = {}  # the settings of methods that an earlier release stored
+        self._superseded = SupersededMethods(folder, self.measured)
         if folder is not None:
             if not (folder / CONFIGURATION).exists():
                 refuse_existing([folder / items, folder / RESULTS, *sorted(folder.glob(_PREVIEWS))])
-            elif earlier:
-                self._superseded = _superseded_methods(folder / CONFIGURATION, plain(earlier))
             self._lines = {(line["measured"], line["index"]): line for line in self._read_lines(folder / items)}
             self._claim(folder / CONFIGURATION, files or {})
+            self._lines = self._superseded.upgrade_results(folder / items, self._lines, indices)
             (folder / "pictures").mkdir(exist_ok=True)
 
     def __contains__(self, key: tuple[str, int]) -> bool:
         return key in self._lines
 
     def __getitem__(self, key: tuple[str, int]) -> dict[str, Any]:
-        settings = self._superseded.get(key[0])
-        return self._lines[key] if settings is None else {**self._lines[key], "settings": settings}
-
-    def restart_superseded(self, indices: Sequence[int]) -> None:
-        """Move aside the results of methods of an earlier release that lack one of these items; keep finished ones."""
-        unfinished = [name for name in self._superseded if not all((name, index) in self for index in indices)]
-        for name in self._superseded.keys() - unfinished:
-            logger.warning(
-                "%s has the scores of %s by an earlier method; for today's, use another folder", self.folder, name
-            )
-        if not unfinished or self.folder is None or self._lines_file is None:
-            return
-
-        # The lines go first, so that an interruption leaves none of them under the new settings.
-        backup = Backup(self.folder)
-        backup.move(self.folder / RESULTS)
-        backup.move(self._lines_file)
-        self._lines = {key: line for key, line in self._lines.items() if key[0] not in unfinished}
-        write_text(self._lines_file, "".join(json.dumps(line) + "\n" for line in self._lines.values()))
-
-        configuration = read_json(self.folder / CONFIGURATION)
-        for name in unfinished:
-            configuration["measured"][name] = self.measured[name]
-            del self._superseded[name]
-        old_configuration = backup.move(self.folder / CONFIGURATION)
-        write_json(self.folder / CONFIGURATION, configuration)
-        logger.warning(
-            "moved the unfinished results of %s by an earlier method to %s; starting again with today's",
-            ", ".join(unfinished),
-            old_configuration and old_configuration.parent,
-        )
+        return self._lines[key]
 
     def add(self, measured: str, index: int, **values: Any) -> None:
         """Store the JSON-serialisable metrics of the method named `measured` on one item."""
@@ -401,7 +365,7 @@ class EvaluationRecord:
         identity = {"files": {f"item {index}": digest for index, digest in files.items()}}
         claim(
             file,
-            {"protocol": self.protocol, "measured": self.measured | self._superseded, IDENTITY: identity},
+            {"protocol": self.protocol, "measured": self.measured | self._superseded.settings, IDENTITY: identity},
             error=RecordMismatchError,
             advice=_RESTART_ADVICE,
             compare=partial(_configuration_changes, file),
@@ -425,26 +389,10 @@ class EvaluationRecord:
             yield entry
 
 
-def stored_protocol(folder: Path) -> dict[str, Any]:
-    """Return the protocol stored in an output folder, or an empty dict if there is none."""
-    file = folder / CONFIGURATION
-    return read_json(file, _RESTART_ADVICE, keys=("protocol",))["protocol"] if file.is_file() else {}
-
-
 def write_results(folder: Path, results: Mapping[str, Any]) -> None:
     """Write results.json to a folder that has no record of its evaluation. Other results are moved aside."""
     with Backup(folder) as backup:
         backup.write_json(folder / RESULTS, with_relative_paths(plain(results), folder))
-
-
-def _superseded_methods(file: Path, earlier: Mapping[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """Complete the earlier settings of those methods that a configuration has with their earlier `kind`."""
-    stored = need_keys(read_json(file, _RESTART_ADVICE, keys=("measured",))["measured"], file, _RESTART_ADVICE)
-    return {
-        name: stored[name] | settings
-        for name, settings in earlier.items()
-        if isinstance(stored.get(name), dict) and stored[name].get("kind") == settings["kind"]
-    }
 
 
 def _configuration_changes(file: Path, stored: dict[str, Any], request: dict[str, Any]) -> str:

@@ -133,10 +133,7 @@ PredictedTracks = tuple[np.ndarray, np.ndarray]
 
 
 class PointTracker(Protocol):
-    """The interface of the trackers that are evaluated.
-
-    One that worked differently in earlier releases also has `earlier_settings`; see `EvaluationRecord`.
-    """
+    """The interface of the trackers that are evaluated."""
 
     name: str  # shown in tables
     settings: dict[str, Any]  # everything that its tracks depend on, JSON-serialisable
@@ -424,12 +421,7 @@ def evaluate_tapvid(
 
     settings = {name: {**tracker.settings, "step": gap.step} for name, (tracker, gap) in methods.items()}
     shared = {"queries": queries, "size": size}
-    earlier = {
-        name: {**tracker.earlier_settings, "step": gap.step}
-        for name, (tracker, gap) in methods.items()
-        if hasattr(tracker, "earlier_settings")
-    }
-    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol=shared, earlier=earlier, **options)
+    return evaluate("tapvid", dataset, settings, measure, aggregate, protocol=shared, **options)
 
 
 def _resolve_gaps(gaps: Sequence[float], fps: float | None, dataset_name: str) -> list[Gap]:

@@ -53,13 +53,6 @@ class FitTracker:
             **network_settings(network),
         }
 
-    @property
-    def earlier_settings(self) -> dict[str, Any]:
-        """The settings of the same call while the field was a canonical volume, without the defaults that changed."""
-        changed = {"size": DEFAULT_SIZE, "steps": FitSettings.steps, "lr": FitSettings.lr}
-        settings = {name: value for name, value in self.settings.items() if (name, value) not in changed.items()}
-        return settings | {"kind": "a field fitted to the video"}
-
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
         """Track the queries; see `PointTracker`."""
         # Fit the field

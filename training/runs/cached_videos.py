@@ -149,7 +149,7 @@ def cache_frames(config: RunConfig, run_dir: Path, pairs: int) -> None:
     videos = Recordings(config.data)
     _record_footage(config, videos, run_dir, min_frames=min(MIN_FRAMES, pairs))
     footage = read_footage(run_dir)
-    is_scanned = read_json(run_dir / FOOTAGE, REMEDY).get("scanned")
+    record = read_json(run_dir / FOOTAGE, REMEDY)
 
     folder = run_dir / DECODED
     remove_leftovers(folder)
@@ -164,9 +164,8 @@ def cache_frames(config: RunConfig, run_dir: Path, pairs: int) -> None:
                 continue
 
             store.delete_shards(folder, [name])
-            if is_scanned:
+            if not migrations.skips_damaged_video(record, name):
                 raise VideoError(f"{name}: some of its frames can no longer be decoded; restore it, or {REMEDY}")
-            logger.warning("skipping %s, which is damaged, as the release that began this run did", name)
     migrations.delete_earlier_frames(folder, footage.frames)
 
 
@@ -275,12 +274,13 @@ def _record_footage(config: RunConfig, videos: Recordings, run_dir: Path, min_fr
     file = run_dir / FOOTAGE
     stored = read_json(file, REMEDY) if file.is_file() else {}
     has_begun = bool(checkpoint_steps(run_dir))
-    is_earlier = stored.get("earlier_release") if stored else has_begun or any((run_dir / FEATURES).glob("*"))
 
-    if is_earlier and config.feature_cache is not None and config.data.source == "videos":
-        options = config.feature_cache.model_dump()
-        write_json(file, migrations.earlier_footage(list(videos.paths.items()), reader=config.data.reader, **options))
-        return
+    if config.feature_cache is not None and config.data.source == "videos":
+        options = {"reader": config.data.reader, **config.feature_cache.model_dump()}
+        has_features = has_begun or any((run_dir / FEATURES).glob("*"))
+        if footage_record := migrations.upgrade_footage(stored, videos.paths, has_features=has_features, **options):
+            write_json(file, footage_record)
+            return
     if has_begun and stored:
         return
 

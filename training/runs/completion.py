@@ -20,6 +20,7 @@ from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.models.storage.identity import config_identity
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
+from midway_hub.training import migrations
 from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.runs.chain import Stage, chain_for, read_chain, reproduce
 
@@ -82,14 +83,12 @@ class Completion:
         return (self._out / self.chain.stages[0].name / "data.json").is_file()
 
     def use_earlier_data(self, data: Path) -> bool:
-        """Switch to the chain of earlier releases if a folder has the data that they prepared; return whether so."""
+        """Switch to another chain if a folder has the prepared data of that; return whether so."""
         given = {override.partition("=")[0] for override in self._overrides}
-        if self.chain.replaces is None or given & self.chain.inputs.keys():
+        name = migrations.completion_for_data(data)
+        if name in (None, self.chain.recipe) or given & self.chain.inputs.keys():
             return False
-        earlier = read_chain(self.chain.replaces)
-        if not all((data / str(entry.prepared)).is_dir() for entry in earlier.inputs.values()):
-            return False
-        self.chain = earlier.model_copy(update={"license": self.chain.license})
+        self.chain = read_chain(str(name)).model_copy(update={"license": self.chain.license})
         return True
 
     def run(self, data: Path, progress: Callable[[Stage, str], None]) -> Path | None:

@@ -82,13 +82,13 @@ def propagation(
     """
     from midway_hub.models.running.devices import choose_device
     from midway_hub.training.evaluation.labelled_videos import PROPAGATED, davis_sequences
-    from midway_hub.training.evaluation.loop import stored_protocol
     from midway_hub.training.evaluation.propagation import (
         evaluate_propagation,
         load_encoder,
         propagation_table,
         tracking_encoder,
     )
+    from midway_hub.training.migrations import propagation_protocol
 
     if dataset not in PROPAGATED:
         raise ValueError(f"--dataset must be one of {', '.join(PROPAGATED)}, got {dataset!r}")
@@ -98,9 +98,7 @@ def propagation(
         raise ValueError(f"--keyframes {keyframes} applies to masks, but jhmdb has keypoints; remove it")
     if tracker and (dataset == "jhmdb" or protocol or options or (features, layer, keyframes) != ("teacher", -1, 1)):
         raise ValueError("--tracker follows masks without a protocol; remove it, or the protocols' options and jhmdb")
-    if protocol is None:  # earlier releases had another default: a folder keeps its protocol
-        found = {} if results.out is None else stored_protocol(results.out).get("propagation", {})
-        protocol = str(found.get("name", DEFAULT_PROTOCOL)).partition(",")[0]
+    protocol = protocol or propagation_protocol(results.out) or DEFAULT_PROTOCOL
     rules = adjusted(find_protocol(protocol, dataset=dataset), parsed_options(options))
     data = davis_sequences(root, binary=True) if binary_masks else PROPAGATED[dataset](root)
     how: Any = {"features": features, "layer": layer, "dtype": place.dtype}
