@@ -1,8 +1,7 @@
 """The commands for video collections: `index`, `search` and `curate`."""
 
 from collections import Counter
-from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -57,9 +56,6 @@ def index(
     windows = WindowSettings(length, step, frame_interval)
     files = opt.fetched(inputs)
     stored = model_of_record(out / RECORD) if not overwrite else None
-    if stored is not None and stored.name is None:
-        with suppress(OSError, ValueError):  # earlier releases have the name only in a finished table
-            stored = replace(stored, name=MomentIndex.open(out).about["model"])
     name, net = runtime.model_for(model, stored)
 
     with console.job_bars() as progress:

@@ -27,7 +27,6 @@ from midway_hub._utils.files.json import read_json
 from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.messages import some_of
 from midway_hub.inference.core.array_files import read_metadata
-from midway_hub.inference.core.stored_models import object_at
 from midway_hub.inference.features.stages import feature_processor
 from midway_hub.inference.features.stream import FramePairs
 from midway_hub.jobs.extractors import Settings
@@ -40,6 +39,7 @@ from midway_hub.media.clip import Reading
 from midway_hub.media.identity import files_identity
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import FrameReader, open_video
+from midway_hub.migrations.result_folders import started_cameras
 from midway_hub.models.batching import upload
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
@@ -124,17 +124,6 @@ def _by_suffix(cameras: list[str]) -> dict[str, str]:
     return {f".camera{number}": key for number, key in enumerate(cameras)}
 
 
-def _with_stored_suffixes(episodes: Episodes, out: Path) -> Episodes:
-    """Keep the column names with which an output was started."""
-    for source in episodes.files().items:
-        with suppress(OSError, ValueError):
-            request = stored_request(read_metadata(output_of(source.name, out, "parquet")))
-            cameras = object_at(request, "cameras")
-            if [*cameras.values()] == [*episodes.cameras.values()]:
-                return replace(episodes, cameras=cameras)
-    return episodes
-
-
 class _LeRobotJob(FileJob):
     """Writes each parquet file of a dataset again, with more columns."""
 
@@ -200,7 +189,8 @@ def extract_lerobot(
         raise ValueError(f"{out} is inside the input dataset; choose a folder outside it")
     episodes = Episodes.open(root)
     if not overwrite:
-        episodes = _with_stored_suffixes(episodes, out)
+        written = (output_of(source.name, out, "parquet") for source in episodes.files().items)
+        episodes = replace(episodes, cameras=started_cameras(written, episodes.cameras))
     settings = Settings(net, Reading(reader=reader), batch, processor or feature_processor(net, None), "parquet")
     job = _LeRobotJob(episodes, gap, settings, out, overwrite=overwrite)
     files = episodes.files()

@@ -8,10 +8,11 @@ depth axis.
 import logging
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -31,11 +32,39 @@ RECORD = "fit.json"
 STATE = "state.pt"
 PREVIEW = "preview.mp4"
 MAX_GAP = 200  # frames, of its cached flow
+NOISE = 3  # grey levels; an allowance for previews that are nearly blank
+MAX_DIFFERENCE = 0.6  # between a preview and its frame, in median absolute deviations; another scene has about 1.4
 
 
 def has_volume(record: dict[str, Any]) -> bool:
     """Return whether the record of a fit describes a canonical volume."""
     return isinstance(record.get("field"), dict) and "couplings" in record["field"]
+
+
+def with_stored_defaults(stored: dict[str, Any], settings: Any, size: int | None) -> tuple[Any, int]:
+    """Return the `FitSettings` and the size to compare with such a record: a default that has changed matches any."""
+    unset = [name for name in ("steps", "lr") if getattr(settings, name) == getattr(type(settings)(), name)]
+    settings = replace(settings, **{name: stored["settings"][name] for name in unset})
+    return settings, min(stored["seen_at"]) if size is None else size
+
+
+def starts_with_frame(folder: Path, frame: np.ndarray, uncovered: np.ndarray) -> bool:
+    """Compare a frame (H, W, 3) with the preview of such a fit, where `uncovered` (H, W) says that it has no marker.
+
+    The fit has no other copy of its frames. It may have stretched their range of values.
+    """
+    import av
+
+    try:
+        with av.open(str(folder / PREVIEW)) as container:
+            preview = next(container.decode(video=0)).to_ndarray(format="rgb24")[: len(frame), : frame.shape[1]]
+        images = np.stack([preview, frame]).mean(-1)[:, uncovered]
+    except (av.FFmpegError, OSError, ValueError, StopIteration):
+        logger.warning("cannot check that this is the fitted video, because %s is missing or damaged", folder / PREVIEW)
+        return True
+    images -= np.median(images, axis=1, keepdims=True)
+    images /= np.median(np.abs(images), axis=1, keepdims=True) + NOISE
+    return not np.median(np.abs(images[0] - images[1])) > MAX_DIFFERENCE
 
 
 def restart_fit(folder: Path, stored: dict[str, Any], record: dict[str, Any]) -> None:

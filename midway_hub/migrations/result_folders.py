@@ -5,13 +5,14 @@ the job then gives the source a receipt, with a checksum of its input. Outputs t
 they are readable, which misses some damage.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 from midway_hub._utils.files.hashes import BLOCK_BYTES, RAW_SUFFIXES, fingerprint_files, sampled_blocks, sampled_hash
+from midway_hub._utils.files.json import load_json
 
 BY_PAIR = "pairs"  # stands for the fingerprint of a list in a flow record that has one for each of its pairs
 UNCOMPRESSED_SUFFIXES = (*RAW_SUFFIXES, ".avi", ".y4m")
@@ -103,6 +104,18 @@ def predates_checksums(metadata: Mapping[str, str]) -> bool:
 def table_keys(keys: set[tuple[str, str]]) -> set[tuple[str, str | None]]:
     """Add to the values of the columns `file` and `path` how a table without the latter has them."""
     return {*keys, *((file, None) for file, _ in keys)}
+
+
+def started_cameras(files: Iterable[Path], cameras: Mapping[str, str]) -> Mapping[str, str]:
+    """Return a LeRobot dataset's cameras by the suffixes that its written files use, which may contain `image`."""
+    from pyarrow import parquet
+
+    for file in files:
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            stored = dict(load_json(parquet.read_schema(file.absolute()).metadata[b"request"])["cameras"])
+            if [*stored.values()] == [*cameras.values()]:
+                return stored
+    return cameras
 
 
 def _is_same(files: Sequence[Path], sample: str | None, *, has_same_times: bool) -> bool | None:

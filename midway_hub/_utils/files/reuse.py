@@ -4,8 +4,8 @@ A *request* is everything that a result depends on, as JSON values. `claim` comp
 folder, and `cached` looks it up in a cache.
 
 A request may have the key `identity` at any depth, with `network_identity` under `network` and a `files_identity` per
-input under `files`. Its entries are compared only if the record has them too, so that the records of earlier releases
-stay valid and inputs can be added.
+input under `files`. Its entries are compared only if the record has them too, so that inputs and
+further entries can be added.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def claim(
         record: A JSON file in the folder, which is created if needed.
         advice: What the user can do about a mismatch or a damaged record.
         error: The class of the error for a mismatch.
-        compare: For records with optional keys, or with other spellings in earlier releases.
+        compare: For records with optional keys.
         exclusive: Also refuse a folder that has files but no record.
         unprocessed: Names in `identity.files` that have no results yet, and may therefore change.
 
@@ -86,7 +86,7 @@ def claim(
     if difference := describe_mismatch(stored, request, compare):
         raise error(f"cannot resume {folder}: {difference}; {advice}")
 
-    # Add new inputs, and the identity that the record of an earlier release lacks. A shared cache may be read-only.
+    # Add new inputs, and what the record's identity lacks. A shared cache may be read-only.
     extended = {**stored, **{key: _merge(stored.get(key), value, key == IDENTITY) for key, value in request.items()}}
     if extended != stored and os.access(folder, os.W_OK):
         write_json(record, extended)
@@ -159,15 +159,12 @@ def load_cached(entry: Path, identity: Mapping[str, Any]) -> Any:
 
     Args:
         entry: A file that is named by a hash of the request: `.npy` for an array, `.json` for a dict. A hash of
-            `identity` is appended to this name. A file without one is of an earlier release, and is renamed.
+            `identity` is appended to this name.
         identity: The identities of the network and the files.
     """
     file = _cache_file(entry, identity)
-    with suppress(OSError):  # there is none, or the cache is read-only
-        entry.replace(file)
-    for candidate in (file, entry):
-        with suppress(OSError, ValueError, EOFError):  # not cached, or damaged
-            return np.load(candidate) if file.suffix == ".npy" else read_json(candidate)
+    with suppress(OSError, ValueError, EOFError):  # not cached, or damaged
+        return np.load(file) if file.suffix == ".npy" else read_json(file)
     return None
 
 

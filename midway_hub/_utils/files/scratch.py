@@ -21,7 +21,6 @@ NAME_BYTES = 40  # of the target's name that a scratch folder's name repeats
 _HOST = re.sub(r"[^A-Za-z0-9.-]", "_", socket.gethostname()) or "host"
 _PROCESS = secrets.token_hex(4)  # tells this process from an earlier one with the same id, as containers have them
 _SCRATCH = re.compile(r"\.(.*\.)?midway-hub-(?P<host>.+)-(?P<pid>\d+)-(?P<process>[0-9a-f]{8})-[^-]+", re.DOTALL)
-_OWNERLESS = re.compile(r"\..*\.[0-9a-f]{8}\.partial\.[^.]+", re.DOTALL)  # unfinished files of releases before 0.5
 
 logger = logging.getLogger("midway_hub")
 
@@ -61,9 +60,8 @@ def remove_leftovers(folder: Path, *, warn: bool = False) -> int:
 def _remove_if_abandoned(path: Path, *, warn: bool) -> None:
     owner = _SCRATCH.fullmatch(path.name)
     if owner is None:
-        if _OWNERLESS.fullmatch(path.name):
-            path.unlink()
-    elif owner["host"] == _HOST:
+        return
+    if owner["host"] == _HOST:
         pid = int(owner["pid"])
         is_alive = owner["process"] == _PROCESS if pid == os.getpid() else _is_running(pid)
         if not is_alive:

@@ -1,6 +1,5 @@
 """Look up tracks in a fitted motion field, and write them."""
 
-import logging
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -16,17 +15,15 @@ from torch import Tensor
 from midway_hub._utils.files.json import damaged, read_json
 from midway_hub.experimental.fitting.field import TrackField
 from midway_hub.experimental.fitting.optimization import REFIT_ADVICE
-from midway_hub.experimental.fitting.similarity import matches_field, matches_preview
+from midway_hub.experimental.fitting.similarity import matches_field
 from midway_hub.inference.points.drawing import DEFAULT_LOOK, TrackStyle
 from midway_hub.inference.points.queries import query_points, spread_points
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places
-from midway_hub.media.video import VideoError, as_uint8
-from midway_hub.migrations.motion_field import FieldConfig, MotionField, has_volume
+from midway_hub.media.video import as_uint8
+from midway_hub.migrations.motion_field import FieldConfig, MotionField, has_volume, starts_with_frame
 from midway_hub.tracking.points.backend import checked_points, checked_query_frames, grid_points
 from midway_hub.tracking.points.tracks import TrackedFrame, Tracks, checked_inside, checked_tracks_file
-
-logger = logging.getLogger("midway_hub")
 
 RECORD = "fit.json"
 WEIGHTS = "field.safetensors"
@@ -227,20 +224,9 @@ def _shows_fitted_frames(clip: VideoClip, fitted: FittedVideo, folder: Path) -> 
     """Return whether a clip of the right size begins with the fitted frames, or with a re-encoded copy of them."""
     if isinstance(fitted.field, TrackField):
         return matches_field(fitted.field, (frame.array for frame in islice(clip, len(fitted.about["frames"]))))
-
-    # The field of an earlier release has no copy of the frames, but its preview shows them.
-    height, width = clip.size
-    try:
-        with VideoClip.open(folder / PREVIEW) as previews:
-            preview = previews.frame(0).rgb[:height, :width]
-    except (OSError, VideoError):
-        preview = None
-    if preview is None or preview.shape[:2] != clip.size:
-        logger.warning("cannot check that this is the fitted video, because %s is missing or damaged", folder / PREVIEW)
-        return True
-    blank = np.full_like(preview, 128)
-    markers = next(draw_tracks([blank], preview_tracks(fitted), "", DEFAULT_LOOK))[:height]
-    return matches_preview(preview, clip.frame(0).array, uncovered=(markers == blank).all(-1))
+    blank = np.full((*clip.size, 3), 128, np.uint8)
+    markers = next(draw_tracks([blank], preview_tracks(fitted), "", DEFAULT_LOOK))[: len(blank)]
+    return starts_with_frame(folder, clip.frame(0).rgb, uncovered=(markers == blank).all(-1))
 
 
 def _fitted_indices(query_frames: np.ndarray, numbers: list[int]) -> np.ndarray:

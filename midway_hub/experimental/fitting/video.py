@@ -4,7 +4,7 @@ import hashlib
 import logging
 import math
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from fractions import Fraction
 from functools import partial
 from pathlib import Path
@@ -35,7 +35,7 @@ from midway_hub.inference.points.drawing import DEFAULT_LOOK
 from midway_hub.media.clip import FrameSequence, Reading, VideoClip
 from midway_hub.media.outputs import refuse_existing
 from midway_hub.media.video.writer import SQUARE, write_video
-from midway_hub.migrations.motion_field import has_volume, restart_fit
+from midway_hub.migrations.motion_field import has_volume, restart_fit, with_stored_defaults
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.validation import need_finite
@@ -146,7 +146,9 @@ def fit_frames(
     if stored is None:
         refuse_existing([folder / STATE, folder / WEIGHTS, folder / PREVIEW])
     elif has_volume(stored):
-        _check_earlier_fit(folder, stored, flow, frames, about, settings, size)
+        need_keys(stored, folder / RECORD, REFIT_ADVICE, ("settings", "seen_at", "frames"))
+        stored_settings, stored_size = with_stored_defaults(stored, settings, None if size == DEFAULT_SIZE else size)
+        _claim(folder, _record(flow, _fitted_pixels(frames, stored_size), about, stored_settings))
         if (folder / WEIGHTS).is_file():
             return {**_summary(folder, stored), "note": "already fitted"}
     pixels = _fitted_pixels(frames, size)
@@ -296,24 +298,3 @@ def _describe_estimator(flow: MidwayNetwork | FlowPeer) -> Any:
     from midway_hub.models.storage.identity import weights_digest
 
     return {"kind": "flow head", "sha256": weights_digest(flow)}
-
-
-# Folders of earlier releases
-
-
-def _check_earlier_fit(
-    folder: Path,
-    earlier: dict[str, Any],
-    flow: MidwayNetwork | FlowPeer,
-    frames: Sequence[np.ndarray],
-    about: dict[str, Any],
-    settings: FitSettings,
-    size: int,
-) -> None:
-    """Refuse a call that differs from the one that made the folder. A default that has changed matches any value."""
-    need_keys(earlier, folder / RECORD, REFIT_ADVICE, ("settings", "seen_at", "frames"))
-    for name in ("steps", "lr"):
-        if getattr(settings, name) == getattr(DEFAULT_SETTINGS, name):
-            settings = replace(settings, **{name: earlier["settings"][name]})
-    pixels = _fitted_pixels(frames, min(earlier["seen_at"]) if size == DEFAULT_SIZE else size)
-    _claim(folder, _record(flow, pixels, about, settings))

@@ -73,8 +73,6 @@ class ImageClip(Clip):
 
     are_unrelated = False
 
-    _timing = IMAGE_TIMING  # for pickles that have none
-
     def __init__(self, images: Mapping[int, Any], reading: Reading = ALL_FRAMES, timing: Timing = IMAGE_TIMING) -> None:
         self._timing = timing
         self._images = {number: _local_image(image) for number, image in images.items()}

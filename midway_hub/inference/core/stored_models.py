@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 from midway_hub._utils.files.json import load_json, read_json
 from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub._utils.files.shared_paths import located
-from midway_hub.migrations.records import upgrade_model_path
+from midway_hub.migrations.records import model_of_unnamed_head, model_of_unnamed_index, upgrade_model_path
 from midway_hub.models.running.auxiliary import release_of_config
-from midway_hub.registry import RELEASES, TOY_MODEL
+from midway_hub.registry import TOY_MODEL
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
@@ -67,7 +67,7 @@ def model_of_record(file: Path, *, has_other_head: bool = False) -> StoredModel 
         record = read_json(file)
     except DAMAGE:
         return None
-    name = located_model(text_at(record, MODEL), file.parent)
+    name = located_model(text_at(record, MODEL) or model_of_unnamed_index(file.parent), file.parent)
     if not has_other_head:
         return _with_digest(name, object_at(record, "request"))
     if name:
@@ -106,11 +106,7 @@ def model_of_head(head: str | os.PathLike[str] | None, *, offline: bool) -> Stor
     config = read_object(folder / CONFIG)
     if isinstance(config.get(MODEL), str):
         return StoredModel(config[MODEL])
-
-    # Without a name, it is the default that the credits or the flow head point to.
-    defaults = {release.full_model for release in RELEASES.values()}
-    credited = (origin.name for origin in read_credits(folder) if origin.name in defaults)
-    return StoredModel(next(credited, _default_of(config)))
+    return StoredModel(model_of_unnamed_head(origin.name for origin in read_credits(folder)) or _default_of(config))
 
 
 def object_at(data: object, *keys: str) -> Mapping[str, Any]:

@@ -309,15 +309,15 @@ def test_earlier_record_gains_an_identity(tmp_path):
         claim(record, {"size": 1, "identity": {"files": {"first": "c"}}}, advice="")
 
 
-def test_earlier_cache_entry_is_adopted_once(tmp_path):
-    np.save(tmp_path / "key.npy", [1])
-    assert cached(tmp_path / "key.npy", {"files": "a"}, lambda: np.array([2])) == [1]
+def test_cache_entries_differ_by_identity(tmp_path):
+    assert cached(tmp_path / "key.npy", {"files": "a"}, lambda: np.array([1])) == [1]
     assert cached(tmp_path / "key.npy", {"files": "b"}, lambda: np.array([3])) == [3]
     assert cached(tmp_path / "key.npy", {"files": "a"}, lambda: np.array([4])) == [1]
 
 
 @pytest.mark.parametrize(("name", "result"), [("key.npy", np.array(1)), ("key.json", {"a": 1})])
 def test_damaged_cache_entry_is_replaced(name, result, tmp_path):
-    (tmp_path / name).write_bytes(bytes(9))
+    cached(tmp_path / name, {}, lambda: result)
+    next(tmp_path.iterdir()).write_bytes(bytes(9))
     assert cached(tmp_path / name, {}, lambda: result) == result
     assert cached(tmp_path / name, {}, lambda: None) == result

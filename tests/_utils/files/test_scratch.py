@@ -35,7 +35,7 @@ def test_next_writer_removes_leftovers(tmp_path):
 
 def test_other_files_stay(tmp_path):
     kept = [".model.0a1b2c3d.old", ".results.partial.csv", ".midway-hub-notes", "a.0a1b2c3d.partial.png"]
-    for name in (*kept, ".00004.0a1b2c3d.partial.png"):
+    for name in kept:
         (tmp_path / name).touch()
     with scratch.scratch_folder(tmp_path / "busy") as busy:
         write_text(tmp_path / "new", "")
