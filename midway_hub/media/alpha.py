@@ -1,6 +1,8 @@
-"""Telling opacity from another fourth band of an image."""
+"""Transparency: telling opacity from another fourth band of an image, and compositing over mid-grey."""
 
 import numpy as np
+
+from midway_hub.media.drawing import BACKGROUND
 
 _OPAQUE = 0.97  # matting models do not quite reach 1
 _SMOOTH = 1.5 / 255  # mean second difference that rounding gives a smooth fade
@@ -19,3 +21,8 @@ def is_alpha(band: np.ndarray) -> bool:
         return bool(low != high)
     curvature = sum(np.abs(np.diff(band, 2, axis)).sum() for axis in (-2, -1)) / band.size
     return bool(low == 0 and high == 1 and curvature < _SMOOTH)
+
+
+def composite(colours: np.ndarray, alpha: np.ndarray) -> np.ndarray:
+    """Return colours (H, W, 3) over mid-grey, given their opacity (H, W); all are floats in [0, 1]."""
+    return colours * alpha[..., None] + BACKGROUND / 255 * (1 - alpha[..., None])

@@ -2,8 +2,6 @@
 
 import io
 import os
-import re
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -15,6 +13,7 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub._utils.urls import is_url, redact_urls, without_secrets
 from midway_hub.media.alpha import is_alpha
+from midway_hub.media.deep_colour import decode_deep_colour, has_deep_colour
 from midway_hub.media.drawing import BACKGROUND
 from midway_hub.media.finding import kind_of
 
@@ -25,7 +24,6 @@ with suppress(ImportError):  # what iPhones photograph in
 
 _ORIENTATION, _TURNED = 0x0112, (5, 6, 7, 8)  # EXIF, 4.6.5: those whose width is the height of what is stored
 _BITS, _PHOTOMETRIC, _WHITE_IS_ZERO = 258, 262, 0  # TIFF 6.0, section 8
-_DEEP_COLOUR = re.compile(r"(RGB[AX]?;16)([BLN])")  # Pillow's raw modes of 16-bit colour, and their byte order
 _DEEP, _FULL = ("PNG", "PPM"), 65535
 
 
@@ -82,12 +80,13 @@ def opened_picture(source: str | os.PathLike[str] | bytes, name: str) -> Iterato
 def upright_pixels(image: Image.Image, name: str, *, background: int = BACKGROUND) -> np.ndarray:
     """Decode a PIL image (of several pictures the current one), turned upright and composited over a grey level.
 
-    An alpha channel that is the same everywhere is ignored, and so are a fourth band that is not alpha (see
-    `is_alpha`) and the colour key of a grey or RGB file.
+    An alpha channel that is the same everywhere is ignored, unless the image has only zeros. So are a fourth band that
+    is not alpha (see `is_alpha`) and the colour key of a grey or RGB file.
 
     Returns:
-        (H, W, 3) uint8 RGB, or uint16 for 16-bit PNG and TIFF files without transparency; of grey with more than 8
-        bits (H, W) uint16; of 32-bit whole numbers and floats (H, W) as they are stored.
+        (H, W, 3) uint8 RGB, or uint16 for 16-bit colour; of grey with more than 8 bits (H, W) uint16; of 32-bit whole
+        numbers and floats (H, W) as they are stored. 16-bit images with transparency are (H, W, 4) uint16, since the
+        value of mid-grey depends on the scale of their clip.
 
     Raises:
         ValueError: The file behind it is damaged, or its colours have no way to RGB.
@@ -95,6 +94,8 @@ def upright_pixels(image: Image.Image, name: str, *, background: int = BACKGROUN
     deep = _deep_colours(image, name)
     if deep is not None and (deep.shape[2] == 3 or not is_alpha(deep[..., 3] / _FULL)):
         return np.ascontiguousarray(deep[..., :3])
+    if deep is not None and background == BACKGROUND:
+        return deep
 
     decoded = upright(image, name)
     if image.mode.startswith("I;16") or (image.mode == "I" and image.format in _DEEP):
@@ -108,7 +109,8 @@ def upright_pixels(image: Image.Image, name: str, *, background: int = BACKGROUN
             decoded = decoded.convert("RGBA")
             alpha = np.asarray(decoded.getchannel("A"))
             may_be_band = image.mode == "RGBA" and background == BACKGROUND  # a mask's layer may be translucent
-            if alpha.min() != alpha.max() and (not may_be_band or is_alpha(alpha / 255)):
+            is_empty = not alpha.any() and decoded.getbbox(alpha_only=False) is None  # a cut-out without its object
+            if is_empty or (alpha.min() != alpha.max() and (not may_be_band or is_alpha(alpha / 255))):
                 decoded = Image.alpha_composite(Image.new("RGBA", decoded.size, (*[background] * 3, 255)), decoded)
         return np.array(decoded.convert("RGB"))
     except ValueError as error:
@@ -116,25 +118,17 @@ def upright_pixels(image: Image.Image, name: str, *, background: int = BACKGROUN
 
 
 def _deep_colours(image: Image.Image, name: str) -> np.ndarray | None:
-    """Decode 16-bit colour as (H, W, 3 or 4) uint16; None for any other image, and for one that is already decoded.
-
-    Pillow keeps only the high byte of such colour. In the opposite byte order, it keeps the low byte.
-    """
-    is_deep = _DEEP_COLOUR.search(str(getattr(image, "tile", [])[:1]))
-    file = getattr(image, "fp", None)
-    if not is_deep or file is None or (image.format == "PNG" and getattr(image, "is_animated", False)):
+    """Decode 16-bit colour as (H, W, 3 or 4) uint16; None for any other image, and for one that is already decoded."""
+    if not has_deep_colour(image) or (image.format == "PNG" and getattr(image, "is_animated", False)):
         return None
-
-    is_big_endian = is_deep[2] == "B" or (is_deep[2] == "N" and sys.byteorder == "big")
-    planes = []
-    for mode in (is_deep[0], is_deep[1] + ("L" if is_big_endian else "B")):
-        copy = Image.open(file)
-        copy.seek(image.tell())
-        copy.tile = [
-            tile._replace(args=(mode, *tile.args[1:]) if isinstance(tile.args, tuple) else mode) for tile in copy.tile
-        ]
-        planes.append(np.asarray(upright(copy, name), np.uint16))
-    return planes[0] << 8 | planes[1]
+    try:
+        halves = decode_deep_colour(image)
+    except MemoryError:
+        raise
+    except Exception as error:  # as in `upright`
+        raise ValueError(f"{name} cannot be decoded: {error}") from error
+    high, low = (np.asarray(upright(half, name), np.uint16) for half in halves)
+    return high << 8 | low
 
 
 def upright(image: Image.Image, name: str) -> Image.Image:

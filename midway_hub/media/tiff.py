@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator
 from itertools import count, islice
@@ -17,6 +18,7 @@ _BYTE_ORDERS = (b"II", b"MM")  # how a TIFF file begins
 _NEW_SUBFILE_TYPE = 254  # TIFF 6.0, section 8
 _IMAGE_DESCRIPTION = 270
 _THUMBNAIL_OR_MASK = 0b101  # bits of that tag
+_OME_AXES = {"C": "channels", "Z": "slices", "T": "frames"}
 
 
 def frame_pages(image: Image.Image) -> Iterator[int]:
@@ -30,15 +32,28 @@ def frame_pages(image: Image.Image) -> Iterator[int]:
             yield page
 
 
-def hyperstack_axes(image: Image.Image) -> dict[str, int]:
-    """Return the axes of an ImageJ hyperstack whose pages alternate within one frame, such as `{"channels": 2}`.
+def hyperstack_axes(image: Image.Image, pages: int) -> dict[str, int]:
+    """Return the axes whose pages alternate within one frame, such as `{"channels": 2}`.
 
-    Slices count as frames if the stack has no time axis. `image` must be at its first page.
+    ImageJ, OME-TIFF and tifffile describe them. Slices count as frames if the stack has no time axis.
+
+    Args:
+        image: At its first page.
+        pages: The number of its `frame_pages`.
     """
     description = str(getattr(image, "tag_v2", {}).get(_IMAGE_DESCRIPTION, ""))
-    if not description.startswith("ImageJ="):
-        return {}
-    sizes = {axis: int(size) for axis, size in re.findall(r"^(\w+)=(\d{1,9})\s*$", description, re.MULTILINE)}
+    sizes = {}
+    if description.startswith("ImageJ="):
+        sizes = {axis: int(size) for axis, size in re.findall(r"^(\w+)=(\d{1,9})\s*$", description, re.MULTILINE)}
+    elif pixels := re.search(r"<(\w+:)?Pixels\s[^>]*>", description):
+        sizes = {_OME_AXES[axis]: int(size) for axis, size in re.findall(r'Size([CZT])="(\d{1,9})"', pixels[0])}
+        sizes["channels"] = sizes.get("channels", 1) // len(image.getbands())
+        if pages <= sizes.get("frames", 1):  # the other channels and slices have their own files
+            return {}
+    elif shape := re.match(r'\{"shape": \[([\d, ]+)\]', description):
+        lengths = [length for length in map(int, re.findall(r"\d+", shape[1])) if length > 1]
+        leading = lengths[: -2 - (len(image.getbands()) > 1)]
+        sizes = {"channels": math.prod(leading[1:])}
     axes = ("channels", "slices") if sizes.get("frames", 1) > 1 else ("channels",)
     return {axis: sizes[axis] for axis in axes if sizes.get(axis, 1) > 1}
 

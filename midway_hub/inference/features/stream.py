@@ -12,11 +12,13 @@ from midway_hub.inference.flow.function import FlowInput, restore_flow
 from midway_hub.inference.masks.drawing import MOVING
 from midway_hub.inference.masks.per_frame import restore_labels
 from midway_hub.media.bars import NO_BARS, Bars, next_bars
+from midway_hub.media.video.depth import StreamScale
 from midway_hub.models.batching import Row, gather
 from midway_hub.models.batching.workers import is_observed
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.outputs import Features, Motion
-from midway_hub.models.processing import Geometry, MidwayImageProcessor, load_frame
+from midway_hub.models.processing import Geometry, MidwayImageProcessor
+from midway_hub.models.processing.frames import load_stream_frame
 from midway_hub.models.running.encoded_frame import EncodedFrame, Frames, as_frame
 from midway_hub.models.running.flow_stream import FlowStream
 from midway_hub.models.storage.default_heads import with_default_head
@@ -197,6 +199,7 @@ class MotionStream:
         self._previous: EncodedFrame | None = None
         self._previous_image: Tensor | None = None
         self._bars = NO_BARS
+        self._scale = StreamScale()
         self._flows = self.net.flow_stream(prefer_nearest=True) if self.flow else None
 
     @torch.inference_mode()
@@ -210,10 +213,11 @@ class MotionStream:
             Its features and classes, and the motion and flow from the previous frame.
 
         Raises:
-            ValueError: Its size differs from the previous frames'. The stream is unchanged; `reset` allows a new size.
+            ValueError: Its size differs from the previous frames', or its 16-bit values outgrow the scale that the
+                first frame set. The stream is unchanged; `reset` allows a new size and scale.
         """
         net = self.net
-        image = load_frame(frame)
+        image = load_stream_frame(frame, self._scale, "frame")
         size = (image.shape[-2], image.shape[-1])
         check_size(self.number, size, self._size or size)
 

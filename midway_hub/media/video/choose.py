@@ -9,6 +9,9 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from PIL import Image
+
+from midway_hub.media.deep_colour import has_deep_colour
 from midway_hub.media.finding import is_animation
 from midway_hub.media.tiff import is_tiff_stack
 from midway_hub.media.video.container import index_video
@@ -45,7 +48,8 @@ def open_video(
 
     `"auto"` selects PyAV, which was frame-accurate on every file tested and reports corrupt frames. decord and
     torchcodec conceal corruption, so they are used only on request, and never for files that they are known to misread.
-    HDR video (PQ and HLG) is tone-mapped to SDR. It is always read with PyAV, and so is video in YCgCo.
+    HDR video (PQ and HLG) is tone-mapped to SDR, wide gamuts (BT.2020 and P3) are converted to BT.709, and transparent
+    pixels become mid-grey. Such videos are always read with PyAV, and so are those in YCgCo.
 
     Args:
         path: The file or folder.
@@ -66,16 +70,16 @@ def open_video(
             it.
 
     Note:
-        Of an ImageJ hyperstack, only the first channel and slice are read, with a warning.
+        A TIFF with several channels or slices per frame, such as an ImageJ hyperstack, is refused.
 
         `stretch` measures the range on 16 frames from all over the clip, and ignores the most extreme 0.01% of the
         pixels. For an iterator, the tasks use the first frame. The commands stretch separate images separately, whereas
         the functions use one range per call. `demo`, `live` and the web app work at 8 bits, and stretch a narrow range
         automatically.
 
-        Pixels of 16 bits are scaled to the smallest bit depth that fits the whole clip. The tasks scale an iterator by
-        its frames so far, and `MotionStream` and the frame-by-frame trackers scale each frame by itself. Colour clips
-        are rounded to 8 bits after scaling. Of colour images, only PNG and TIFF are decoded at 16 bits.
+        Pixels of 16 bits are scaled to the smallest bit depth that fits the whole clip, which is read once to find it.
+        The first frame sets the scale of an iterator, a `MotionStream` or a frame-by-frame tracker, and a frame that
+        outgrows it raises a ValueError. Colour clips are rounded to 8 bits after scaling.
     """
     if reader != "auto" and reader not in READERS:
         close = difflib.get_close_matches(str(reader), ["auto", *READERS])
@@ -90,7 +94,7 @@ def open_video(
         video = open_files(place, numbered_pictures(place))
     elif is_tiff_stack(place):
         video = TiffStackReader(place)
-    elif is_animation(place):
+    elif is_animation(place) and not _has_deep_colour(place):
         video = AnimationReader(place)
     else:
         index = index_video(place, stream) if index_cache is None else cached_index(place, stream, Path(index_cache))
@@ -121,6 +125,11 @@ def open_images(files: Sequence[str | os.PathLike[str]], *, stretch: bool = Fals
     video = open_files(paths[0], paths)
     video.stretch = stretch
     return video
+
+
+def _has_deep_colour(path: Path) -> bool:
+    with Image.open(path) as image:
+        return has_deep_colour(image)
 
 
 def _open_indexed(index: VideoIndex, reader: str, num_threads: int) -> FrameReader:

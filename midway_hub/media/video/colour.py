@@ -1,4 +1,4 @@
-"""FFmpeg filters that convert decoded frames to RGB according to their colour tags, and tone-map HDR to SDR."""
+"""FFmpeg filters that convert decoded frames to RGB in BT.709 by their colour tags, and tone-map HDR to SDR."""
 
 from __future__ import annotations
 
@@ -11,7 +11,17 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from midway_hub.media.video.container import FilterGraph
-from midway_hub.media.video.reader import HDR_TRANSFERS, PQ, YCGCO
+from midway_hub.media.video.reader import (
+    BT2020,
+    DCI_P3,
+    DISPLAY_P3,
+    HDR_TRANSFERS,
+    PQ,
+    SRGB,
+    UNSPECIFIED,
+    WIDE_GAMUTS,
+    YCGCO,
+)
 
 if TYPE_CHECKING:
     from av.video.frame import VideoFrame
@@ -24,14 +34,21 @@ KNEE = 0.6  # share of SDR white above which highlights are compressed
 TABLE_SIZE = 49  # points of the look-up table per channel
 
 BT2020_LUMA = np.array([0.2627, 0.6780, 0.0593])
-BT2020_TO_BT709 = np.array([[1.6605, -0.5876, -0.0728], [-0.1246, 1.1329, -0.0083], [-0.0182, -0.1006, 1.1187]])
+TO_BT709 = {  # linear light, by its primaries; the white of DCI-P3 is adapted by Bradford's method
+    BT2020: np.array([[1.6605, -0.5876, -0.0728], [-0.1246, 1.1329, -0.0083], [-0.0182, -0.1006, 1.1187]]),
+    DCI_P3: np.array([[1.1575, -0.1550, -0.0025], [-0.0415, 1.0456, -0.0041], [-0.0180, -0.0786, 1.0966]]),
+    DISPLAY_P3: np.array([[1.2249, -0.2249, 0.0], [-0.0421, 1.0421, 0.0], [-0.0196, -0.0786, 1.0982]]),
+}
+NARROW_GAMUTS = (1, 5, 6, 7)  # primaries of BT.709, and of BT.601, which are nearly the same
 
 # Matrices that the filter `scale` refuses, by their numbers in ITU-T H.273, and the nearest that it takes
 _SUBSTITUTES = {3: "unknown", 10: "bt2020nc"}
 _FROM_YCGCO = "iall=bt709:ispace=ycgco:all=bt709"
 
 
-def rgb_graph(frame: VideoFrame, transfer: int, size: tuple[int, int], pixel_format: str) -> FilterGraph:
+def rgb_graph(
+    frame: VideoFrame, transfer: int, size: tuple[int, int], pixel_format: str, primaries: int = UNSPECIFIED
+) -> FilterGraph:
     """Build the filters that convert frames like this one to SDR.
 
     Args:
@@ -39,6 +56,7 @@ def rgb_graph(frame: VideoFrame, transfer: int, size: tuple[int, int], pixel_for
         transfer: The stream's transfer characteristics, as numbered in ITU-T H.273.
         size: Width and height of the output.
         pixel_format: FFmpeg's name of the output's format, such as "rgb24".
+        primaries: The stream's colour primaries, as numbered there.
 
     Raises:
         av.FFmpegError: FFmpeg cannot convert the frame.
@@ -51,23 +69,43 @@ def rgb_graph(frame: VideoFrame, transfer: int, size: tuple[int, int], pixel_for
     if frame.colorspace == YCGCO:
         filters.append(("colorspace", _FROM_YCGCO))
     filters.append(("scale", f"{size[0]}:{size[1]}"))
-    if transfer not in HDR_TRANSFERS:
+    if transfer not in HDR_TRANSFERS and (primaries not in WIDE_GAMUTS or frame.format.name.startswith("gray")):
         return FilterGraph.chain(frame, Fraction(1), *filters, ("format", pixel_format))
 
     with tempfile.TemporaryDirectory(prefix="midway-hub-") as folder:  # the filter reads its table as it is built
         table = Path(folder, "sdr.cube")
-        table.write_text(_cube_file(transfer), encoding="ascii")
+        table.write_text(_cube_file(transfer, primaries), encoding="ascii")
         filters += [("format", "gbrp12le"), ("lut3d", {"file": str(table)})]
         return FilterGraph.chain(frame, Fraction(1), *filters, ("format", pixel_format))
 
 
-def tone_map(signal: np.ndarray, transfer: int) -> np.ndarray:
-    """Convert BT.2020 colours (..., 3) in PQ or HLG to BT.709 colours in SDR, both in [0, 1].
+def alpha_graph(frame: VideoFrame, size: tuple[int, int], pixel_format: str) -> FilterGraph:
+    """Build the filters that extract the alpha channel of frames like this one, in a grey pixel format."""
+    untagged = "color_primaries=unknown:color_trc=unknown:colorspace=unknown:range=full"
+    filters = [("alphaextract", ""), ("setparams", untagged), ("scale", f"{size[0]}:{size[1]}")]
+    return FilterGraph.chain(frame, Fraction(1), *filters, ("format", pixel_format))
+
+
+def convert_gamut(signal: np.ndarray, transfer: int, primaries: int) -> np.ndarray:
+    """Convert SDR colours (..., 3) of a wide gamut to BT.709, both in [0, 1]; colours outside it are clipped."""
+    if transfer != SRGB:
+        return (signal**SDR_GAMMA @ TO_BT709[primaries].T).clip(0, 1) ** (1 / SDR_GAMMA)
+
+    # IEC 61966-2-1
+    light = np.where(signal <= 0.04045, signal / 12.92, ((signal + 0.055) / 1.055) ** 2.4)
+    light = (light @ TO_BT709[primaries].T).clip(0, 1)
+    return np.where(light <= 0.0031308, 12.92 * light, 1.055 * light ** (1 / 2.4) - 0.055)
+
+
+def tone_map(signal: np.ndarray, transfer: int, primaries: int) -> np.ndarray:
+    """Convert colours (..., 3) in PQ or HLG to BT.709 colours in SDR, both in [0, 1]; untagged primaries are BT.2020.
 
     Light below `KNEE` keeps its value. Brighter colours approach white along Reinhard's curve, and keep their hue.
     """
     light = _pq_light(signal) if transfer == PQ else _hlg_light(signal)
-    light = (light @ BT2020_TO_BT709.T).clip(min=0) / SDR_WHITE
+    if primaries not in NARROW_GAMUTS:
+        light = light @ TO_BT709.get(primaries, TO_BT709[BT2020]).T
+    light = light.clip(min=0) / SDR_WHITE
 
     brightest = light.max(axis=-1, keepdims=True).clip(min=KNEE)
     excess = (brightest - KNEE) / (1 - KNEE)
@@ -88,8 +126,9 @@ def _hlg_light(signal: np.ndarray) -> np.ndarray:
 
 
 @functools.cache
-def _cube_file(transfer: int) -> str:
-    """Return `tone_map` as a 3D look-up table in the Cube format, in which red varies fastest."""
+def _cube_file(transfer: int, primaries: int) -> str:
+    """Return the conversion as a 3D look-up table in the Cube format, in which red varies fastest."""
     blue, green, red = np.indices((TABLE_SIZE,) * 3).reshape(3, -1) / (TABLE_SIZE - 1)
-    colours = tone_map(np.stack([red, green, blue], axis=-1), transfer)
+    convert = tone_map if transfer in HDR_TRANSFERS else convert_gamut
+    colours = convert(np.stack([red, green, blue], axis=-1), transfer, primaries)
     return f"LUT_3D_SIZE {TABLE_SIZE}\n" + "".join(f"{r:.4f} {g:.4f} {b:.4f}\n" for r, g, b in colours.tolist())

@@ -261,6 +261,7 @@ logger = logging.getLogger("midway_hub")
 _MAX_REORDER = 64
 _PICTURES = ("_pipe", "image2")  # how FFmpeg's names of the formats of pictures end
 _PROFILED = ("apng", "png")
+ALPHA_DECODERS = {"vp8": "libvpx", "vp9": "libvpx-vp9"}  # FFmpeg's own decoders drop the alpha channel
 
 
 def index_video(path: Path, stream: int | None = None) -> VideoIndex:
@@ -296,7 +297,7 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
             is_default_stream=video.index == _best_stream(container).index,
             format=container.format.name,
             codec=video.codec_context.codec.canonical_name,
-            pixel_format=scan.first_frame.format.name,
+            pixel_format="yuva420p" if _has_separate_alpha(video) else scan.first_frame.format.name,
             **_geometry(scan.first_frame, video),
             time_base=time_base,
             pts=times,
@@ -308,7 +309,14 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
             start_time=start_time,
             transfer=int(video.codec_context.color_trc),
             colour_matrix=int(scan.first_frame.colorspace),
+            primaries=int(video.codec_context.color_primaries),
         )
+
+
+def _has_separate_alpha(video: VideoStream) -> bool:
+    """Return whether a stream is VP8 or VP9 with an alpha channel, which Matroska stores beside the frames."""
+    tags = {key.lower(): value for key, value in video.metadata.items()}
+    return video.codec_context.codec.canonical_name in ALPHA_DECODERS and tags.get("alpha_mode") == "1"
 
 
 def _start_time(container: InputContainer, video: VideoStream, first_frame: Fraction) -> float:

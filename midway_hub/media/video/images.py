@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import math
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -22,8 +20,6 @@ from midway_hub.media.video.reader import IMAGES, STILL, FrameReader, FrameValue
 FOLDER_FPS = 24.0  # frames per second of a folder of frames or a TIFF stack, as in DAVIS
 STILL_FPS = 25.0  # of a single image, as in FFmpeg
 DEFAULT_DURATION = 100  # milliseconds for which browsers show a frame of an animation that has no duration
-
-logger = logging.getLogger("midway_hub")
 
 
 class ImageReader(FrameReader):
@@ -81,12 +77,14 @@ class TiffStackReader(ImageReader):
         self._image = Image.open(path, formats=["TIFF"])
         try:
             check_pixel_count(self._image, str(path))
-            axes = hyperstack_axes(self._image)
-            pages, cut = self._list_pages()
-            self._pages = pages[:: math.prod(axes.values())]
-            if axes:
+            self._pages, cut = self._list_pages()
+            self._image.seek(0)
+            if axes := hyperstack_axes(self._image, len(self._pages)):
                 counts = " and ".join(f"{size} {axis}" for axis, size in axes.items())
-                logger.warning("%s has %s per frame; only the first is read. Split them in ImageJ", path, counts)
+                raise FrameValueError(
+                    f"{path} has {counts} per frame, but a clip has one image per frame. In ImageJ, choose or combine "
+                    "them with Split Channels, Stack to RGB or Z Project"
+                )
             self._image.seek(self._pages[0])
             self._describe(index_images(path, self._image, len(self._pages), cut=cut), num_threads=1)
 

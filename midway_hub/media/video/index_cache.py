@@ -18,12 +18,12 @@ from midway_hub.media.video.reader import Packets, VideoIndex
 
 logger = logging.getLogger("midway_hub")
 
-FORMAT = 4  # version of what is written; to be raised with every change of `VideoIndex` or of how it is made
+FORMAT = 5  # version of what is written; to be raised with every change of `VideoIndex` or of how it is made
 
 _COLUMNS = ("pts", "dts", "size", "key", "discard")
 _PLAIN = (
     *("stream", "is_default_stream", "format", "codec", "pixel_format", "width", "height", "matrix", "end"),
-    *("only_idr", "announced", "cut", "start_time", "transfer", "colour_matrix"),
+    *("only_idr", "announced", "cut", "start_time", "transfer", "colour_matrix", "primaries"),
 )
 
 

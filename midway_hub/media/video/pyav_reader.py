@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from midway_hub.media.video.colour import rgb_graph
-from midway_hub.media.video.container import FilterGraph, open_container, unhidden, why
-from midway_hub.media.video.reader import NO_TIME, FrameReader, VideoError, VideoIndex, ticks
+from midway_hub.media.alpha import composite, is_alpha
+from midway_hub.media.video.colour import alpha_graph, rgb_graph
+from midway_hub.media.video.container import ALPHA_DECODERS, FilterGraph, open_container, unhidden, why
+from midway_hub.media.video.depth import as_float, as_uint8
+from midway_hub.media.video.reader import ALPHA_FORMATS, NO_TIME, FrameReader, VideoError, VideoIndex, ticks
 
 if TYPE_CHECKING:
     from av.packet import Packet
@@ -147,11 +149,15 @@ class Decoder:
             raise VideoError(f"{self._index.path}: could not read the file: {why(error)}") from error
 
     def _open(self) -> None:
+        import av
+
         self._opened.close()
         self._primed = False
         self._container = self._opened.enter_context(open_container(self._index.path))
         self._stream = self._container.streams[self._index.stream]
         self._context = self._stream.codec_context
+        if self._index.codec in ALPHA_DECODERS and self._index.pixel_format.startswith(ALPHA_FORMATS):
+            self._context = av.CodecContext.create(ALPHA_DECODERS[self._index.codec], "r")
         self._context.thread_count = self._num_threads
         if self._num_threads != 1:
             self._context.thread_type = "AUTO"
@@ -166,14 +172,17 @@ class RGBConverter:
         self._index = index
         self._pixel_format = pixel_format
         self._graphs: dict[tuple, FilterGraph] = {}
+        self._alpha_graph: FilterGraph | None = None
         self._has_warned = False
 
     def __call__(self, frame: VideoFrame) -> np.ndarray:
-        """The picture as displayed: (height, width, 3) uint8 or uint16, or (height, width) uint16 for grey."""
+        """Return the frame as displayed, in a form that `FrameReader._read` yields."""
         import av
 
         try:
             picture = self._graph(frame)(frame).to_ndarray()
+            if self._alpha_graph is not None:
+                picture = self._with_alpha(picture, self._alpha_graph(frame).to_ndarray())
         except av.FFmpegError as error:
             raise VideoError(
                 f"{self._index.path}: its frames ({frame.format.name}, with colour matrix {frame.colorspace} of ITU-T "
@@ -181,6 +190,19 @@ class RGBConverter:
             ) from error
         a, b, c, d = self._index.matrix
         return picture[::d, ::a] if a else picture.swapaxes(0, 1)[::b, ::c]
+
+    def _with_alpha(self, colours: np.ndarray, alpha: np.ndarray) -> np.ndarray:
+        """Composite 8-bit colours over mid-grey, or append the alpha to 16-bit ones, whose scale is not known yet."""
+        if alpha.min() == np.iinfo(alpha.dtype).max:
+            return colours
+
+        # The fourth channel of RGB may be padding or a measurement, as in images
+        is_declared = self._index.pixel_format.startswith("yuva") or self._index.codec == "gif"
+        if not (is_declared or is_alpha(as_float(alpha)) or not (alpha.any() or colours.any())):
+            return colours
+        if colours.dtype == np.uint16:
+            return np.dstack([colours, alpha])
+        return as_uint8(composite(as_float(colours), as_float(alpha)))
 
     def _graph(self, frame: VideoFrame) -> FilterGraph:
         key = (frame.width, frame.height, frame.format.name, frame.colorspace)
@@ -197,7 +219,11 @@ class RGBConverter:
                     frame.width,
                     frame.height,
                 )
-            self._graphs = {key: rgb_graph(frame, self._index.transfer, stored, self._pixel_format)}
+            graph = rgb_graph(frame, self._index.transfer, stored, self._pixel_format, self._index.primaries)
+            self._graphs = {key: graph}
+            self._alpha_graph = None
+            if frame.format.name.startswith(ALPHA_FORMATS):
+                self._alpha_graph = alpha_graph(frame, stored, "gray" if self._pixel_format == "rgb24" else "gray16le")
         return self._graphs[key]
 
 

@@ -24,14 +24,17 @@ import numpy as np
 from midway_hub.media.video.depth import (
     NARROW_RANGE,
     RANGE_SAMPLES,
+    Range,
     as_uint8,
     default_range,
     evenly_spaced,
     to_unit_range,
     value_range,
+    whole_range,
 )
 
 _open_readers: weakref.WeakSet[FrameReader] = weakref.WeakSet()
+_whole_ranges: dict[tuple, Range] = {}  # by clip, which results and data loaders open again and again
 
 
 @functools.cache
@@ -80,6 +83,7 @@ class FrameReader(ABC):
         self.index = index
         self.num_threads = num_threads
         self.path = index.path
+        self._identity = (index.path.absolute(), index.path.stat().st_mtime_ns)
         self.width, self.height, self.rotation = index.width, index.height, index.rotation
         self.timestamps = index.timestamps
         self.start_time = index.start_time
@@ -101,7 +105,8 @@ class FrameReader(ABC):
     def _read(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
         """Decode frames of strictly increasing numbers.
 
-        Each is (height, width, 3) uint8 or uint16, or (height, width) in its own type for grey of more than 8 bits.
+        Each is (height, width, 3) uint8 or uint16, (height, width, 4) uint16 with transparency, or (height, width) in
+        its own type for grey of more than 8 bits.
         """
 
     def _read_to_stretch(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
@@ -168,7 +173,7 @@ class FrameReader(ABC):
                 yield pixels
                 continue
             try:
-                values = to_unit_range(np.atleast_3d(pixels), stretch or default_range(pixels, self._measure_range))
+                values = to_unit_range(np.atleast_3d(pixels), stretch or default_range(pixels, self._whole_range))
             except ValueError as error:
                 raise FrameValueError(f"{self.path}: frame {number} cannot be read: {error}") from None
             yield values if full_depth and pixels.dtype != np.uint8 and pixels.ndim == 2 else as_uint8(values)
@@ -187,6 +192,12 @@ class FrameReader(ABC):
         if self._range is None:
             self._range = value_range(self._decodable(evenly_spaced(len(self), RANGE_SAMPLES)))
         return self._range
+
+    def _whole_range(self) -> Range:
+        key = (*self._identity, self.index.stream, len(self), self._measure_range())
+        if key not in _whole_ranges:
+            _whole_ranges[key] = whole_range(self._measure_range(), self._decodable(range(len(self))))
+        return _whole_ranges[key]
 
     def _decodable(self, numbers: Sequence[int]) -> Iterator[np.ndarray]:
         """Yield frames at full depth; a damaged one is skipped, and reported only when a caller asks for it."""
@@ -331,6 +342,13 @@ YCGCO = 8  # a matrix
 PQ = 16  # a transfer
 HLG = 18  # a transfer
 HDR_TRANSFERS = (PQ, HLG)
+SRGB = 13  # a transfer
+BT2020 = 9  # primaries
+DCI_P3 = 11  # primaries
+DISPLAY_P3 = 12  # primaries
+WIDE_GAMUTS = (BT2020, DCI_P3, DISPLAY_P3)
+
+ALPHA_FORMATS = ("yuva", "ayuv", "vuya", "ya", "gbrap", "rgba", "bgra", "argb", "abgr", "pal8")  # how their names begin
 
 DEEP_IMAGE_MODES = ("I", "F")  # how Pillow's modes of more than 8 bits begin
 
@@ -387,6 +405,7 @@ class VideoIndex:
     pixel_aspect: Fraction = Fraction(1)  # width over height of a pixel as displayed
     transfer: int = UNSPECIFIED  # the transfer characteristics
     colour_matrix: int = UNSPECIFIED  # the matrix from RGB to the stored channels
+    primaries: int = UNSPECIFIED  # the colour primaries
 
     def __len__(self) -> int:
         return len(self.pts)
@@ -419,7 +438,8 @@ class VideoIndex:
     @property
     def needs_colour_conversion(self) -> bool:
         """Whether a decoder's usual conversion to RGB gives wrong colours."""
-        return self.transfer in HDR_TRANSFERS or self.colour_matrix == YCGCO
+        is_usual = self.transfer not in HDR_TRANSFERS and self.primaries not in WIDE_GAMUTS
+        return not is_usual or self.colour_matrix == YCGCO or self.pixel_format.startswith(ALPHA_FORMATS)
 
     @property
     def duration(self) -> float:

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from midway_hub.media.arrays import colour_values, is_uint16, layout, pixels_from_array
 from midway_hub.media.picture_files import opened_picture, upright_pixels
-from midway_hub.media.video.depth import default_range
+from midway_hub.media.video.depth import StreamScale, default_range
 from midway_hub.models.processing.validation import check_dense_tensor
 
 ACCEPTED = "a path, an http(s) URL, a PIL image, a numpy array (H, W, 3), a torch tensor (3, H, W), or lists of them"
@@ -33,6 +33,13 @@ def load_frame(source: Any, *, name: str = "frame") -> Tensor:
         OSError: The file cannot be read, or the URL does not give an image (`FetchError`).
     """
     return pixels_from_array(*decode_frame(source, name))
+
+
+def load_stream_frame(source: Any, scale: StreamScale, name: str) -> Tensor:
+    """Do as `load_frame` for the next frame of a stream; a ValueError refuses one that outgrows the stream's scale."""
+    pixels, title = decode_frame(source, name)
+    stretch = scale.range_for(colour_values(pixels, title), title) if is_uint16(pixels) else None
+    return pixels_from_array(pixels, title, stretch)
 
 
 def decode_frame(source: Any, name: str) -> tuple[np.ndarray | Tensor, str]:

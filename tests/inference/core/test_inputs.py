@@ -122,16 +122,6 @@ def test_the_functions_take_stretch(net):
     np.testing.assert_allclose(stretched, mh.embed(pixels, model=net, size=32), atol=1e-4)
 
 
-@pytest.mark.parametrize(
-    ("axes", "stride"),
-    [("channels=2\nframes=2", 2), ("channels=2\nslices=2", 2), ("slices=2\nframes=2", 2), ("slices=4", 1)],
-)
-def test_a_hyperstack_has_one_frame_per_time_point(axes, stride, tmp_path, caplog):
-    path = save_pages(tmp_path / "cells.tif", GREY[:4], description=f"ImageJ=1.54f\nimages=4\n{axes}\n")
-    assert np.array_equal(read(path)[..., 0], GREY[:4:stride])
-    assert bool(caplog.records) == (stride > 1)
-
-
 @pytest.mark.parametrize("name", ["clip.png", "clip.webp"])
 def test_an_animation_is_a_clip_with_its_timing(name, tmp_path):
     path = save_pages(tmp_path / name, FRAMES, duration=[50, 50, 200, 50, 50], lossless=True)

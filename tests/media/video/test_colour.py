@@ -12,14 +12,26 @@ PQ = 16
 HLG = 18
 COLOURS = np.array([[0, 0, 0], [20, 20, 20], [128, 128, 128], [190, 60, 40], [50, 170, 80], [60, 90, 200]])
 SCENE = np.kron(COLOURS[None], np.ones((16, 16, 1)))
-BT709_TO_BT2020 = np.array([[0.6274, 0.3293, 0.0433], [0.0691, 0.9195, 0.0114], [0.0164, 0.0880, 0.8956]])
+PRIMARIES = {  # x and y of red, green and blue, by their number in ITU-T H.273
+    1: [(0.640, 0.330), (0.300, 0.600), (0.150, 0.060)],
+    9: [(0.708, 0.292), (0.170, 0.797), (0.131, 0.046)],
+    12: [(0.680, 0.320), (0.265, 0.690), (0.150, 0.060)],
+}
 BT2020_LUMA = np.array([0.2627, 0.6780, 0.0593])
 BT709_LUMA = np.array([0.2126, 0.7152, 0.0722])
 
 
-def hdr_signal(scene, transfer):
+def from_bt709(primaries):
+    def to_xyz(number):
+        axes = np.array([[x / y, 1, (1 - x - y) / y] for x, y in PRIMARIES[number]]).T
+        return axes * np.linalg.solve(axes, [0.9505, 1, 1.0891])
+
+    return np.linalg.solve(to_xyz(primaries), to_xyz(1))
+
+
+def hdr_signal(scene, transfer, primaries=9):
     """Encode SDR colours, or brighter ones, with white at 203 cd/m² (ITU-R BT.2100 and BT.2408)."""
-    nits = 203 * (scene / 255) ** 2.4 @ BT709_TO_BT2020.T
+    nits = 203 * (scene / 255) ** 2.4 @ from_bt709(primaries).T
     if transfer == PQ:
         power = (nits / 10_000) ** (2610 / 16384)
         return ((3424 / 4096 + 2413 / 128 * power) / (1 + 2392 / 128 * power)) ** (2523 / 32)
@@ -86,7 +98,28 @@ def test_training_reads_tone_mapped_frames(tmp_path):
     np.testing.assert_allclose(pair.first[8, 8::16], COLOURS, atol=5)
 
 
-@pytest.mark.parametrize(("transfer", "primaries"), [(9, 1), (10, 1), (17, 10), (1, 22)])
+@pytest.mark.parametrize(("transfer", "primaries"), [(PQ, 1), (HLG, 12)])
+def test_hdr_follows_its_primaries(tmp_path, transfer, primaries):
+    channels = ycbcr(hdr_signal(SCENE, transfer, primaries), BT709_LUMA)
+    path = write(tmp_path / "a.mp4", channels, transfer=transfer, primaries=primaries)
+    np.testing.assert_allclose(read_colours(path), COLOURS, atol=5)
+
+
+@pytest.mark.parametrize(("transfer", "primaries"), [(14, 9), (13, 12)])
+def test_wide_gamut_is_converted(tmp_path, transfer, primaries):
+    if transfer == 13:  # sRGB
+        levels = np.linspace(0, 1, 1000)
+        curve = np.where(levels <= 0.04045, levels / 12.92, ((levels + 0.055) / 1.055) ** 2.4)
+        signal = np.interp(np.interp(SCENE / 255, levels, curve) @ from_bt709(primaries).T, curve, levels)
+    else:
+        signal = ((SCENE / 255) ** 2.4 @ from_bt709(primaries).T) ** (1 / 2.4)
+    path = write(tmp_path / "a.mp4", ycbcr(signal, BT709_LUMA), transfer=transfer, primaries=primaries)
+    for _ in ("scanned", "cached"):
+        colours = read_colours(path, reader="decord", index_cache=tmp_path / "cache")
+        np.testing.assert_allclose(colours, COLOURS, atol=4)
+
+
+@pytest.mark.parametrize(("transfer", "primaries"), [(9, 1), (10, 1), (17, 10), (1, 22), (6, 5), (6, 6), (2, 2)])
 def test_rare_transfers_and_primaries(tmp_path, transfer, primaries):
     path = write(tmp_path / "log.mp4", ycbcr(SCENE / 255, BT709_LUMA), transfer=transfer, primaries=primaries)
     np.testing.assert_allclose(read_colours(path), COLOURS, atol=3)
