@@ -13,6 +13,7 @@ import logging
 import re
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -26,6 +27,7 @@ from midway_hub._utils.files.changes import flatten
 from midway_hub._utils.files.deletion import delete_files
 from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.files.shared_paths import with_relative_paths
+from midway_hub.media.labels import IGNORE
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -88,6 +90,14 @@ EARLIER_METHOD_DEFAULTS: dict[str, dict[str, Any]] = {
 }
 """The same by pretraining method."""
 
+_AUTHORS_RANKS = {
+    "paper/bdd_vitb": 8,
+    "paper/dino_bdd_vitb": 8,
+    "paper/wt_venice_vits": 4,
+    "paper/wt_venice_300_vits": 4,
+}
+"""`compat.authors_ranks` of the recipes that set it, for their runs that predate it."""
+
 _METHODS_WITH_DINO_ENCODER = ("dino", "dora", "dynamo", "latent_dynamics", "midway", "tcore")
 
 
@@ -135,6 +145,8 @@ def upgrade_run(values: Mapping[str, Any]) -> dict[str, Any]:
         for key, value in _earlier_defaults(config).items():
             section, name = _locate(config, key, create=True)
             section.setdefault(name, value)
+    if ranks := _AUTHORS_RANKS.get(str(config.get("recipe"))):
+        _locate(config, "compat.authors_ranks")[0].setdefault("authors_ranks", ranks)
     return config
 
 
@@ -191,6 +203,85 @@ def _locate(values: dict[str, Any], key: str, *, create: bool = False) -> tuple[
         if not isinstance(section, dict):
             return {}, name
     return section, name
+
+
+# Runs up to 0.5, whose samples and losses depended on their processes and passes
+
+MAX_LABEL_VARIATION = 0.05  # standard deviation over mean of the labelled pixels, up to which all samples weigh alike
+
+
+def upgrade_engine_state(state: Mapping[str, Any], manifest: Mapping[str, Any]) -> dict[str, Any]:
+    """Complete a checkpoint's `engine.json`. A run that averaged each pass over its own pixels goes on doing so."""
+    return {"counts_whole_batch": _count_passes(state, manifest) == (1, 1), **state}
+
+
+def _count_passes(state: Mapping[str, Any], manifest: Mapping[str, Any]) -> tuple[int, int]:
+    """Return the processes that wrote a checkpoint, and the least number of passes that each took for a step."""
+    processes = sum(name.startswith("rank_") for name in manifest["files"])
+    return processes, _accumulation(manifest) * (2 if state.get("samples_per_pass") else 1)
+
+
+def _accumulation(manifest: Mapping[str, Any]) -> int:
+    return manifest["config"].get("engine", {}).get("accumulate", 1)
+
+
+class EarlierRun:
+    """Decides whether a run of such a release can resume. For any other run, the checks do nothing.
+
+    Args:
+        run_dir: The run directory.
+        step: That of its last checkpoint, or 0.
+        longer: Whether the run is being extended.
+
+    Attributes:
+        unrecorded_keys: The settings that its checkpoint predates, so that they may differ from their defaults.
+    """
+
+    def __init__(self, run_dir: Path, step: int, *, longer: bool) -> None:
+        self._run_dir = run_dir
+        self._continues = False
+        self.unrecorded_keys: tuple[str, ...] = ()
+
+        checkpoint = run_dir / "checkpoints" / f"step_{step}"
+        with suppress(OSError, ValueError, KeyError):  # the engine reports damage
+            state, manifest = (read_json(checkpoint / name) for name in ("engine.json", "manifest.json"))
+            if "counts_whole_batch" not in state:
+                self.unrecorded_keys = ("compat.authors_ranks",)
+                self._processes, self._passes = _count_passes(state, manifest)
+                self._accumulate = _accumulation(manifest)
+                self._continues = step > 0  # also if `run.json` is lost
+                self._continues &= longer or step < read_json(run_dir / "run.json")["steps"]
+
+    def check_samples(self, authors_ranks: int, typed: Container[str]) -> None:
+        """Raise a ValueError unless a run with `compat.same_seed_on_every_rank` drew what its authors' ranks draw."""
+        if not self._continues:
+            return
+        is_same_order = 1 in (self._processes, self._accumulate)
+        if self._processes != authors_ranks or not (is_same_order or "compat.authors_ranks" in typed):
+            raise ValueError(
+                f"the run in {self._run_dir} has trained on other samples than the authors' {authors_ranks} ranks "
+                f"draw: up to midway-hub 0.5, these depended on its {self._processes} processes and on "
+                f"engine.accumulate={self._accumulate}. Start it again in another directory. To continue with as many "
+                f"distinct crops as before, add compat.authors_ranks={self._processes}"
+            )
+
+    def check_losses(self, examples: Iterable[Mapping[str, np.ndarray]]) -> None:
+        """Raise a ValueError if a run's passes gave too much weight to those of its examples that have few labels."""
+        if not self._continues or self._processes == self._passes == 1:
+            return
+        counts = [_count_labelled(example) for example in examples]
+        if counts and np.std(counts) > MAX_LABEL_VARIATION * np.mean(counts):
+            raise ValueError(
+                f"the run in {self._run_dir} has minimized another loss than that of its whole batch: up to midway-hub "
+                "0.5, each of its passes and processes averaged over its own labelled pixels, and its examples have "
+                f"from {min(counts):.0f} to {max(counts):.0f} of these. Start it again in another directory"
+            )
+
+
+def _count_labelled(example: Mapping[str, np.ndarray]) -> float:
+    if "labels" in example:
+        return float(example.get("weights", example["labels"] != IGNORE).sum())
+    return float(np.sum(example.get("valid", 0)))
 
 
 # Runs of a motion segmenter

@@ -52,6 +52,8 @@ class Job:
     nan_rank: int = 0
     file_size_limit: int | None = None
     alike: bool = False
+    independent: bool = False
+    small_card: int | None = None  # the last process runs out of memory amid a backward pass of more samples
 
     def config(self) -> dict[str, Any]:
         model = {"width": self.width, "dropout": self.dropout}
@@ -108,6 +110,18 @@ class TinyTask(Trainable):
         self.job = job
         self.network: Net = Net(job.width, job.dropout)
         self.calls: list[str] = []
+        if job.small_card and int(os.environ.get("RANK", "0")) + 1 == int(os.environ.get("WORLD_SIZE", "1")):
+            self.network.student[0].register_forward_hook(self._watch_backward)
+
+    def _watch_backward(self, module: nn.Module, inputs: Any, output: Tensor) -> None:
+        def fail(gradient: Tensor) -> None:
+            raise torch.OutOfMemoryError
+
+        if len(output) > self.job.small_card:
+            output.register_hook(fail)
+
+    def has_independent_samples(self) -> bool:
+        return self.job.independent
 
     def make_optimizer(self) -> torch.optim.Optimizer:
         group = {"params": list(self.network.student.parameters()), "name": "student"}
@@ -201,7 +215,7 @@ class TinyBatches:
 
 class TinyRun(Run):
     def __init__(self, job: Job) -> None:
-        self.job, self.directory, self.seed, self.alike = job, Path(job.run_directory), 3, job.alike
+        self.job, self.directory, self.seed, self.alike = job, Path(job.run_directory), 3, 2 if job.alike else 1
         self.engine = EngineSettings(**{"accelerator": "cpu", "progress": False, **job.engine})
         self.fabric = make_fabric(self.engine)
         self.run_length = RunLength(steps=job.steps, steps_per_epoch=5, batch_size=PAIRS, visits_per_step=PAIRS)

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 from pydantic import (
     BaseModel,
     ConfigDict,
+    Field,
     GetCoreSchemaHandler,
     ValidationInfo,
     ValidatorFunctionWrapHandler,
@@ -107,11 +108,21 @@ class Oddities(Settings):
     """
 
     same_seed_on_every_rank: bool = False
-    """All processes use the same random seed for frame sampling, augmentation and drop path."""
+    """All of the authors' processes use the same random seed for frame sampling, augmentation and drop path."""
+
+    authors_ranks: int = Field(2, ge=1)
+    """With `same_seed_on_every_rank`: the number of those processes. Each step repeats its random draws that many
+    times, however many processes this run has.
+    """
+
+    @property
+    def ranks_with_same_seed(self) -> int:
+        """How many times each step repeats its random draws."""
+        return self.authors_ranks if self.same_seed_on_every_rank else 1
 
     def switched_on(self) -> list[str]:
         """Return the names of the enabled flags."""
-        return [name for name in type(self).model_fields if getattr(self, name)]
+        return [name for name in type(self).model_fields if getattr(self, name) is True]
 
 
 class Compat(Oddities):

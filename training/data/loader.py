@@ -254,7 +254,7 @@ class ClipBatches(Loader):
             world_size=world_size,
             accumulate=accumulate,
             repeats_order=compat.sampler_repeats_order,
-            same_draws_on_every_rank=compat.same_seed_on_every_rank,
+            repeats_draws=compat.ranks_with_same_seed,
             order=source.order if isinstance(source, ShardedSource) else None,
         )
         augment_on_cpu = data.augment == "cpu"

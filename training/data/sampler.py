@@ -1,6 +1,7 @@
 """The order in which items are read: a pure function of the seed and the step, for any number of processes."""
 
 import hashlib
+import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import NamedTuple
@@ -35,7 +36,7 @@ class Visit(NamedTuple):
     Attributes:
         number: Index of the visit since the start of the run, counted over all processes.
         item: Index of the item in its source.
-        drawn_by: The number that seeds its frames and views; equal to `number` unless `same_draws_on_every_rank`.
+        drawn_by: The number that seeds its frames and views; equal to `number` unless `repeats_draws` is above 1.
     """
 
     number: int
@@ -57,8 +58,8 @@ class Sampler:
         world_size: Number of processes.
         accumulate: Micro-batches per step and process.
         repeats_order: Reuse the order of the first pass in every pass; a quirk of released code (`compat`).
-        same_draws_on_every_rank: Seed the frames and views of corresponding visits identically on all processes; also
-            a quirk of released code.
+        repeats_draws: Divide each step into this many parts, and seed the frames and views of their corresponding
+            visits identically. Released code does so on its processes.
         order: Draws the order of a pass (see `ShardedSource`); default: a uniformly random permutation.
 
     Raises:
@@ -75,7 +76,7 @@ class Sampler:
         world_size: int = 1,
         accumulate: int = 1,
         repeats_order: bool = False,
-        same_draws_on_every_rank: bool = False,
+        repeats_draws: int = 1,
         order: DrawOrder | None = None,
     ) -> None:
         visits = run_length.visits_per_step
@@ -101,16 +102,20 @@ class Sampler:
         self._rank = rank
         self._world_size = world_size
         self._repeats_order = repeats_order
-        self._same_draws = same_draws_on_every_rank
+        self._draws_per_step = math.ceil(visits / repeats_draws)
         self._draw_order = order
 
     def micro_batch(self, number: int) -> list[Visit]:
         """Return the visits of this process's micro-batch `number`, which belongs to step `number // accumulate`."""
         size = self.visits_per_micro_batch
         step, index_in_step = divmod(number, self._accumulate)
-        first = step * self._visits_per_step + (index_in_step * self._world_size + self._rank) * size
-        first_drawn_by = number * size if self._same_draws else first
-        return [Visit(number=first + k, item=self.item(first + k), drawn_by=first_drawn_by + k) for k in range(size)]
+        first = (index_in_step * self._world_size + self._rank) * size
+        return [self._visit(step, position) for position in range(first, first + size)]
+
+    def _visit(self, step: int, position: int) -> Visit:
+        number = step * self._visits_per_step + position
+        drawn_by = step * self._draws_per_step + position % self._draws_per_step
+        return Visit(number=number, item=self.item(number), drawn_by=drawn_by)
 
     def item(self, visit: int) -> int:
         """Return the item that a visit reads. Each pass over the source is a permutation of its items."""

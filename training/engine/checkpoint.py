@@ -35,7 +35,7 @@ from midway_hub._utils.files.listing import entries
 from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.engine.protocol import Keep, Run
 from midway_hub.training.engine.settings import refuse_changes
-from midway_hub.training.migrations import upgrade_run, with_format
+from midway_hub.training.migrations import upgrade_engine_state, upgrade_run, with_format
 
 _log = logging.getLogger("midway_hub")
 _FOLDER_PATTERN = re.compile(r"step_(\d+)")
@@ -199,11 +199,12 @@ class Checkpoints:
         folder = self.path(step)
         best_file = folder / BEST
         rank_files = sorted(folder.glob("rank_*.safetensors"), key=lambda path: int(path.stem.removeprefix("rank_")))
+        engine = read_json(folder / "engine.json", "remove this checkpoint to resume from the previous one")
         return Checkpoint(
             step=step,
             network=safetensors.torch.load((folder / "network.safetensors").read_bytes()),
             optimizer=torch.load(folder / "optimizer.pt", map_location="cpu", weights_only=True),
-            engine=read_json(folder / "engine.json", "remove this checkpoint to resume from the previous one"),
+            engine=upgrade_engine_state(engine, read_json(folder / MANIFEST)),
             ranks=[safetensors.torch.load(path.read_bytes()) for path in rank_files],
             best=safetensors.torch.load(best_file.read_bytes()) if best_file.exists() else {},
         )

@@ -1,10 +1,24 @@
-"""Finding losses that do not train what they seem to, from the autograd graph of one step."""
+"""The gradients of a step: their mean over the processes, and losses that do not train what they seem to."""
 
 from collections.abc import Iterable, Iterator, Mapping
 
+import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from midway_hub._utils.messages import some_of
+
+
+def average_gradients(parameters: Iterable[Tensor]) -> None:
+    """Replace the gradients by their mean over all processes, each of which must call this."""
+    trained = [parameter for parameter in parameters if parameter.requires_grad]
+    gradients = [torch.zeros_like(each) if each.grad is None else each.grad for each in trained]
+    joined = nn.utils.parameters_to_vector(gradient.contiguous() for gradient in gradients)
+    dist.all_reduce(joined.div_(dist.get_world_size()))
+
+    means = joined.split([gradient.numel() for gradient in gradients])
+    for parameter, gradient, mean in zip(trained, gradients, means, strict=True):
+        parameter.grad = gradient.copy_(mean.view_as(gradient))
 
 
 def refuse_own_layers(losses: Mapping[str, Tensor], parameters: Iterable[Tensor]) -> None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import math
 import socket
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -228,6 +229,7 @@ class _Loop:
                 self._save_checkpoint()
             if stop:
                 return "interrupted"
+            del result  # with its micro-batches
         return "finished"
 
     def _plan_resources(self, batch: Batch) -> None:
@@ -239,6 +241,8 @@ class _Loop:
             workers=data.get("workers", 0),
             prefetch=data.get("prefetch", 0),
             processes=self.collectives.gather(socket.gethostname()).count(socket.gethostname()),
+            accumulate=run.engine.accumulate,
+            pinned=run.fabric.device.type == "cuda",
         )
         if run.fabric.device.type == "cuda":
             lines.append(self._fit_on_gpu(batch))
@@ -255,7 +259,7 @@ class _Loop:
 
         if not self.steps_done:
             stepper.limit = memory.limit_for(capacity)
-        elif memory.needed(stepper.limit) > capacity:
+        elif not memory.fits(stepper.limit, capacity) and memory.limit_for(capacity) != stepper.limit:
             stepper.limit = memory.limit_for(capacity)
             _log.warning(
                 "the run's passes do not fit on this GPU, so it resumes with %s samples in each: weights and samples "
@@ -371,6 +375,7 @@ class _Loop:
         random_state = _add_prefix("random.", RandomState.capture(self.run.fabric.device).tensors())
         rank_states = collectives.gather(random_state | _add_prefix("mean.", stepper.averages.state()))
         rejected = [entry for entries in collectives.gather(self.run.batches.rejected()) for entry in entries]
+        stepper.limit = min(filter(None, collectives.gather(stepper.limit)), default=None)
 
         def write() -> None:
             self.directory.write_rejected(rejected)
@@ -379,12 +384,13 @@ class _Loop:
             best_weights = self.best.network if self.best else {}
             pending = {"probes_pending": True} if self.probes_pending else {}
             limit = {"samples_per_pass": stepper.limit} if stepper.limit else {}
+            state = {"guard": self.guard.counts, "scaler": scaler, "best": best_metadata, **pending, **limit}
             self.directory.checkpoints.save(
                 Checkpoint(
                     step=self.steps_done,
                     network=without_published_weights(self.run.trainable.network),
                     optimizer=stepper.optimizer.state_dict(),
-                    engine={"guard": self.guard.counts, "scaler": scaler, "best": best_metadata, **pending, **limit},
+                    engine=state | {"counts_whole_batch": stepper.counts_whole_batch},
                     ranks=rank_states,
                     best=best_weights,
                 )
@@ -401,6 +407,7 @@ class _Loop:
         self.guard.counts |= checkpoint.engine["guard"]
         self.probes_pending = checkpoint.engine.get("probes_pending", False)
         self.stepper.limit = checkpoint.engine.get("samples_per_pass")
+        self.stepper.counts_whole_batch = checkpoint.engine["counts_whole_batch"]
         if self.best is not None:
             self.best.load(checkpoint.engine.get("best"), checkpoint.best)
         if self.stepper.scaler and checkpoint.engine["scaler"]:
@@ -411,7 +418,7 @@ class _Loop:
         rank = self.collectives.rank
         world_size = self.collectives.size
         seed = self.run.seed
-        seed_rank = 0 if self.run.alike else rank
+        seed_rank = rank % math.ceil(world_size / self.run.alike)
 
         if checkpoint is None:
             seed_all(seed, seed_rank)

@@ -43,11 +43,14 @@ class Trainable(ABC):
             dict, including buffers, is saved in checkpoints.
         detached_steps: Number of initial steps in which a part of the network deliberately gets no gradient. The
             engine checks the gradients of the losses after them.
+        counts_pixels: Whether a loss uses `batch_share`. In a step of several passes, all but the first are then
+            run forward once more, to count.
         unit: The name of a sample in logs, such as "pairs".
     """
 
     network: nn.Module
     detached_steps: int = 0
+    counts_pixels: bool = False
     unit: ClassVar[str] = "pairs"
 
     def has_independent_samples(self) -> bool:
@@ -73,7 +76,7 @@ class Trainable(ABC):
         """Update state such as EMA weights and centers. Called once after each optimizer step that was not skipped."""
 
     def after_rejection(self, step: int) -> None:  # noqa: B027
-        """Discard the statistics accumulated during a skipped step."""
+        """Discard the statistics of the passes since the last update. Only some processes may call this."""
 
     def collapse_values(self) -> dict[str, tuple[float, str]]:
         """Map the name of each loss that reveals a collapse to its value at collapse and advice for the user."""
@@ -280,7 +283,7 @@ class Run:
         batches: The training data.
         run_length: Steps, epochs and batch size.
         seed: Seed of the global RNGs, which dropout and the like draw from. It is combined with the rank.
-        alike: Seed all ranks identically instead.
+        alike: Number of equal groups into which the ranks are divided, all with the seeds of the first group.
         probes: Evaluations to run periodically. Any of them may be a `Monitor`.
         monitor: Tells whether the run is learning; its warnings are logged and recorded as incidents.
         keep: Criterion for the best weights, which are then saved in every checkpoint. None keeps only the last ones.
@@ -297,7 +300,7 @@ class Run:
     batches: Batches
     run_length: RunLength
     seed: int = 0
-    alike: bool = False
+    alike: int = 1
     probes: Sequence[Probe] = ()
     monitor: Monitor | None = None
     keep: Keep | None = None

@@ -18,7 +18,7 @@ from midway_hub._utils.launch import whole_number
 from midway_hub.inference.core.collecting import total_memory
 
 GIB = 2**30  # bytes
-USABLE_FRACTION = 0.85  # of a GPU's memory; the rest is for CUDA's context, fragmentation and the backward pass
+USABLE_FRACTION = 0.85  # of a GPU's free memory; the rest is for workspaces, fragmentation and the backward pass
 TRIAL_SIZES = (2, 4)  # samples of the two forward passes that are measured; BatchNorm needs two
 COPIES_OF_TRAINED_WEIGHTS = 4  # the gradient, its copy in DDP's buckets, and AdamW's two moments
 
@@ -47,6 +47,10 @@ class StepMemory:
         """Return the bytes for forward passes of at most `limit` samples; default: the whole micro-batch."""
         return self.fixed + self.per_sample * min(limit or self.samples, self.samples)
 
+    def fits(self, limit: int | None, capacity: int) -> bool:
+        """Return whether passes of at most `limit` samples leave the margin that `limit_for` leaves."""
+        return self.needed(limit) <= USABLE_FRACTION * capacity
+
     def limit_for(self, capacity: int) -> int | None:
         """Return the samples per pass that divide a micro-batch into the fewest parts that fit; None for one part.
 
@@ -55,20 +59,35 @@ class StepMemory:
         """
         smallest = 1 if self.divisible else self.samples
         if self.needed(smallest) > capacity:
-            remedy = "use a smaller network or smaller crops"
-            if not self.divisible:
-                remedy = (
-                    "it is not divided automatically with BatchNorm, CUDA graphs, or losses that relate its samples. "
-                    "Use more GPUs, or set engine.accumulate, which computes such statistics on fewer samples"
-                )
             raise NotEnoughMemoryError(
                 f"a micro-batch of {smallest} needs {format_gib(self.needed(smallest))}, but the GPU has "
-                f"{format_gib(capacity)}; {remedy}"
+                f"{format_gib(capacity)} free; {how_to_save_memory(divisible=self.divisible)}"
             )
 
         fitting = max(smallest, int((USABLE_FRACTION * capacity - self.fixed) // max(1, self.per_sample)))
         parts = math.ceil(self.samples / fitting)
         return math.ceil(self.samples / parts) if parts > 1 else None
+
+
+def how_to_save_memory(*, divisible: bool) -> str:
+    """Say what to do if the smallest pass does not fit."""
+    if divisible:
+        return "use a smaller network or smaller crops"
+    return (
+        "it is not divided automatically with BatchNorm, CUDA graphs, or losses that relate its samples. Use more "
+        "GPUs, or set engine.accumulate, which computes such statistics on fewer samples"
+    )
+
+
+def count_samples(inputs: Mapping[str, Tensor]) -> int | None:
+    """Return the samples of a micro-batch; None unless they are the first axis of all its tensors."""
+    samples = len(next(iter(inputs.values())))
+    return samples if all(tensor.shape[:1] == (samples,) for tensor in inputs.values()) else None
+
+
+def has_batch_norm(network: nn.Module) -> bool:
+    """Return whether a network normalizes by the statistics of its batch."""
+    return any(isinstance(each, nn.modules.batchnorm._BatchNorm) and each.training for each in network.modules())
 
 
 def estimate_memory(
@@ -82,10 +101,7 @@ def estimate_memory(
         inputs: A micro-batch, on that device.
     """
     samples = len(next(iter(inputs.values())))
-    has_samples_first = all(tensor.shape[:1] == (samples,) for tensor in inputs.values())
-    has_batch_norm = any(
-        isinstance(each, nn.modules.batchnorm._BatchNorm) and each.training for each in network.modules()
-    )
+    has_samples_first = count_samples(inputs) is not None
 
     def peak_of(size: int) -> int:
         with PeakMemory(next(network.parameters()).device) as memory:
@@ -102,7 +118,7 @@ def estimate_memory(
         fixed=held + COPIES_OF_TRAINED_WEIGHTS * trained + max(0, peak - large * per_sample),
         per_sample=per_sample,
         samples=samples,
-        divisible=has_samples_first and not has_batch_norm,
+        divisible=has_samples_first and not has_batch_norm(network),
     )
 
 
@@ -140,8 +156,11 @@ class PeakMemory(TorchDispatchMode):
 
 
 def device_memory(device: torch.device) -> int:
-    """Return the bytes of a GPU's memory, or of the main memory for any other device."""
-    return torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else node_memory()
+    """Return the bytes of a GPU that are free or in this process's tensors; for other devices, the main memory."""
+    if device.type != "cuda":
+        return node_memory()
+    torch.cuda.empty_cache()
+    return torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_allocated(device)
 
 
 def node_memory() -> int:
@@ -172,7 +191,20 @@ def describe_gpu(memory: StepMemory, limit: int | None, capacity: int) -> str:
     )
 
 
-def describe_host(batch: object, *, workers: int, prefetch: int, processes: int) -> list[str]:
+def batch_memory(batch: object, *, pinned: bool) -> int:
+    """Return the bytes of main memory that a micro-batch takes. Torch rounds a pinned tensor up to a power of two."""
+    total = 0
+    for value in tree_leaves(batch):
+        if pinned and isinstance(value, Tensor) and value.nbytes:
+            total += 1 << (value.nbytes - 1).bit_length()
+        elif isinstance(value, Tensor | np.ndarray):
+            total += value.nbytes
+    return total
+
+
+def describe_host(
+    batch: object, *, workers: int, prefetch: int, processes: int, accumulate: int = 1, pinned: bool = False
+) -> list[str]:
     """Say how many cores and how much main memory the processes of this node need to load their data.
 
     Args:
@@ -180,9 +212,10 @@ def describe_host(batch: object, *, workers: int, prefetch: int, processes: int)
         workers: Data loader workers per process.
         prefetch: Micro-batches that each worker reads ahead.
         processes: Training processes on this node.
+        accumulate: Micro-batches of a step, which are kept until it ends.
+        pinned: Whether the data loader pins them, as it does for CUDA.
     """
-    batch_bytes = sum(value.nbytes for value in tree_leaves(batch) if isinstance(value, Tensor | np.ndarray))
-    queued = processes * (workers * prefetch + 1) * batch_bytes
+    queued = processes * (workers * prefetch + accumulate) * batch_memory(batch, pinned=pinned)
     needed = queued + processes * psutil.Process().memory_info().rss
     return [
         f"CPU cores per process: needs {workers + 1} (data.workers + 1), has {cores_per_process(processes)}",

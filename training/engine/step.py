@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import logging
+import math
 import random
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from itertools import chain
-from typing import Any
+from itertools import chain, islice
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -16,10 +18,20 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from midway_hub.models.layers.products import fast_products
-from midway_hub.training.engine.gradients import check_gradients, refuse_own_layers
+from midway_hub.training.engine.counts import StepCounts
+from midway_hub.training.engine.gradients import average_gradients, check_gradients, refuse_own_layers
 from midway_hub.training.engine.protocol import Batch, Batches, Run, StepOutput
-from midway_hub.training.engine.resources import StepMemory, estimate_memory
+from midway_hub.training.engine.resources import (
+    NotEnoughMemoryError,
+    StepMemory,
+    count_samples,
+    estimate_memory,
+    has_batch_norm,
+    how_to_save_memory,
+)
 from midway_hub.training.engine.settings import CUDA_GRAPH_MODES, EngineSettings
+
+_log = logging.getLogger("midway_hub")
 
 _RESERVED_NAMES = {"loss", "grad_norm"}  # logged by the engine, so no loss may use them
 _NAME_SEPARATOR = "|"  # joins metric names into a checkpoint key
@@ -117,12 +129,21 @@ class Step:
         return self.loss_finite and self.gradient_finite
 
 
+class _Pass(NamedTuple):
+    """The inputs of one forward pass, and the divisor that makes its losses its share of the step's."""
+
+    inputs: dict[str, Tensor]
+    divisor: float
+    is_last: bool
+
+
 class OptimizerStep:
     """Owns the optimizer and the loss scaler, and takes optimizer steps. Call `wrap` before the first `take`.
 
     Attributes:
         limit: The most samples in one forward pass; the gradients of the parts of a larger micro-batch are accumulated.
-            None: no limit.
+            None: no limit. It is lowered if this process runs out of memory.
+        counts_whole_batch: Whether `batch_share` covers all passes and processes.
     """
 
     def __init__(self, run: Run) -> None:
@@ -131,6 +152,8 @@ class OptimizerStep:
         self.fabric = run.fabric
         self.accumulate = run.engine.accumulate
         self.limit: int | None = None
+        self.counts_whole_batch = True
+        self._pass_size = 1  # samples of the latest pass, if it could be divided
         self._uses_cuda_graphs = run.engine.compile in CUDA_GRAPH_MODES
         run.trainable.network.to(run.fabric.device)
         self.optimizer = run.trainable.make_optimizer()
@@ -151,31 +174,28 @@ class OptimizerStep:
             forward = torch.compile(forward, mode=None if compile is True else compile)
         self.forward = self.fabric.setup_module(forward)
         self.trainable.network.train()
+        self._is_divisible = self.trainable.has_independent_samples() and not (
+            self._uses_cuda_graphs or has_batch_norm(self.trainable.network)
+        )
 
     def estimate_memory(self, batch: Batch, step: int) -> StepMemory:
         """Estimate the memory of a step on micro-batches like `batch`. Like a skipped step, this changes no state.
 
         Every process must call this. Early steps may leave out a part of the network, so pass the run's last step.
         """
-        network = self.trainable.network
-
-        def forward(inputs: dict[str, Tensor]) -> None:
-            with self.fabric.autocast():
-                network(inputs)
-
         self.trainable.schedule(self.optimizer, step)
         self._buffers.save()
         with preserved(self.fabric.device):
-            memory = estimate_memory(network, forward, self.batches.finish(batch, self.fabric.device))
-        self._buffers.restore()
-        self.trainable.after_rejection(step)
-        divisible = memory.divisible and self.trainable.has_independent_samples() and not self._uses_cuda_graphs
-        return replace(memory, divisible=divisible)
+            inputs = self.batches.finish(batch, self.fabric.device)
+            memory = estimate_memory(self.trainable.network, self._trial_forward, inputs)
+        self._undo_passes(step)
+        return replace(memory, divisible=memory.divisible and self._is_divisible)
 
     def take(self, step: int, feed: Feed, *, stop: bool, save: bool, read: bool, check: bool = False) -> Step:
         """Take an optimizer step, or skip the update if the loss or gradient is not finite on any rank.
 
-        The host synchronizes with the device only once per step.
+        The host synchronizes with the device only once per step. A process that runs out of memory repeats its share
+        of the step in smaller passes, while the others wait for its gradients.
 
         Args:
             step: Zero-based index of the step.
@@ -184,32 +204,31 @@ class OptimizerStep:
             save: Whether this rank asks for a checkpoint after the step.
             read: Whether to return the averaged metrics and reset them. It must be the same on all ranks.
             check: Whether to look for losses that train nothing.
+
+        Raises:
+            NotEnoughMemoryError: A pass that cannot be divided ran out of memory.
         """
         # Apply the schedules, and save the state that is needed to undo or reproduce the step.
         rates = self.trainable.schedule(self.optimizer, step)
         random_state = RandomState.capture(self.fabric.device)
         self._buffers.save()
 
-        # Accumulate gradients and metrics. DDP reduces the gradients in the last backward pass only.
+        # Accumulate gradients and metrics.
         micro_batches: list[Batch] = []
-        values: dict[str, Tensor] = {}
-        warnings: list[str] = []
-        for index in range(self.accumulate):
-            micro_batches.append(feed.next())
-            parts = self._divide(self.batches.finish(micro_batches[-1], self.fabric.device))
-            for number, (inputs, divisor) in enumerate(parts):
-                is_first = index == number == 0
-                is_last = index + 1 == self.accumulate and number + 1 == len(parts)
-                with self.fabric.no_backward_sync(self.forward, enabled=not is_last):
-                    losses, diagnostics = self.forward(inputs)
-                    if is_first and step == 0:
-                        refuse_own_layers(losses, self.parameters)
-                    if is_first and check:
-                        warnings.extend(check_gradients(losses, self.parameters))
-                    self.fabric.backward(sum(losses.values()) / divisor)
-                for name, scalar in {**losses, **diagnostics, "loss": sum(losses.values())}.items():
-                    contribution = scalar.detach() / divisor
-                    values[name] = values[name] + contribution if name in values else contribution
+        counts = StepCounts(self.fabric.world_size)
+        while True:
+            try:
+                if self._needs_counts() and (self.accumulate > 1 or self.limit):
+                    self._count(step, self._passes(feed, micro_batches), counts)
+                values, warnings = self._accumulate(step, self._passes(feed, micro_batches), counts, check=check)
+                break
+            except torch.OutOfMemoryError as error:
+                self._halve_passes(step, error)
+            self.trainable.network.zero_grad(set_to_none=True)
+            self._undo_passes(step)
+            random_state.restore(self.fabric.device)
+        if self._is_divisible and self.fabric.world_size > 1:
+            average_gradients(self.parameters)
 
         # Unscale the gradients and measure their norm before the method clips them.
         if self.scaler:
@@ -223,8 +242,7 @@ class OptimizerStep:
             self.optimizer.step()
             self.trainable.after_update(step)
         else:
-            self._buffers.restore()
-            self.trainable.after_rejection(step)
+            self._undo_passes(step)
 
         if self.scaler:
             self.scaler.update()
@@ -238,13 +256,73 @@ class OptimizerStep:
             warnings=warnings,
         )
 
-    def _divide(self, inputs: dict[str, Tensor]) -> list[tuple[dict[str, Tensor], float]]:
-        """Return the parts of a micro-batch, each with the divisor that makes its losses its share of the step's."""
-        if self.limit is None:
-            return [(inputs, self.accumulate)]
-        samples = len(next(iter(inputs.values())))
-        parts = zip(*(tensor.split(self.limit) for tensor in inputs.values()), strict=True)
-        return [(dict(zip(inputs, part, strict=True)), self.accumulate * samples / len(part[0])) for part in parts]
+    def _passes(self, feed: Feed, micro_batches: list[Batch]) -> Iterator[_Pass]:
+        """Yield the passes of a step. The micro-batches that `micro_batches` lacks are read, and added to it."""
+        for index in range(self.accumulate):
+            if index == len(micro_batches):
+                micro_batches.append(feed.next())
+            inputs = self.batches.finish(micro_batches[index], self.fabric.device)
+            is_last = index + 1 == self.accumulate
+
+            samples = count_samples(inputs) or 1
+            self._pass_size = size = min(self.limit or samples, samples)
+            if size == samples:
+                yield _Pass(inputs, self.accumulate, is_last)
+                continue
+            for start in range(0, samples, size):
+                end = min(start + size, samples)
+                part = {name: tensor[start:end] for name, tensor in inputs.items()}
+                yield _Pass(part, self.accumulate * samples / (end - start), is_last and end == samples)
+
+    def _needs_counts(self) -> bool:
+        return self.trainable.counts_pixels and self.counts_whole_batch
+
+    def _count(self, step: int, passes: Iterator[_Pass], counts: StepCounts) -> None:
+        """Count the pixels of all passes but the first. Some losses choose theirs by the network's output."""
+        counts.forget_passes()
+        with torch.no_grad(), preserved(self.fabric.device):
+            for later in islice(passes, 1, None):
+                with counts.counting():
+                    self._trial_forward(later.inputs)
+        self._undo_passes(step)
+
+    def _accumulate(
+        self, step: int, passes: Iterator[_Pass], counts: StepCounts, *, check: bool
+    ) -> tuple[dict[str, Tensor], list[str]]:
+        """Run the passes forward and backward. Return the sum of their scalars, and the warnings of `check`."""
+        values: dict[str, Tensor] = {}
+        warnings: list[str] = []
+        for number, (inputs, divisor, is_last) in enumerate(passes):
+            # DDP reduces the gradients during the last backward pass, but a pass that has begun to do so cannot be
+            # repeated. Those of a divisible step are therefore averaged afterwards.
+            with self.fabric.no_backward_sync(self.forward, enabled=self._is_divisible or not is_last):
+                with counts.dividing(divisor) if self._needs_counts() else nullcontext():
+                    losses, diagnostics = self.forward(inputs)
+                if number == step == 0:
+                    refuse_own_layers(losses, self.parameters)
+                if number == 0 and check:
+                    warnings.extend(check_gradients(losses, self.parameters))
+                self.fabric.backward(sum(losses.values()) / divisor)
+            for name, scalar in {**losses, **diagnostics, "loss": sum(losses.values())}.items():
+                contribution = scalar.detach() / divisor
+                values[name] = values[name] + contribution if name in values else contribution
+        return values, warnings
+
+    def _trial_forward(self, inputs: dict[str, Tensor]) -> None:
+        with self.fabric.autocast():
+            self.trainable.network(inputs)
+
+    def _undo_passes(self, step: int) -> None:
+        self._buffers.restore()
+        self.trainable.after_rejection(step)
+
+    def _halve_passes(self, step: int, error: torch.OutOfMemoryError) -> None:
+        size = self._pass_size
+        if size == 1 or not self._is_divisible:
+            advice = how_to_save_memory(divisible=size == 1)
+            raise NotEnoughMemoryError(f"step {step + 1} ran out of memory in a pass of {size}; {advice}") from error
+        self.limit = self._pass_size = math.ceil(size / 2)
+        _log.warning("step %d ran out of memory; continuing with %d samples per pass", step + 1, self.limit)
 
     def _gradient_norm(self) -> Tensor:
         gradients = [parameter.grad for parameter in self.parameters if parameter.grad is not None]

@@ -4,6 +4,7 @@ import dataclasses
 import logging
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from statistics import fmean
 from typing import Any, cast
@@ -19,10 +20,13 @@ from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.processing import read_processor
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import is_encoder
+from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.flow import FlowMixSettings, build_flow_mix
 from midway_hub.training.data.flow.conventions import check_flow_convention
+from midway_hub.training.data.sampler import generator
 from midway_hub.training.data.segmentation.cached import CachedExamples
 from midway_hub.training.data.segmentation.histogram import check_class_pixels
+from midway_hub.training.data.supervised import Example
 from midway_hub.training.engine.batch_norm import synchronise_batch_norm
 from midway_hub.training.engine.checkpoint import read_last_network
 from midway_hub.training.engine.processes import processes_wanted
@@ -49,6 +53,8 @@ from midway_hub.training.tasks.folder_classes import with_folder_classes, with_s
 from midway_hub.training.tasks.segmentation import SegmentationTask, head_config
 
 _log = logging.getLogger("midway_hub")
+
+CHECKED_EXAMPLES = 32
 
 ARCHITECTURE = "architecture.json"
 """File with the network's configuration, so that a run's checkpoints can be loaded without its initial weights."""
@@ -96,6 +102,8 @@ class Finetuning(TrainingRun[AnyConfig]):
             if can_restore:  # the rebuilt encoder is random, and the engine loads the checkpoint only later
                 task.network.load_state_dict(read_last_network(self.directory))
             self.examples.encode(task.network.model.to(fabric.device), self.directory / FEATURES)
+        if task.counts_pixels:
+            self.earlier.check_losses(self._some_examples())
         normalisation = task.network.model.image_processor.normalisation
         self.batches = config.data.batches(self.examples, normalisation=normalisation, **self.batch_options())
 
@@ -103,6 +111,12 @@ class Finetuning(TrainingRun[AnyConfig]):
             synchronise_batch_norm(task.network, fabric.device)
         self.probes = evaluation_probes(self, self._make_evaluator, self._score())
         self.keep = config.evaluation.best_by()
+
+    def _some_examples(self) -> Iterator[Example]:
+        rng = generator(self.seed, "some examples")
+        for index in rng.permutation(len(self.examples))[:CHECKED_EXAMPLES].tolist():
+            with suppress(SampleError):  # training reports it
+                yield self.examples.example(index, rng)
 
     @abstractmethod
     def check_labels(self) -> None:
@@ -237,6 +251,7 @@ def build_task(config: AnyConfig, run_length: RunLength, *, model: MidwayNetwork
         freeze=config.start.freeze,
         first_unlisted=first_unlisted,
         label_names=config.data.classes()[0],
+        cached=config.data.cache is not None,
     )
 
 

@@ -118,9 +118,14 @@ class Pretraining(TrainingRun[RunConfig]):
 
         if fabric.world_size > 1 and parts.method.shares_batch_norm:
             synchronise_batch_norm(parts.method.network, fabric.device)
-        self.alike = config.compat.same_seed_on_every_rank
+        self.alike = config.compat.ranks_with_same_seed
         self.probes = [*self._make_probes(labels)]
         self.monitor = self._make_monitor(parts)
+
+    def check_resumable(self) -> None:
+        super().check_resumable()
+        if self.config.compat.same_seed_on_every_rank:
+            self.earlier.check_samples(self.config.compat.authors_ranks, self.config.typed_keys)
 
     def _check_frames(self) -> None:
         """For images without a frame rate: say which is assumed, and refuse photographs as footage."""

@@ -89,6 +89,7 @@ class TrainingRun(Run, Generic[C]):
         config: The configuration. A resumed run keeps the defaults and the recipe that it started with.
         stored: The configuration that the directory contained, if any.
         resumes: Whether the directory contains a checkpoint.
+        steps_done: The step of its last one, or 0.
         collectives: Connects the processes while `run` lasts.
         plan: Run length, batch sizes and other derived values; set by `open`.
         outcome: How the run ended; set by `run` in every process.
@@ -119,8 +120,12 @@ class TrainingRun(Run, Generic[C]):
         self.longer = longer
         self.engine = config.engine
         self.seed = config.seed
-        self.resumes = bool(checkpoint_steps(directory))
+        steps = checkpoint_steps(directory)
+        self.resumes = bool(steps)
+        self.steps_done = max(steps, default=0)
+        self.earlier = migrations.EarlierRun(directory, self.steps_done, longer=longer)
         self.may_change = ("recipe", "description", *self.changeable, *places(config), *(LENGTH if longer else ()))
+        self.may_change += self.earlier.unrecorded_keys
 
     # Methods that each kind of run implements or overrides
 
@@ -242,8 +247,7 @@ class TrainingRun(Run, Generic[C]):
             OSError: The data or the initial weights could not be loaded. A resumed run does not load the latter.
             RunDirectoryNotSharedError: The run resumes, and its nodes do not have the same checkpoints.
         """
-        if self.resumes and "start.weights" in self.config.typed_keys:
-            check_initial_weights(self.directory, self.config.start)  # type: ignore[attr-defined]
+        self.check_resumable()
         with preserved_numerics():
             self.fabric = make_fabric(self.engine)
             with contextlib.closing(Collectives(self.fabric, self.engine)) as collectives:
@@ -262,6 +266,11 @@ class TrainingRun(Run, Generic[C]):
                         collectives.on_rank_zero(lambda: write_report(self.directory), slow=True)
                     self.signalled = any(collectives.gather(interrupt.requested is not None))
         return self.outcome if self.fabric.is_global_zero else None
+
+    def check_resumable(self) -> None:
+        """Raise a ValueError if the directory contains a run of other files than this command would train with."""
+        if self.resumes and "start.weights" in self.config.typed_keys:
+            check_initial_weights(self.directory, self.config.start)  # type: ignore[attr-defined]
 
     def on_finish(self, checkpoint: Path) -> None:
         """Export the weights, unless an earlier job has."""

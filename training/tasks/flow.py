@@ -25,6 +25,7 @@ from midway_hub.models.outputs import Motion
 from midway_hub.models.processing.validation import lengths
 from midway_hub.models.running.flow import flow_sequence
 from midway_hub.training.configuration.settings import Settings
+from midway_hub.training.engine.counts import batch_share
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.losses import prediction_loss
 from midway_hub.training.methods.optimization import OptimizationSettings
@@ -330,6 +331,7 @@ class FlowTask(Task):
     """Training of a flow head, on a frozen or finetuned backbone."""
 
     network: FlowNetwork
+    counts_pixels = True
 
     def __init__(
         self, model: MidwayNetwork, settings: FlowSettings, run_length: RunLength, *, freeze: bool = False
@@ -350,7 +352,8 @@ def _diagnostics(estimate: Tensor, flow: Tensor, valid: Tensor) -> dict[str, Ten
     """Return the mean end-point error of the estimate and of zero flow, in pixels."""
     with torch.no_grad():
         errors = lengths(estimate[:, :2].float() - flow)
-        return {"epe": masked_mean(errors, valid), "epe_of_zero": masked_mean(lengths(flow), valid)}
+        share = batch_share(valid.sum())
+        return {"epe": share * masked_mean(errors, valid), "epe_of_zero": share * masked_mean(lengths(flow), valid)}
 
 
 def upsample_estimates(sequence: FlowSequence) -> list[Tensor]:

@@ -15,6 +15,7 @@ from torch.autograd import Function
 from torch.autograd.function import once_differentiable
 
 from midway_hub.models.layers.flow import constant, occluded, places, resize_flow, splat, warp
+from midway_hub.training.engine.counts import batch_share
 
 Occlusion = Literal["none", "brox", "wang"]
 RADIUS = 3  # of the census transform: 7x7 neighbours
@@ -43,8 +44,10 @@ def estimate_losses(
     """
     errors = changes = source.new_zeros(())
     small = F.avg_pool2d(source, REDUCTION)
+    counts = [_without_border(F.avg_pool2d(visible.float(), 2**scale)).sum() for scale in range(scales)]
+    shares = batch_share(torch.stack(counts))
     for flow in flows:
-        errors = gamma * errors + photometric_at_scales(source, target, flow, visible, scales)
+        errors = gamma * errors + photometric_at_scales(source, target, flow, visible, scales, shares)
         changes = gamma * changes + smoothness(small, _quarter(flow), order=order)
     return errors, changes
 
@@ -120,17 +123,23 @@ def photometric(source: Tensor, target: Tensor, flow: Tensor, visible: Tensor) -
     """
     distance = (census_distance(source, warp(target, flow, outside="border"))[:, 0] + 0.01).pow(0.4)
     counted = torch.zeros_like(distance)
-    counted[:, RADIUS:-RADIUS, RADIUS:-RADIUS] = visible[:, RADIUS:-RADIUS, RADIUS:-RADIUS]
+    _without_border(counted).copy_(_without_border(visible))
     return (counted * distance).sum() / counted.sum().clamp(min=1)
 
 
-def photometric_at_scales(source: Tensor, target: Tensor, flow: Tensor, visible: Tensor, scales: int) -> Tensor:
-    """Return the mean of `photometric` over several scales, each half the one before."""
+def _without_border(maps: Tensor) -> Tensor:
+    return maps[:, RADIUS:-RADIUS, RADIUS:-RADIUS]
+
+
+def photometric_at_scales(
+    source: Tensor, target: Tensor, flow: Tensor, visible: Tensor, scales: int, weights: Tensor | float = 1.0
+) -> Tensor:
+    """Return the mean of `photometric` over several scales, each half the one before, times their `weights`."""
     found = [photometric(source, target, flow, visible)]
     for scale in range(1, scales):
         source, target, visible = (F.avg_pool2d(each, 2) for each in (source, target, visible))
         found.append(photometric(source, target, F.avg_pool2d(flow, 2**scale) / 2**scale, visible))
-    return torch.stack(found).mean()
+    return (weights * torch.stack(found)).mean()
 
 
 def smoothness(source: Tensor, flow: Tensor, *, order: int = 2) -> Tensor:
@@ -201,8 +210,9 @@ def self_supervision(
         unsure = 1 - F.avg_pool2d(_consistency(*student, STUDENT_SIGMA), REDUCTION)
         counted = sure * unsure
     error = length(_quarter(student[0]) - truth).sum(1, keepdim=True)
-    pixels = counted.numel() if over_all else counted.sum().clamp(min=1)
-    return (counted * error).sum() / pixels
+    if over_all:
+        return (counted * error).mean()
+    return (counted * error).sum() / counted.sum().clamp(min=1) * batch_share(counted.sum())
 
 
 def _quarter(flow: Tensor) -> Tensor:

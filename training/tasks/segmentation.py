@@ -17,6 +17,7 @@ from midway_hub.segmentation.crops import crop_loss
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.segmentation import coco_panoptic
 from midway_hub.training.data.segmentation.classes import COCO_OFFICIAL, COCO_PANOPTIC, COCO_STUFF
+from midway_hub.training.engine.counts import batch_share
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
@@ -128,7 +129,9 @@ class SegmentationNetwork(TaskNetwork):
         if "features" in batch:
             feature_maps = head.pyramid(batch["features"].float().chunk(len(head.config.layers), dim=1))
             logits = head.decode_merged(feature_maps, self.classes)
-            return StepOutput({"segmentation": crop_loss(logits, labels, batch["weights"], self.first_unlisted)})
+            share = batch_share(batch["weights"].sum(), minimum=1e-6)
+            loss = share * crop_loss(logits, labels, batch["weights"], self.first_unlisted)
+            return StepOutput({"segmentation": loss})
 
         # `segmentation_features` would wait for the device to check the values; the engine catches a non-finite loss
         features = head_features(EncodedFrame(self.model, batch["image"].to(self.model.dtype)))
@@ -152,12 +155,14 @@ class SegmentationNetwork(TaskNetwork):
     def _cross_entropy(self, logits: Tensor, labels: Tensor) -> Tensor:
         # The fused reduction has no deterministic kernel on CUDA.
         total = F.cross_entropy(logits.float(), labels, ignore_index=IGNORE, reduction="none").sum()
-        num_pixels = labels.numel() if self.settings.mean_over == "all" else (labels != IGNORE).sum().clamp(min=1)
-        return total / num_pixels
+        if self.settings.mean_over == "all":
+            return total / labels.numel()
+        labelled = (labels != IGNORE).sum()
+        return total / labelled.clamp(min=1) * batch_share(labelled)
 
 
 class SegmentationTask(Task):
-    """Training of a segmentation head, on a frozen or finetuned backbone."""
+    """Training of a segmentation head, on a frozen or finetuned backbone, or on its `cached` features."""
 
     network: SegmentationNetwork
     unit = "images"
@@ -171,7 +176,9 @@ class SegmentationTask(Task):
         freeze: bool = False,
         first_unlisted: int | None = None,
         label_names: Sequence[str] = (),
+        cached: bool = False,
     ) -> None:
+        self.counts_pixels = cached or settings.mean_over == "valid"
         network = SegmentationNetwork(
             model, settings, freeze=freeze, first_unlisted=first_unlisted, label_names=label_names
         )

@@ -15,6 +15,7 @@ from midway_hub.models.heads.flow import Matching, bounded_scale
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.processing.validation import lengths
 from midway_hub.models.running.windows import pad_to, round_up
+from midway_hub.training.engine.counts import batch_share
 from midway_hub.training.methods.losses import at_least_float32
 
 MAX_FLOW = 10_000.0  # pixels; larger ground-truth flow is excluded from the losses
@@ -43,7 +44,7 @@ def bounded_laplacian(
     """
     error, raw_scale, mask = _l1_error(estimate, flow, valid, max_flow, channels=3)
     scale = bounded_scale(raw_scale, bounds)
-    return masked_mean(error / scale + scale.log(), mask)
+    return masked_mean(error / scale + scale.log(), mask) * batch_share(mask.sum())
 
 
 def sequence_l1(
@@ -73,7 +74,7 @@ def sequence_l1(
         if weights is not None:
             error = error * weights
         total = total + gamma ** (len(estimates) - 1 - index) * masked_mean(error, mask)
-    return total
+    return total * batch_share(mask.sum())
 
 
 def multiscale_robust(
@@ -90,6 +91,7 @@ def multiscale_robust(
     ground_truth = torch.cat([torch.where(mask, flow, 0.0), mask, pixel_weights], 1)
     estimates_by_size = {estimate.shape[-2:]: estimate for estimate in estimates}
     samples_by_size = {size: _sample_at_cells(ground_truth, estimate) for size, estimate in estimates_by_size.items()}
+    shares = _shares_by_cell_size(mask)
 
     total = flow.new_zeros(())
     for estimate in estimates:
@@ -97,7 +99,7 @@ def multiscale_robust(
         error = _robust_penalty((cell_size * estimate - samples[:, :2]).abs().sum(1))
         cell_weights = samples[:, 3]
         cell_mask = samples[:, 2] == 1  # all interpolated pixels are valid
-        total = gamma * total + masked_mean(error * cell_weights, cell_mask)
+        total = gamma * total + masked_mean(error * cell_weights, cell_mask) * shares[cell_size]
     return total
 
 
@@ -131,7 +133,8 @@ def matching_cross_entropy(
 
         # Cross-entropy of the softmax over all keys
         logits = queries.mT @ matching.keys.flatten(2)
-        total = total + masked_mean(weight * (logits.float().logsumexp(2) - true_logits), has_match == 1)
+        loss = masked_mean(weight * (logits.float().logsumexp(2) - true_logits), has_match == 1)
+        total = total + loss * _shares_by_cell_size(mask, matching.stride)[cell_size]
     return total
 
 
@@ -156,6 +159,21 @@ def _sample_at_cells(maps: Tensor, level: Tensor) -> tuple[Tensor, int]:
     cell_size = 2 ** round(math.log2(maps.shape[-1] / level.shape[-1]))
     padded = pad_to(maps, round_up((maps.shape[-2], maps.shape[-1]), cell_size))
     return F.interpolate(padded, size=level.shape[-2:], mode="bilinear"), cell_size
+
+
+def _shares_by_cell_size(mask: Tensor, stride: int = 1) -> dict[int, Tensor]:
+    """Return the `batch_share` of every `stride`-th cell in a mask (B, 1, H, W), by the side of a cell in pixels.
+
+    All sides are counted, because a head may choose its pyramid levels at random in each pass.
+    """
+    mask = mask.float()
+    sizes = [2**level for level in range(round(math.log2(mask.shape[-1])) + 1)]
+    counts = []
+    for size in sizes:
+        padded = pad_to(mask, round_up((mask.shape[-2], mask.shape[-1]), size))
+        cells = F.interpolate(padded, scale_factor=1 / size, mode="bilinear")
+        counts.append((cells[..., ::stride, ::stride] == 1).sum())
+    return dict(zip(sizes, batch_share(torch.stack(counts)), strict=True))
 
 
 def _l1_error(

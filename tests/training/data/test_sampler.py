@@ -63,19 +63,10 @@ def test_each_visit_has_its_own_seed():
     assert numbers == list(range(3 * VISITS))
 
 
-def test_same_draws_quirk_repeats_across_ranks_only():
-    ranks = [
-        [
-            visit.drawn_by
-            for number in range(6)
-            for visit in make_sampler(rank=rank, world_size=3, accumulate=2, same_draws_on_every_rank=True).micro_batch(
-                number
-            )
-        ]
-        for rank in range(3)
-    ]
-    assert ranks[0] == ranks[1] == ranks[2]
-    assert len(set(ranks[0])) == len(ranks[0])
+@pytest.mark.parametrize(("world_size", "accumulate"), [(1, 1), (2, 1), (4, 1), (2, 3), (3, 2), (12, 1)])
+def test_draws_are_those_of_two_ranks(world_size, accumulate):
+    visits = visits_of_step(7, world_size, accumulate, repeats_draws=2)
+    assert [visit.drawn_by for visit in visits] == 2 * list(range(7 * 6, 8 * 6))
 
 
 def test_small_dataset_wraps_within_a_step():

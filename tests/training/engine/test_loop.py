@@ -138,6 +138,16 @@ def test_resume_needs_the_checkpoint_on_every_node(tmp_path, second_node):
         assert not jobs[0].last_checkpoint.exists()
 
 
+@pytest.mark.parametrize("engine", [{"accumulate": 2}, {"precision": "fp16"}], ids=["accumulation", "loss scale"])
+def test_resume_restores_every_state(tmp_path, engine):
+    job = job_in(tmp_path / "run", steps=7, nan_steps=(1,), engine=engine)
+    run(job)
+    expected = final_state(job), logged(job)
+    shutil.rmtree(job.last_checkpoint)
+    run(job)
+    assert (final_state(job), logged(job)) == expected
+
+
 def test_failed_export_is_not_recorded_as_finished(tmp_path, monkeypatch):
     def fail(run, checkpoint):
         raise OSError("no export")

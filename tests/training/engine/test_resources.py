@@ -2,18 +2,23 @@
 
 import logging
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
 from engine_job import Job, TinyBatches, TinyRun, TinyTask, run
 from torch import nn
 
+from midway_hub.training.engine import loop
+from midway_hub.training.engine.processes import Collectives
 from midway_hub.training.engine.resources import (
     GIB,
     NotEnoughMemoryError,
     PeakMemory,
     StepMemory,
     cores_per_process,
+    describe_host,
+    device_memory,
     estimate_memory,
     node_memory,
 )
@@ -106,6 +111,30 @@ def test_slurm_limits_cores_and_memory(monkeypatch):
     for name, value in {"STEP_NUM_TASKS": "4", "CPUS_PER_TASK": "3", "MEM_PER_NODE": "100"}.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
     assert (cores_per_process(4), node_memory()) == (3, 100 * 2**20)
+
+
+def test_only_free_memory_counts(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (10 * GIB, 40 * GIB))
+    monkeypatch.setattr(torch.cuda, "memory_allocated", lambda device: 2 * GIB)
+    assert device_memory(torch.device("cuda")) == 12 * GIB
+
+
+@pytest.mark.parametrize(("gibibytes", "limit"), [(80, 50), (30, 34), (26, 34)])
+def test_resumed_run_keeps_the_margin(gibibytes, limit, monkeypatch):
+    memory = replace(PAPER, fixed=3 * GIB)  # 50 samples need 26.2 GiB
+    monkeypatch.setattr(loop, "device_memory", lambda device: gibibytes * GIB)
+    stepper = SimpleNamespace(limit=50, estimate_memory=lambda batch, step: memory)
+    tiny = TinyRun(Job("unused"))
+    resumed = loop._Loop(tiny, None, Collectives(tiny.fabric, tiny.engine), steps_done=1)
+    resumed.stepper = stepper
+    resumed._fit_on_gpu({})
+    assert stepper.limit == limit
+
+
+@pytest.mark.parametrize(("pinned", "expected"), [(False, "21.6 GiB for"), (True, "42.0 GiB for")])
+def test_pinned_batches_are_rounded_up(pinned, expected):
+    batch = {"frames": torch.empty(100, 2, 720, 1280, 3, dtype=torch.uint8, device="meta")}
+    assert expected in describe_host(batch, workers=10, prefetch=2, processes=2, pinned=pinned)[1]
 
 
 def test_run_states_its_resources(tmp_path, caplog):

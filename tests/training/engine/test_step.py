@@ -20,6 +20,7 @@ from midway_hub.training.data.loader import start_worker
 from midway_hub.training.engine import step as one_step
 from midway_hub.training.engine.processes import Interrupt, choose_precision, make_fabric
 from midway_hub.training.engine.protocol import StepOutput
+from midway_hub.training.engine.resources import NotEnoughMemoryError
 from midway_hub.training.engine.run_log import CollapseMonitor
 from midway_hub.training.engine.settings import EngineSettings
 from midway_hub.training.engine.step import Averages, Feed, Guard, OptimizerStep, RandomState, Step, seed_all
@@ -68,6 +69,45 @@ def test_two_processes_equal_one(job, accumulate):
     two = elsewhere(job, engine={**job.engine, "accumulate": accumulate})
     assert Started(two, 2).wait() == [0, 0]
     assert_same_training(job, two)
+
+
+def test_ddp_reduces_after_last_pass(job, monkeypatch):
+    held_back = []
+
+    def no_backward_sync(fabric, module, enabled):
+        held_back.append(enabled)
+        return contextlib.nullcontext()
+
+    monkeypatch.setattr("lightning_fabric.Fabric.no_backward_sync", no_backward_sync)
+    run(replace(job, steps=2, engine={"accumulate": 4}))
+    assert held_back == 2 * [True, True, True, False]
+
+
+def samples_per_pass(job):
+    return json.loads((job.last_checkpoint / "engine.json").read_text()).get("samples_per_pass")
+
+
+def test_out_of_memory_repeats_step(job):
+    run(job)
+    small = elsewhere(job, independent=True, small_card=3)
+    _, task = run(small)
+    assert_same_training(job, small)
+    assert (task.calls.count("after_rejection"), samples_per_pass(small)) == (2, 2)
+
+
+@pytest.mark.whole
+def test_one_rank_out_of_memory(job):
+    run(job)
+    small = elsewhere(job, independent=True, small_card=2)
+    assert Started(small, 2).wait() == [0, 0]
+    assert_same_training(job, small)
+    assert samples_per_pass(small) == 2
+
+
+@pytest.mark.parametrize(("changes", "advice"), [({}, "engine.accumulate"), ({"independent": True}, "smaller network")])
+def test_indivisible_pass_out_of_memory(job, changes, advice):
+    with pytest.raises(NotEnoughMemoryError, match=advice):
+        run(replace(job, small_card=-1, **changes))
 
 
 def test_step_matches_manual_adamw(job):

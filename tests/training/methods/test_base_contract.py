@@ -152,7 +152,7 @@ def test_every_setting_is_read_and_traced_losses_have_formulas(name, monkeypatch
     method = METHODS[name]
     for section in (method.settings, method.views, method.oddities):
         seen = set().union(*(fields for kind, fields in read.items() if issubclass(kind, section) or kind is section))
-        loop = {"lr_counts_repeats", "epochs_advance_by_repeats", "same_seed_on_every_rank"}  # read by the plan alone
+        loop = {"lr_counts_repeats", "epochs_advance_by_repeats", "same_seed_on_every_rank", "authors_ranks"}
         assert set(section.model_fields) - seen - loop - {"name"} == set(), section.__name__
 
     assert "Losses (their sum is minimised)" in trace

@@ -250,6 +250,14 @@ def test_centre_and_teacher_update_once_per_step():
     assert not torch.equal(method.network.centre, before["centre"])
 
 
+def test_teacher_follows_momentum_schedule():
+    method = make(teacher_momentum=0.9)
+    model = method.network.model
+    before = model.teacher.pos_embed.clone()
+    method.after_update(TIMELINE.steps // 2)  # halfway along the cosine to 1
+    torch.testing.assert_close(model.teacher.pos_embed, 0.95 * before + 0.05 * model.student.pos_embed.detach())
+
+
 def test_all_ema_modules_are_updated():
     method = make(teacher_momentum=0.0)
     take_step(method, method.make_optimizer(), 0, views())

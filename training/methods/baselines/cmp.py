@@ -23,6 +23,7 @@ from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.processing.validation import lengths
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import Crops, Frames, Needs, Positive, ShareRange, Views, ViewSize
+from midway_hub.training.engine.counts import batch_share
 from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.baselines.backbone import Backbone, BackboneMethod, make_backbone
@@ -331,7 +332,7 @@ class CmpNetwork(nn.Module):
 
         with torch.no_grad():
             error = lengths(expected_flow(logits, self.settings.largest_flow) - flow)
-            epe = (error * valid).sum() / valid.sum().clamp(min=1)
+            epe = (error * valid).sum() / valid.sum().clamp(min=1) * batch_share(valid.sum())
         return StepOutput({"bins": loss}, {"guides": guides.float().sum(dim=(1, 2)).mean(), "epe": epe})
 
     def logits(self, image: Tensor, flow: Tensor, guides: Tensor, *, stride: int = 1) -> Tensor:
@@ -405,7 +406,7 @@ def bin_loss(logits: Tensor, flow: Tensor, valid: Tensor, *, largest: float) -> 
     target = quantise_flow(flow, largest=largest, bins=logits.shape[2])
     losses = F.cross_entropy(logits.flatten(0, 1), target.flatten(0, 1), reduction="none")
     per_pixel = losses.unflatten(0, flow.shape[:2]).sum(dim=1)
-    return (per_pixel * valid).sum() / valid.sum().clamp(min=1)
+    return (per_pixel * valid).sum() / valid.sum().clamp(min=1) * batch_share(valid.sum())
 
 
 def expected_flow(logits: Tensor, largest: float) -> Tensor:
@@ -453,6 +454,7 @@ class Cmp(BackboneMethod):
     """CMP: predicts dense flow from an image and sparse flow."""
 
     name = "cmp"
+    counts_pixels = True
     settings = CmpSettings
     views = CmpViews
     oddities = CmpCompat

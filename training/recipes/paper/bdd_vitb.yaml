@@ -10,3 +10,5 @@ data:
   visits_per_step: 160      # 20 videos on each of 8 GPUs (inferred); the paper's batch is 40
 engine:
   devices: 8
+compat:
+  authors_ranks: 8

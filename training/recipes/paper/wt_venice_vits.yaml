@@ -17,3 +17,4 @@ engine:
 compat:
   lr_counts_repeats: true
   epochs_advance_by_repeats: false
+  authors_ranks: 4
