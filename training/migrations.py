@@ -12,7 +12,7 @@ import json
 import logging
 import re
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -28,10 +28,12 @@ from midway_hub._utils.files.deletion import delete_files
 from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub.media.labels import IGNORE
+from midway_hub.training.configuration.text import read_yaml
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.optim import Optimizer
+
 
 _log = logging.getLogger("midway_hub")
 
@@ -284,6 +286,49 @@ def _count_labelled(example: Mapping[str, np.ndarray]) -> float:
     return float(np.sum(example.get("valid", 0)))
 
 
+# Validation and chains
+
+
+def validates_still_pairs(initial_metrics: Mapping[str, Any]) -> bool:
+    """Return whether a run's validation includes pairs without motion, given its record of step 0, or an empty one."""
+    return bool(initial_metrics) and initial_metrics.get("with_still", True)
+
+
+def chain_as_begun(chain: Any, out: Path, read_chain: Callable[[str], Any]) -> Any:
+    """Return the chain that a folder was started with: the one that it `replaces`, or one without `added` stages."""
+    if chain.replaces is not None:
+        earlier = read_chain(chain.replaces)
+        folder = out / earlier.stages[0].name
+        manifests = (read_json(file, keys=("config",)) for file in folder.glob("checkpoints/step_*/manifest.json"))
+        config = read_yaml(file) if (file := folder / "config.yaml").is_file() else next(manifests, {}).get("config")
+        if isinstance(config, dict) and config.get("recipe") == earlier.stages[0].recipe:
+            return earlier
+
+    existing = [stage for stage in chain.stages if (out / stage.name).is_dir()]
+    if not existing or any(stage.added for stage in existing):
+        return chain
+
+    # Later stages read what the added ones would have read
+    added = {stage.name: stage for stage in chain.stages if stage.added}
+    stages = []
+    for stage in chain.stages:
+        if stage.added:
+            continue
+        start = None if stage.start in added else stage.start
+        inputs = {}
+        for name, key in stage.inputs.items():
+            reads_added_stage = name in added and name not in chain.inputs
+            inputs[next(iter(added[name].inputs)) if reads_added_stage else name] = key
+        stages.append(stage.model_copy(update={"start": start, "inputs": inputs}))
+    return chain.model_copy(update={"stages": tuple(stages)})
+
+
+def completion_for_data(data: Path) -> str | None:
+    """Return the chain that `complete` ran up to 0.2.0, if a folder has the data that were prepared for it."""
+    folders = ("coco_stuff", "coco_things", "coco_held_out")
+    return "complete_groups" if all((data / name).is_dir() for name in folders) else None
+
+
 # Runs of a motion segmenter
 
 
@@ -340,15 +385,6 @@ def tracker_things(encoder: str, default: Path) -> Path | None:
 
     earlier = Path("data/coco_things")
     return earlier if encoder == FIRST_RELEASE.full_model or (earlier.is_dir() and not default.is_dir()) else None
-
-
-# Chains
-
-
-def completion_for_data(data: Path) -> str | None:
-    """Return the chain that `complete` ran up to 0.2.0, if a folder has the data that were prepared for it."""
-    folders = ("coco_stuff", "coco_things", "coco_held_out")
-    return "complete_groups" if all((data / name).is_dir() for name in folders) else None
 
 
 # Optimizer states

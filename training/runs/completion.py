@@ -22,7 +22,7 @@ from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
 from midway_hub.training import migrations
 from midway_hub.training.engine.settings import ConfigurationChangedError
-from midway_hub.training.runs.chain import Stage, chain_for, read_chain, reproduce
+from midway_hub.training.runs.chain import Stage, read_chain, reproduce
 
 CONVERTED = "converted"  # subfolder for the conversion of a .pth file
 SOURCE = "source.json"  # checksums of the weights that the folder was started with
@@ -73,7 +73,7 @@ class Completion:
         depth = MidwayConfig.from_pretrained(resolved.directory).depth
         layers = sorted({round(MIDDLE_LAYER * depth) - 1, depth - 1})
         self._start = [f"start.weights={weights}", f"task.head.layers={layers}"]
-        chain = chain_for(read_chain("complete"), out, overrides)
+        chain = migrations.chain_as_begun(read_chain("complete"), out, read_chain)
         licence = origin_of(weights).licence
         self.chain = chain.model_copy(update={"license": licence and licence.lower()})
 
