@@ -1,30 +1,17 @@
 """The Midway Network: encoder, dynamics, and the network that joins them.
 
-The network:
-    network                  `MidwayNetwork`, whose methods call the functions of the other modules
-    pretrained               its base class, with `from_pretrained` and `save_pretrained`
-    encoders/, dynamics/     the two parts of the paper's model
-    heads/, layers/          the heads for flow and segmentation; building blocks
-    frames, pair_decoder     one encoder pass that all parts share; CroCo's decoder
-    rules                    validation of configurations
+config, rules       the architecture's hyperparameters, and their validation
+network             `MidwayNetwork`, whose methods call the functions of `running/`
+pretrained          its base class, whose `from_pretrained` and `save_pretrained` call those of `storage/`
+outputs             what it returns
+trainable           which of its weights are trained
+motion_segmenter    a small separate model that finds moving objects
 
-What `checkpoints/` needs of a network to load and save it:
-    load_report              where the weights came from
-    states, weight_checks    what files store; refusing weights that do not fit
-    parts                    heads as files of their own
-    own_classes              `id2label` and `num_labels`
-    cache, global_state      keeping loaded networks; what transformers changes while it loads
-
-Running it:
-    features                                           tokens in the layouts of this package, timm and DINOv2
-    flow_inference, segmentation_inference, windows    heads on frames of any size
-    flow_stream                                        flow between the frames of a video
-    default_heads, head_hint                           what stands in for a missing head
-    auxiliary, pixel_flow                              the small networks that the video tasks run beside it
-    flow_peers                                         the flow of other libraries
-    devices, precision, compilation                    where and how it computes
-    trainable                                          which weights are trained
-
-Interfaces of other libraries:
-    backbone, semantic_segmentation
+encoders/, dynamics/    the two parts of the paper's model
+heads/, layers/         the heads for flow and segmentation; building blocks
+processing/             frames become model input, and outputs regain the original size
+running/                encoded frames, and dynamics and heads on frames of any size
+batching/               streams of frames become batches
+storage/                loading, saving and uploading; heads as files; default heads
+auto/                   transformers' Auto classes and pipelines
 """

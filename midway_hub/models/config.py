@@ -149,6 +149,10 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
 
     model_type = "midway"
     attribute_map = {"hidden_size": "embed_dim", "num_hidden_layers": "depth", "num_attention_heads": "num_heads"}  # noqa: RUF012
+    # The loader sets these two while a network is built, since a subclass's constructor may take nothing else.
+    stored_weights: Any = None  # what the network has to fit, before it takes memory
+    encoder_follows = False  # whether it is handed its published encoder afterwards
+
     encoder_unfrozen = False  # set by `unfreeze_encoder` for a published encoder, and saved only then
 
     def __init__(

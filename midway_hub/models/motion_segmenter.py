@@ -121,7 +121,9 @@ class MotionSegmenter(PreTrainedModel):
             made, info = super().from_pretrained(
                 folder, output_loading_info=True, ignore_mismatched_sizes=True, **kwargs
             )
-        check_keys(info, source=str(folder), strict=True)
+        check_keys(
+            info["missing_keys"], info["unexpected_keys"], info["mismatched_keys"], source=str(folder), strict=True
+        )
         align(made)
         return made.eval()
 

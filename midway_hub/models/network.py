@@ -8,7 +8,7 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-from torch import Tensor, nn
+from torch import Tensor
 
 from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
@@ -16,7 +16,6 @@ from midway_hub.migrations.adapters import adapter_key_mapping
 from midway_hub.models import trainable
 from midway_hub.models.config import MidwayConfig, PairDecoderConfig, normalise_layers
 from midway_hub.models.dynamics.attention import Dynamics
-from midway_hub.models.dynamics.inference import encode_clips, latents_for
 from midway_hub.models.dynamics.pair_decoder import PairDecoder
 from midway_hub.models.dynamics.projected import ProjectedDynamics
 from midway_hub.models.dynamics.warp import WarpDynamics
@@ -32,6 +31,7 @@ from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, 
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.processing.validation import check_pair
 from midway_hub.models.running.compilation import compile_blocks
+from midway_hub.models.running.dynamics import encode_clips, latents_for
 from midway_hub.models.running.encoded_frame import Encode, EncodedFrame, Frames, Network, as_frame
 from midway_hub.models.running.flow import FlowEstimator
 from midway_hub.models.running.flow_stream import FlowStream
@@ -40,7 +40,6 @@ from midway_hub.models.running.token_layouts import OutputFormat, as_features, i
 from midway_hub.models.storage.default_heads import attach_default_head, with_default_head
 from midway_hub.models.storage.head_hint import missing_head_error
 from midway_hub.models.storage.states import complete_encoders, omitted_encoder
-from midway_hub.models.storage.weight_checks import is_being_loaded, stored_shape
 
 
 class MidwayNetwork(MidwayPreTrainedModel):
@@ -64,7 +63,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
     flow_head: FlowHead
     segmentation_head: SegmentationHead
     kept_teacher = False  # whether `unfreeze_encoder` has replaced the student with the teacher
-    _default_heads: Mapping[str, str] = MappingProxyType({})  # that a view adds, by task; see `with_default_head`
+    _default_heads: Mapping[str, str] = MappingProxyType({})  # that a copy adds, by task; see `with_default_head`
 
     if TYPE_CHECKING:  # at run time, transformers would take the annotation for `config_class`
         config: MidwayConfig
@@ -73,10 +72,10 @@ class MidwayNetwork(MidwayPreTrainedModel):
         super().__init__(config)
         if config.encoder is None:
             self.student = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)
-        elif is_being_loaded():
+        elif config.encoder_follows:
             self.add_module("student", UnloadedEncoder())
         else:
-            self.student = published_encoder(config, self.__dict__.pop("_given_encoder", encoder))
+            self.student = published_encoder(config, encoder)
         if not config.has_one_encoder:
             self.teacher = MidwayEncoder(config)
         if config.has_warp_dynamics:
@@ -87,7 +86,6 @@ class MidwayNetwork(MidwayPreTrainedModel):
             self.pair_decoder = PairDecoder(PairDecoderConfig.of(config.pair_decoder), config)
         for task, head in config.head_configs.items():
             self.add_module(f"{task}_head", head_class(task, head)(head, config.feature_info))
-        self._add_stored_classifiers()
 
         self.post_init()
         if self.device.type != "meta":  # where weights are about to be loaded
@@ -124,7 +122,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         frames = self._checked(pixel_values, "pixel_values", axes=(4, 5))
         last = self.config.depth - 1
         if frames.ndim == 5:
-            tokens, motion = encode_clips(self, frames, blocks)
+            tokens, motion = encode_clips(self, self.dynamics_layers(), frames, blocks)
         else:
             layers = blocks or (last,)
             tokens = dict(zip(layers, self.encoder("teacher").tokens(frames, layers), strict=True))
@@ -381,7 +379,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         net = with_default_head(self, "segmentation")
         config = net.require_head("segmentation").config
         frame = as_frame(net, images, "images", any_size=True)
-        return segment_frame(frame, config.slide if slide == "default" else slide, config.class_set(classes))
+        return segment_frame(net, frame, config.slide if slide == "default" else slide, config.class_set(classes))
 
     # What code for timm and DINOv2 expects of a backbone
 
@@ -622,6 +620,14 @@ class MidwayNetwork(MidwayPreTrainedModel):
         for copied in trainable.target_side(self):
             copied.requires_grad_(self.config.target_network == "shared")
 
+    def _has_trainable_ema(self) -> bool:
+        """Return whether modules that gradients must not train have been made to require them."""
+        if self.config.has_one_encoder and (
+            not self.config.dynamics or getattr(self.dynamics, "target_gradient", True)
+        ):
+            return False
+        return any(weight.requires_grad for copied in trainable.target_side(self) for weight in copied.parameters())
+
     def requires_grad_(self, requires_grad: bool = True) -> Self:
         """Switch gradients on or off as torch does; a published encoder warns, and needs `unfreeze_encoder`."""
         for part in self.children():
@@ -672,27 +678,21 @@ class MidwayNetwork(MidwayPreTrainedModel):
     @classmethod
     def _build_with_encoder(cls, config: MidwayConfig, encoder: AnyEncoder) -> Self:
         """Return `cls(config, encoder)`, also for a subclass whose `__init__` takes only `config`."""
-        net = cls.__new__(cls)
-        net.__dict__["_given_encoder"] = encoder
-        cls.__init__(net, config)
+        config.encoder_follows = True
+        net = cls(config)
+        net._weights_loaded(encoder)
         return net
 
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         self.freeze_ema()
         if encoder is not None:
+            del self.config.encoder_follows
             self.student = published_encoder(self.config, encoder).to(self.device, self.dtype)
             self._unfreeze_as_configured()
 
     def _unfreeze_as_configured(self) -> None:
         if self.config.encoder_unfrozen and isinstance(self.student, AnyEncoder) and not self.student.is_unfrozen:
             trainable.unfreeze(self)
-
-    def _add_stored_classifiers(self) -> None:
-        """Make room for a linear layer that was saved as an encoder's `head`, where timm and DINOv2 keep theirs."""
-        for name, part in self.named_children():
-            if isinstance(part, MidwayEncoder) and (shape := stored_shape(f"{name}.head.weight")):
-                part.num_classes = shape[0]
-                part.head = nn.Linear(part.embed_dim, shape[0], bias=stored_shape(f"{name}.head.bias") is not None)
 
     def _select_classes(self, classes: ClassSelection) -> None:
         """Make some classes the default of `segment`, and so those of exports and of transformers' pipeline."""

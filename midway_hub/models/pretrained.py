@@ -1,6 +1,6 @@
 """The base class of this package's models, which makes them models of transformers.
 
-Its methods for loading, saving and uploading call the functions of `checkpoints/`.
+Its methods for loading, saving and uploading call the functions of `storage/`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from midway_hub.models.storage.resolving import resolve_part
 from midway_hub.models.storage.saving import save_model
 from midway_hub.models.storage.states import differs_from_samples
 from midway_hub.models.storage.upload import push_model, push_saved
-from midway_hub.models.storage.weight_checks import check_against_stored
 from midway_hub.registry import HeadSource
 
 Output = TypeVar("Output", bound=ModelOutput)
@@ -345,7 +344,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     def post_init(self) -> None:
         """Initialise weights and choose between fused and eager attention (`attn_implementation="eager"`)."""
-        check_against_stored(self)
+        if stored := vars(self.config).pop("stored_weights", None):
+            stored.check(self)
         with TRANSFORMERS_LOCK:
             super().post_init()
         self._choose_attention()

@@ -82,10 +82,3 @@ def copy_source_to_target(net: MidwayNetwork) -> None:
     """Initialise the target modules (teacher, target embedding, backward layers) from their source modules."""
     for copied, origin in target_side(net).items():
         copied.load_state_dict(origin.state_dict())
-
-
-def has_trainable_ema(net: MidwayNetwork) -> bool:
-    """Return whether modules that gradients must not train have been made to require them."""
-    if net.config.has_one_encoder and (not net.config.dynamics or getattr(net.dynamics, "target_gradient", True)):
-        return False
-    return any(parameter.requires_grad for copied in target_side(net) for parameter in copied.parameters())

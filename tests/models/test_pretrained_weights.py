@@ -133,8 +133,8 @@ def test_a_configuration_is_compared_with_shapes_alone(minimal_net):
     shapes = {name: tuple(value.shape) for name, value in minimal_net.state_dict().items()}
 
     def build(auto_class, config):
-        with torch.device("meta"), StoredWeights(shapes, "the file", True).expected(config):
-            auto_class.from_config(config)
+        with torch.device("meta"):
+            StoredWeights(shapes, "the file", True).check(auto_class.from_config(config))
 
     build(AutoModel, minimal_net.config)
     build(AutoBackbone, minimal_net.config)

@@ -95,6 +95,20 @@ def test_subclass_that_takes_only_a_config(monkeypatch):
     assert_close(shared.state_dict(), net.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("name", ["midway_pico", "midway_dinov2_v3"])
+def test_subclass_loads_its_own_layers(name, tmp_path):
+    class Classifier(MidwayNetwork):
+        def __init__(self, config):
+            super().__init__(config)
+            self.classifier = nn.Linear(config.embed_dim, 2)
+
+    net = Classifier.from_pretrained(name)
+    assert net.load_report.missing == ("classifier.bias", "classifier.weight")
+    net.save_pretrained(tmp_path)
+    assert "encoder_follows" not in (tmp_path / "config.json").read_text(encoding="utf-8")
+    assert_close(Classifier.from_pretrained(tmp_path).state_dict(), net.state_dict(), rtol=0, atol=0)
+
+
 def test_published_encoder_refuses_partial_patches(net):
     images = torch.zeros(1, 3, 28, 45)
     with pytest.raises(ValueError, match="45"):

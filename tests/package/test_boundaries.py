@@ -24,6 +24,20 @@ LAYERS = [  # a package imports only those on earlier lines; `tracking` also its
     "cli",
 ]
 LEVELS = {name: level for level, names in enumerate(LAYERS) for name in names.split()}
+TASK_FOLDERS = {  # likewise, also in annotations
+    "inference": [
+        "core",
+        "flow",
+        "masks",
+        "segmentation points moving",
+        "objects",
+        "features",
+        "correspondence actions",
+        "retrieval",
+    ],
+    "tracking": ["points", "moving", "objects"],
+}
+MOST_LOOSE_FILES = {"inference": 5, "tracking": 5, "models": 10}
 PUBLIC_API = ROOT / "docs" / "public_api.txt"
 
 EVERYDAY_USE = """
@@ -97,6 +111,30 @@ def test_imports_follow_the_layers(package):
     for file in (PACKAGE / package).rglob("*.py"):
         imported = [name.split(".") for name in imported_modules(imports_in(tree_of(file)))]
         assert [name for name in imported if name[0] == "midway_hub" and forbidden & {*name[1:2]}] == [], file
+
+
+@pytest.mark.parametrize("package", TASK_FOLDERS)
+def test_task_folders_keep_their_order(package):
+    levels = {name: level for level, names in enumerate(TASK_FOLDERS[package]) for name in names.split()}
+    assert {file.parent.name for file in (PACKAGE / package).glob("*/__init__.py")} == levels.keys()
+    for file in (PACKAGE / package).glob("*/*.py"):
+        folder = file.parent.name
+        later = tuple(
+            f"midway_hub.{package}.{name}." for name in levels.keys() - {folder} if levels[name] >= levels[folder]
+        )
+        assert [name for name in imported_modules(imports_in(tree_of(file))) if name.startswith(later)] == [], file
+
+
+@pytest.mark.parametrize(("package", "most"), MOST_LOOSE_FILES.items())
+def test_few_files_are_loose(package, most):
+    assert len([*(PACKAGE / package).glob("*.py")]) <= most
+
+
+def test_running_functions_need_no_network():
+    above = ("midway_hub.models.network.", "midway_hub.models.pretrained.", "midway_hub.models.trainable.")
+    for name in ("encoded_frame", "dynamics", "flow", "flow_stream", "segmentation", "token_layouts"):
+        imported = imported_modules(imports_in(tree_of(PACKAGE / "models" / "running" / f"{name}.py")))
+        assert [module for module in imported if module.startswith(above)] == [], name
 
 
 def test_no_file_imports_in_a_circle():

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 from torch import Tensor
 
@@ -12,16 +11,34 @@ from midway_hub._utils.warnings import warn_user
 from midway_hub.models.layers.modes import need_gradients
 from midway_hub.models.processing.validation import check_size
 from midway_hub.models.running.windows import Size, pad_to
-from midway_hub.models.trainable import has_trainable_ema
 
 if TYPE_CHECKING:
-    from midway_hub.models.network import MidwayNetwork
     from midway_hub.models.outputs import Motion
 
 Network = Literal["student", "teacher"]
 Tokens = Mapping[int, Tensor]
 Encode = Callable[[Tensor, Network], Tokens]
 """Maps frames (B, 3, H, W) to tokens (B, 1+N, D) by encoder block, as `MidwayNetwork.dynamics_tokens` does."""
+
+
+class Parts(Protocol):
+    """What the running functions use of a `MidwayNetwork`: nothing of its loading, saving or training."""
+
+    config: Any
+    device: Any
+    dtype: Any
+    dynamics: Any
+    pair_decoder: Any
+    flow_head: Any
+    segmentation_head: Any
+
+    def encoder(self, network: Network) -> Any: ...
+
+    def require_head(self, task: str) -> Any: ...
+
+    def head_pixels(self, task: str, frames: Tensor) -> Tensor: ...
+
+    def _checked(self, frames: Tensor, name: str, *, any_size: bool) -> Tensor: ...
 
 
 class MotionCache:
@@ -98,7 +115,7 @@ class EncodedFrame:
         """Return `tokens` for the dynamics and flow heads, which never train an EMA teacher."""
         tokens = self.tokens(network, layers)
         if network == "teacher" and need_gradients(self.pixels):
-            if not has_trainable_ema(self.net):
+            if not self.net._has_trainable_ema():
                 return tokens
             warn_user(
                 "No gradient reaches the target frames through the teacher's side of the network, because that would "
@@ -107,15 +124,6 @@ class EncodedFrame:
         if network == "teacher" and not self.net.config.has_one_encoder:
             return {layer: values.detach() if values.requires_grad else values for layer, values in tokens.items()}
         return tokens
-
-    def for_network(self, net: Any) -> EncodedFrame:
-        """Return this frame for a view of its network, which has the same encoders; they share what is cached."""
-        if net is self.net:
-            return self
-        frame = copy.copy(self)
-        frame.net = net
-        frame._padded = {}
-        return frame
 
     def with_pixels(self, pixels: Tensor) -> EncodedFrame:
         """Return this frame if it wraps the same `pixels`, otherwise a new frame that needs its own encoder pass."""
@@ -130,21 +138,16 @@ class EncodedFrame:
         return self._padded[size]
 
 
-def owner_of(net: Any) -> Any:
-    """Return the network that a view of `with_default_head` was made of; any other network itself."""
-    return vars(net).get("_owner", net)
-
-
 Frames: TypeAlias = Tensor | EncodedFrame
 """Normalised frames (B, 3, H, W), or the result of `MidwayNetwork.encode_frame`."""
 
 
-def as_frame(net: MidwayNetwork, frames: Frames, name: str, *, any_size: bool = False) -> EncodedFrame:
+def as_frame(net: Parts, frames: Frames, name: str, *, any_size: bool = False) -> EncodedFrame:
     """Check a user's frames, and wrap them unless they are encoded already."""
     if not isinstance(frames, EncodedFrame):
         return EncodedFrame(net, net._checked(frames, name, any_size=any_size))
-    if owner_of(frames.net) is not owner_of(net):
+    if frames.net.encoder("student") is not net.encoder("student"):
         raise ValueError(f"{name} comes from encode_frame() of another network; pass the pixel tensor instead")
     if not any_size:
         check_size(*frames.size, name=name, multiple=net.config.patch_size)
-    return frames.for_network(net)
+    return frames

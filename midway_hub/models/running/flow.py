@@ -16,11 +16,10 @@ from midway_hub.models.layers.flow import occluded, resized
 from midway_hub.models.layers.lucas_kanade import polish
 from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.processing.validation import need_finite
-from midway_hub.models.running.encoded_frame import Encode, EncodedFrame, MotionCache, Network
+from midway_hub.models.running.encoded_frame import Encode, EncodedFrame, MotionCache, Network, Parts
 from midway_hub.models.running.windows import Size, overlapping_windows, pad_to, predict_in_windows
 
 if TYPE_CHECKING:
-    from midway_hub.models.network import MidwayNetwork
     from midway_hub.models.outputs import FlowOutput, Motion
     from midway_hub.models.running.pixel_flow import PixelFlow
 
@@ -65,20 +64,21 @@ class PreparedFrame:
         )
 
 
-def prepare_frame(frame: EncodedFrame, network: Network, octaves: int = 0) -> PreparedFrame:
+def prepare_frame(net: Parts, frame: EncodedFrame, network: Network, octaves: int = 0) -> PreparedFrame:
     """Run the per-frame part of the flow head, and the encoder if the head reads it.
 
     Args:
+        net: Has the head, which the network that encoded the frame may lack.
         frame: Padded as the head requires.
         network: `student` for a source frame, `teacher` for a target frame.
         octaves: How often the frame is halved before it is matched.
     """
-    head: FlowHead = frame.net.flow_head
+    head: FlowHead = net.flow_head
     size = frame.size
     if octaves:
         _check_octaves(head, size, octaves)
 
-    pixels = frame.net.head_pixels("flow", frame.pixels)
+    pixels = net.head_pixels("flow", frame.pixels)
     details: list[Tensor] = []
     for _ in range(octaves):
         details.insert(0, head.details(pixels))
@@ -92,7 +92,7 @@ def prepare_frame(frame: EncodedFrame, network: Network, octaves: int = 0) -> Pr
 
 
 def estimate_pair(
-    net: MidwayNetwork,
+    net: Parts,
     source: PreparedFrame,
     target: PreparedFrame,
     *,
@@ -142,7 +142,7 @@ def estimate_pair(
 
 
 def flow_sequence(
-    net: MidwayNetwork,
+    net: Parts,
     source: Tensor,
     target: Tensor,
     *,
@@ -174,17 +174,17 @@ def flow_sequence(
     check_options(net.flow_head, updates=updates, initial=initial)
     if both:
         frames = EncodedFrame(net, torch.cat([source, target]))
-        first = prepare_frame(frames, "student", octaves)
-        second = first if shares_frames(net) else prepare_frame(frames, "teacher", octaves)
+        first = prepare_frame(net, frames, "student", octaves)
+        second = first if shares_frames(net) else prepare_frame(net, frames, "teacher", octaves)
         second = second.rolled(len(source))
     else:
-        first = prepare_frame(EncodedFrame(net, source), "student", octaves)
-        second = prepare_frame(EncodedFrame(net, target), "teacher", octaves)
+        first = prepare_frame(net, EncodedFrame(net, source), "student", octaves)
+        second = prepare_frame(net, EncodedFrame(net, target), "teacher", octaves)
     sequence, motion = estimate_pair(net, first, second, updates=updates, initial=initial)
     return sequence, motion, second.inputs.tokens
 
 
-def predict_flow(net: MidwayNetwork, source: Tensor, target: Tensor) -> Tensor:
+def predict_flow(net: Parts, source: Tensor, target: Tensor) -> Tensor:
     """Return the last estimate of `flow_sequence`, (B, 3, H, W): flow in pixels, x then y, and its raw scale."""
     return flow_sequence(net, source, target)[0].fine[-1]
 
@@ -210,7 +210,7 @@ class FlowEstimator:
 
     def __init__(
         self,
-        net: MidwayNetwork | PixelFlow,
+        net: Parts | PixelFlow,
         *,
         tile: Tile = "default",
         overlap: float | None = None,
@@ -220,7 +220,7 @@ class FlowEstimator:
     ) -> None:
         net.require_head("flow")
         check_options(net.flow_head, tile=tile, overlap=overlap, updates=updates)
-        self.net = cast("MidwayNetwork", net)  # a head that reads only pixels asks for nothing that `PixelFlow` lacks
+        self.net = cast(Parts, net)  # a head that reads only pixels asks for nothing that `PixelFlow` lacks
         self.head = net.flow_head
         self.window = self.head.window(tile)
         self.overlap = DEFAULT_OVERLAP if overlap is None else overlap
@@ -275,7 +275,7 @@ class FlowEstimator:
         if key not in frame.prepared:
             octaves = self.head.octaves(frame.size)
             padded = frame.padded(self.head.padded_size(frame.size, octaves))
-            frame.prepared[key] = prepare_frame(padded, network, octaves)
+            frame.prepared[key] = prepare_frame(self.net, padded, network, octaves)
         return frame.prepared[key]
 
     def estimate(self, source: EncodedFrame, target: EncodedFrame, initial: Tensor | None = None) -> Tensor:
@@ -339,11 +339,11 @@ class FlowEstimator:
         return torch.log(bounded_scale(scale, self.head.config.scale_bounds))
 
     def _predict_windows(self, source: Tensor, target: Tensor) -> Tensor:
-        first = prepare_frame(EncodedFrame(self.net, source), "student")
-        return self.last_estimate(first, prepare_frame(EncodedFrame(self.net, target), "teacher"))
+        first = prepare_frame(self.net, EncodedFrame(self.net, source), "student")
+        return self.last_estimate(first, prepare_frame(self.net, EncodedFrame(self.net, target), "teacher"))
 
 
-def shares_frames(net: MidwayNetwork) -> bool:
+def shares_frames(net: Parts) -> bool:
     """Return whether a frame prepared as a target also serves as a source."""
     return not net.flow_head.layers or net.config.has_one_encoder
 

@@ -99,8 +99,8 @@ class FlowStream:
         current: deque[PreparedFrame] = deque()
 
         def predict(source: Tensor, target: Tensor) -> Tensor:
-            first = previous.popleft() if previous else prepare_frame(EncodedFrame(net, source), "student")
-            second = prepare_frame(EncodedFrame(net, target), "teacher")
+            first = previous.popleft() if previous else prepare_frame(net, EncodedFrame(net, source), "student")
+            second = prepare_frame(net, EncodedFrame(net, target), "teacher")
             current.append(replace(second, motion=MotionCache()))  # without this pair's motion, which is large
             return self._estimator.last_estimate(first, second)
 

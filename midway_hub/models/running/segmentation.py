@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from numbers import Integral
-from typing import TYPE_CHECKING
+from typing import Any
 
 import torch.nn.functional as F
 from torch import Tensor
@@ -13,19 +13,16 @@ from midway_hub.models.heads.class_sets import ClassSet, ListWithProbabilities
 from midway_hub.models.layers.flow import resized
 from midway_hub.models.outputs import SegmentationOutput
 from midway_hub.models.processing.validation import need_finite
-from midway_hub.models.running.encoded_frame import EncodedFrame, as_frame
+from midway_hub.models.running.encoded_frame import EncodedFrame, Parts, as_frame
 from midway_hub.models.running.windows import predict_in_windows, stepped_windows
-
-if TYPE_CHECKING:
-    from midway_hub.models.network import MidwayNetwork
 
 FRAMES_AT_ONCE = 8  # windows, over all frames of a batch, that go through the network together
 
 
-def head_features(frame: EncodedFrame) -> tuple[Tensor, ...]:
-    """Return the maps (B, D, h, w) that the segmentation head reads: encoder blocks, or backward features."""
+def head_features(frame: EncodedFrame, head: Any = None) -> tuple[Tensor, ...]:
+    """Return the maps (B, D, h, w) that a segmentation head reads: encoder blocks, or backward features."""
     net = frame.net
-    head = net.segmentation_head
+    head = head or net.segmentation_head
     if "dynamics" not in head.config.requires:
         tokens = frame.tokens("teacher", head.layers)
         return tuple(patch_map(tokens[layer], frame.grid) for layer in head.layers)
@@ -34,41 +31,41 @@ def head_features(frame: EncodedFrame) -> tuple[Tensor, ...]:
     return tuple(patch_map(backward[level], frame.grid) for level in levels)
 
 
-def head_logits(frame: EncodedFrame, classes: ClassSet | None = None) -> Tensor:
+def head_logits(net: Parts, frame: EncodedFrame, classes: ClassSet | None = None) -> Tensor:
     """Return logits (B, K, h', w') at the head's resolution, for a frame whose sides are multiples of the patch."""
-    inputs = head_features(frame), frame.net.head_pixels("segmentation", frame.pixels)
-    head = frame.net.segmentation_head
+    head = net.segmentation_head
+    inputs = head_features(frame, head), net.head_pixels("segmentation", frame.pixels)
     if classes in (None, head.config.class_set()):
         return head(*inputs)  # a plugin's own `forward` may take no classes
     return head(*inputs, classes)
 
 
-def segmentation_features(net: MidwayNetwork, images: Tensor) -> tuple[Tensor, ...]:
+def segmentation_features(net: Parts, images: Tensor) -> tuple[Tensor, ...]:
     """Return `head_features` of normalised images (B, 3, H, W), whose sides are multiples of the patch size."""
     net.require_head("segmentation")
     return head_features(as_frame(net, images, "images"))
 
 
-def predict_classes(net: MidwayNetwork, images: Tensor) -> Tensor:
+def predict_classes(net: Parts, images: Tensor) -> Tensor:
     """Return `head_logits` of normalised images (B, 3, H, W), whose sides are multiples of the patch size."""
     net.require_head("segmentation")
-    return head_logits(as_frame(net, images, "images"))
+    return head_logits(net, as_frame(net, images, "images"))
 
 
 def segment_frame(
-    frame: EncodedFrame, slide: tuple[int, int] | None, classes: ClassSet | None = None
+    net: Parts, frame: EncodedFrame, slide: tuple[int, int] | None, classes: ClassSet | None = None
 ) -> SegmentationOutput:
     """Segment a frame of any size; see `MidwayNetwork.segment`. Logits are fp32, and averaged where windows overlap."""
-    classes = classes or frame.net.segmentation_head.config.class_set()
+    classes = classes or net.segmentation_head.config.class_set()
     side, step = (max(frame.size), 1) if slide is None else _checked_slide(slide)
     if side >= max(frame.size):
-        logits = _pixel_logits(frame, classes)
+        logits = _pixel_logits(net, frame, classes)
     else:
         window = (min(side, frame.size[0]), min(side, frame.size[1]))
         offsets = stepped_windows(frame.size, window, (min(step, window[0]), min(step, window[1])))
 
         def predict(pixels: Tensor) -> Tensor:
-            return _pixel_logits(EncodedFrame(frame.net, pixels), classes)
+            return _pixel_logits(net, EncodedFrame(net, pixels), classes)
 
         logits = predict_in_windows(predict, [frame.pixels], offsets, window, at_once=FRAMES_AT_ONCE)
 
@@ -85,16 +82,16 @@ def segment_frame(
     )
 
 
-def _pixel_logits(frame: EncodedFrame, classes: ClassSet) -> Tensor:
+def _pixel_logits(net: Parts, frame: EncodedFrame, classes: ClassSet) -> Tensor:
     """Pad a frame or scale it down, as the head asks; classify it; and return logits (B, K, H, W) at its size."""
     height, width = frame.size
-    rows, columns = frame.net.segmentation_head.patch_grid(frame.size)
-    size = (rows * frame.net.config.patch_size, columns * frame.net.config.patch_size)
+    rows, columns = net.segmentation_head.patch_grid(frame.size)
+    size = (rows * net.config.patch_size, columns * net.config.patch_size)
     if size[0] >= height and size[1] >= width:
-        logits = head_logits(frame.padded(size), classes)
+        logits = head_logits(net, frame.padded(size), classes)
         return F.interpolate(logits.float(), size=size, mode="bilinear")[..., :height, :width]
 
-    logits = head_logits(frame.with_pixels(resized(frame.pixels, size)), classes)
+    logits = head_logits(net, frame.with_pixels(resized(frame.pixels, size)), classes)
     return F.interpolate(logits.float(), size=frame.size, mode="bilinear")
 
 

@@ -24,7 +24,6 @@ import torch
 from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.heads.base import MissingHeadError
-from midway_hub.models.running.encoded_frame import owner_of
 from midway_hub.models.storage.head_hint import default_head_name
 
 if TYPE_CHECKING:
@@ -57,7 +56,8 @@ class _HeadCache:
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
-_caches: WeakKeyDictionary[Any, _HeadCache] = WeakKeyDictionary()  # outside the networks, their copies and pickles
+_caches: WeakKeyDictionary[Any, _HeadCache] = WeakKeyDictionary()
+"""By the encoder, which a network shares with its views, and with none of its deep copies or pickles."""
 
 
 def with_default_head(net: N, task: str, *, offline: bool | None = None, warn: Callable[[str], None] = warn_user) -> N:
@@ -79,7 +79,7 @@ def with_default_head(net: N, task: str, *, offline: bool | None = None, warn: C
 
     network = cast("MidwayNetwork", net)
     original = network._replica_of or network  # a replica has no parameters to check a head against
-    cache = _caches.setdefault(owner_of(original), _HeadCache())
+    cache = _caches.setdefault(original.student, _HeadCache())
     key = (*network._default_heads, task)
     with cache.lock:
         loaded = cache.heads.get(key)
@@ -118,8 +118,8 @@ def name_with_default_heads(net: Any, name: str) -> str:
 
 
 def _view(net: MidwayNetwork) -> MidwayNetwork:
-    view = object.__new__(type(net))
-    view.__dict__.update(vars(net), _modules=dict(net._modules), _owner=owner_of(net))
+    view = copy.copy(net)
+    view._modules = dict(net._modules)
     return view
 
 

@@ -5,12 +5,13 @@ The arguments of transformers work as they do there, or are refused by name.
 
 from __future__ import annotations
 
+import copy
 import logging
 import os
 import re
 import time
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -40,7 +41,12 @@ from midway_hub.models.storage.own_classes import requested_classes, set_classes
 from midway_hub.models.storage.parts import attach_heads, map_tensors, require_heads, stored_processor
 from midway_hub.models.storage.resolving import resolve, resolve_part
 from midway_hub.models.storage.states import below, weight_samples
-from midway_hub.models.storage.weight_checks import StoredWeights, WeightsMismatchError
+from midway_hub.models.storage.weight_checks import (
+    StoredWeights,
+    WeightsMismatchError,
+    check_keys,
+    without_separate_keys,
+)
 from midway_hub.registry import HeadSource
 
 logger = logging.getLogger("midway_hub")
@@ -168,7 +174,12 @@ def _load_files(
 
     for pattern, replacement in (kwargs.get("key_mapping") or {}).items():
         shapes = {re.sub(pattern, replacement, key, count=1): shape for key, shape in shapes.items()}
-    with quiet_loading(), StoredWeights(shapes, files.source, strict, ignore_mismatched_sizes).expected(config):
+    config = copy.copy(config)  # it may be the caller's
+    config.stored_weights = StoredWeights(shapes, files.source, strict, ignore_mismatched_sizes)
+    config.stored_weights.check_depths(config)
+    if encoder is not None:
+        config.encoder_follows = True
+    with quiet_loading():
         model, info = read_folder(
             str(files.directory),
             *model_args,
@@ -182,15 +193,31 @@ def _load_files(
         )
     if mismatched := sorted(key for key, *_ in info["mismatched_keys"]):
         logger.warning("newly initialised, because their stored shapes differ: %s", some_of(mismatched))
-    for kind in ("missing_keys", "unexpected_keys") if encoder is not None else ():
-        info[kind] = {key for key in info[kind] if not key.startswith("student.")}
+    for kind in ("missing_keys", "unexpected_keys"):
+        info[kind] = without_separate_keys(info[kind], config)
+    check_keys((), info["unexpected_keys"], (), source=files.source, strict=strict)
+    if added := sorted(info["missing_keys"]):
+        logger.warning("newly initialised, because the checkpoint lacks them: %s", some_of(added))
 
     align(model)
+    if config.encoder is None:
+        _attach_classifiers(model, files, shapes)
     model._weights_loaded(encoder)
     model._choose_attention()
     model.image_processor = processor
     model.origins = origins_of(files)
     return model, info
+
+
+def _attach_classifiers(model: nn.Module, files: Resolved, keys: Container[str]) -> None:
+    """Restore a linear layer that was saved as an encoder's `head`, where timm and DINOv2 keep theirs."""
+    for name, encoder in model.named_children():
+        if f"{name}.head.weight" in keys:
+            state = below(map_tensors(files), f"{name}.head.")
+            encoder.num_classes = len(state["weight"])
+            head = nn.Linear(encoder.embed_dim, encoder.num_classes, bias="bias" in state, device="meta")
+            encoder.head = head.to_empty(device=model.device).to(model.dtype).eval()
+            encoder.head.load_state_dict(state)
 
 
 def _read_config(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayConfig, dict[str, Any]]:

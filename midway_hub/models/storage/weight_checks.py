@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from transformers import PreTrainedModel
@@ -16,6 +14,7 @@ from midway_hub.hub.weight_files import Shape, count_blocks
 from midway_hub.models.config import MidwayConfig
 
 SHOWN_KEYS = 12
+NETWORK_PARTS = r"^(student|teacher|dynamics|pair_decoder|flow_head|segmentation_head)\."
 
 BLOCKS = {
     "depth": r"(?:student|teacher)\.blocks\.",
@@ -40,67 +39,42 @@ class StoredWeights:
     source: str
     strict: bool
     any_shapes: bool = False
-    has_external_encoder: bool = False  # its weights are loaded and checked separately
 
-    @contextmanager
-    def expected(self, config: MidwayConfig) -> Iterator[None]:
-        """Check the network that is made in this block, which transformers first makes without memory.
-
-        Another number of blocks is refused at once: making a thousand takes seconds.
-        """
+    def check_depths(self, config: MidwayConfig) -> None:
+        """Refuse another number of blocks before the network is built: building a thousand takes seconds."""
         for name, prefix in BLOCKS.items() if self.strict else ():
             stored = count_blocks(self.shapes, prefix)
             if stored not in (0, getattr(config, name)):
                 raise _mismatch(self.source, [f"  {name} is {getattr(config, name)}, but the file has {stored} blocks"])
-        before = _loading.set(replace(self, has_external_encoder=config.encoder is not None))
-        try:
-            yield
-        finally:
-            _loading.reset(before)
 
     def check(self, model: PreTrainedModel) -> None:
-        """Refuse a network that the weights do not fit.
+        """Refuse a network on the meta device that the weights do not fit. Layers that a subclass adds may be missing.
 
         Raises:
-            WeightsMismatchError: Keys are missing, unexpected, or of another shape; they are listed.
+            WeightsMismatchError: Keys are missing or of another shape; they are listed, with the unexpected ones.
         """
-        wanted = {key: tuple(value.shape) for key, value in model.state_dict().items()}
-        ignored = type(model)._keys_to_ignore_on_load_unexpected or ()
-        if self.has_external_encoder:
-            wanted = {key: shape for key, shape in wanted.items() if not key.startswith("student.")}
-            ignored = [*ignored, r"^student\."]
-        extra = {key for key in self.shapes.keys() - wanted.keys() if not any(re.search(each, key) for each in ignored)}
-        shared = self.shapes.keys() & wanted.keys()
-        compared = () if self.any_shapes else shared
-        other = [(key, self.shapes[key], wanted[key]) for key in compared if self.shapes[key] != wanted[key]]
-        info = {"missing_keys": wanted.keys() - shared, "unexpected_keys": extra, "mismatched_keys": other}
-        check_keys(info, source=self.source, strict=self.strict)
+        expected = {key: tuple(value.shape) for key, value in model.state_dict().items()}
+        shared = () if self.any_shapes else self.shapes.keys() & expected.keys()
+        other = [(key, self.shapes[key], expected[key]) for key in shared if self.shapes[key] != expected[key]]
+        absent = without_separate_keys(expected.keys() - self.shapes.keys(), model.config)
+        missing = [key for key in absent if re.match(NETWORK_PARTS, key)]
+        if missing or other:
+            unexpected = without_separate_keys(self.shapes.keys() - expected.keys(), model.config)
+            check_keys(missing, unexpected, other, source=self.source, strict=self.strict)
 
 
-_loading: ContextVar[StoredWeights | None] = ContextVar("weights that are being loaded", default=None)
+def without_separate_keys(keys: Iterable[str], config: MidwayConfig) -> set[str]:
+    """Leave out the keys that transformers does not load: those of a published encoder, and of an encoder's `head`."""
+    separate = ("student.head.", "teacher.head.") if config.encoder is None else "student."
+    return {key for key in keys if not key.startswith(separate)}
 
 
-def is_being_loaded() -> bool:
-    """Return whether a network that is built now will be checked against stored weights, and filled with them."""
-    return _loading.get() is not None
-
-
-def stored_shape(key: str) -> Shape | None:
-    """Return the shape of a tensor among the weights that are being loaded; None if there is none."""
-    weights = _loading.get()
-    return None if weights is None else weights.shapes.get(key)
-
-
-def check_against_stored(model: PreTrainedModel) -> None:
-    """Check a network against the weights that are being loaded into it, if there are any."""
-    if (weights := _loading.get()) is not None:
-        weights.check(model)
-
-
-def check_keys(info: Mapping[str, Any], *, source: str, strict: bool) -> None:
-    """Refuse weights that do not fit the architecture, by transformers' loading information; see `StoredWeights`."""
-    shapes = [f"{key}: file {tuple(seen)}, network {tuple(want)}" for key, seen, want in info["mismatched_keys"]]
-    names = {"missing from the file": info["missing_keys"], "unexpected in the file": info["unexpected_keys"]}
+def check_keys(
+    missing: Iterable[str], unexpected: Iterable[str], mismatched: Iterable[Any], *, source: str, strict: bool
+) -> None:
+    """Refuse weights that do not fit the architecture, given the keys of transformers' loading information."""
+    shapes = [f"{key}: file {tuple(seen)}, network {tuple(want)}" for key, seen, want in mismatched]
+    names = {"missing from the file": missing, "unexpected in the file": unexpected}
     wrong = {**(names if strict else {}), "with the wrong shape": shapes}
     if problems := [_listed(what, keys) for what, keys in wrong.items() if keys]:
         raise _mismatch(source, problems)

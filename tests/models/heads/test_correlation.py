@@ -321,7 +321,10 @@ def test_halved_frames_are_refined_once_and_the_rest_at_their_own_size(net):
 @torch.no_grad()
 def test_the_last_estimate_alone_is_that_of_the_sequence(net):
     source, target = frames()
-    pair = prepare_frame(net.encode_frame(source), "student"), prepare_frame(net.encode_frame(target), "teacher")
+    pair = (
+        prepare_frame(net, net.encode_frame(source), "student"),
+        prepare_frame(net, net.encode_frame(target), "teacher"),
+    )
     (sequence, _), (last, _) = estimate_pair(net, *pair), estimate_pair(net, *pair, last_alone=True)
     assert len(last.fine) == 1 < len(sequence.fine)
     assert torch.equal(last.fine[0], sequence.fine[-1])

@@ -247,8 +247,8 @@ class Seen:
 def slide_over(images, slide, predict):
     """Segment with `predict` in place of encoder and head."""
     net = make_tiny_net(segmentation_head=LINEAR)
-    with mock.patch("midway_hub.models.running.segmentation.head_logits", lambda frame, _: predict(frame.pixels)):
-        return segment_frame(EncodedFrame(net, images), slide)
+    with mock.patch("midway_hub.models.running.segmentation.head_logits", lambda net, frame, _: predict(frame.pixels)):
+        return segment_frame(net, EncodedFrame(net, images), slide)
 
 
 @pytest.mark.parametrize(("size", "windows"), [((1024, 2048), 18), ((1024, 1820), 15), ((512, 512), 1)])

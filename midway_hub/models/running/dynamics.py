@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from torch import Tensor
 
 from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.outputs import Motion
-from midway_hub.models.running.encoded_frame import EncodedFrame
-
-if TYPE_CHECKING:
-    from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.running.encoded_frame import EncodedFrame, Parts
 
 
-def encode_clips(net: MidwayNetwork, clips: Tensor, blocks: Sequence[int]) -> tuple[dict[int, Tensor], Motion]:
+def encode_clips(
+    net: Parts, layers: Sequence[int], clips: Tensor, blocks: Sequence[int]
+) -> tuple[dict[int, Tensor], Motion]:
     """Return the teacher's tokens of all frames by block, at least `blocks` and the last, and the motion."""
-    layers = net.dynamics_layers()
     batch, length = clips.shape[:2]
     if length < 2:
         raise ValueError(
