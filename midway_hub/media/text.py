@@ -11,9 +11,16 @@ from midway_hub._utils.files.atomic import refuse_irregular
 ENCODINGS = ["utf_8", "utf_16", "cp1252"]
 MAX_ACCENTS = 3  # that may outnumber the plain letters of a very short text
 
+TOTAL = re.compile(r"(grand |sub)?totals?\b:?|sum\b:?", re.IGNORECASE)
+"""The first cell of the row of totals that a spreadsheet adds to a table."""
+
+_FENCE = re.compile(r"\s*(`{3,}|~{3,})\s*\w*\s*")  # around a block of Markdown
+
 
 def read_lines(path: Path, *, any_encoding: bool = False) -> list[str]:
     """Return the lines of a file in UTF-8, UTF-16 or Windows-1252, without their endings.
+
+    The fences of a Markdown block, which are copied along with a list, become empty lines.
 
     With `any_encoding`, other encodings are read too, and only their ASCII characters are right.
 
@@ -40,7 +47,7 @@ def read_lines(path: Path, *, any_encoding: bool = False) -> list[str]:
     for number, line in enumerate(lines, start=1):
         if "\0" in line:
             raise ValueError(f"{path} is not a text file: line {number} has a NUL character; save it as UTF-8")
-    return lines
+    return ["" if _FENCE.fullmatch(line) else line for line in lines]
 
 
 def _is_other_script(text: str) -> bool:

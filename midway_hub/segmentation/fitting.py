@@ -84,7 +84,8 @@ def fit_examples(
         In a table of classes, the values are under a header such as `pixel value`, `value` or `id`, or else in an
         ascending first column, or else they count from 0. The names are under `name`, `class`, `label` or `category`,
         or else in the second column. Colours are under `color` or `r,g,b`. A table is refused if two numberings fit the
-        masks, or if two columns may be the names. The headers `pixel value` and `name` settle that.
+        masks, or if two columns may be the names. The headers `pixel value` and `name` settle that. Values
+        are whole numbers, such as `7` or `7.0`. A row of totals at the end is skipped.
     """
     if save is not None:
         check_head_folder(Path(save).expanduser())

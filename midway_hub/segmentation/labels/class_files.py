@@ -133,17 +133,17 @@ def read_class_file(path: Path) -> ClassFile:
     Raises:
         ValueError: A line is malformed, a name or value is repeated, or there are too many classes.
     """
-    lines = {number: line.strip() for number, line in enumerate(read_lines(path), start=1)}
-    lines = {number: line for number, line in lines.items() if not _COMMENT.match(line)}
+    indented = {number: line for number, line in enumerate(read_lines(path), 1) if not _COMMENT.match(line.strip())}
+    lines = {number: line.strip() for number, line in indented.items()}
     if path.suffix.lower() in (".yaml", ".yml"):
         classes = _parse_yaml(path)
         numberings = []
-    elif not any(map(_COLOUR_LINES[1].fullmatch, lines.values())) and (table := find_table(path, lines)):
+    elif not any(map(_COLOUR_LINES[1].fullmatch, lines.values())) and (table := find_table(path, indented)):
         numberings = table.numberings()
         classes = _parse_table(table, numberings[0], lines)
     else:
         classes = _parse_list(path, lines)
-        numberings = [counted_from(0, len(classes))]
+        numberings = [counted_from(0, len(classes)), *_numbers_in_names(classes)]
 
     if len(classes) > IGNORE:
         raise ValueError(f"{path} lists {len(classes)} classes; at most {IGNORE} are supported.")
@@ -189,6 +189,16 @@ def _parse_list(path: Path, lines: dict[int, str]) -> list[LabelClass]:
             raise ValueError(f"Line {number} of {path} has the colour {colour}; red, green and blue are 0 to 255.")
         classes.append(LabelClass(len(classes), name, colour))
     return classes
+
+
+def _numbers_in_names(classes: Sequence[LabelClass]) -> list[Numbering]:
+    """Return the numbers with which all names begin or end, as in `1 road`, since they may be meant as the values."""
+    numberings = []
+    for pattern in (r"(\d+)[.)]?0*\s.*", r".*\s\(?(\d+)(?:\.0+)?\)?"):
+        numbers = [int(match[1]) for each in classes if (match := re.fullmatch(pattern, each.name))]
+        if len(numbers) == len(classes) > 1:
+            numberings.append(Numbering("the numbers in the names", tuple(numbers)))
+    return numberings
 
 
 def _split_colour(line: str) -> tuple[str, Colour | None]:
