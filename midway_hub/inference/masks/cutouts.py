@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from PIL import Image
+from PIL import Image, ImageCms
 
 from midway_hub._utils.files.backups import Backup
 from midway_hub.inference.masks.drawing import Classes
 from midway_hub.inference.masks.soft_edges import cut_out
 from midway_hub.media.checksums import can_replace_label_map, save_label_map
-from midway_hub.media.clip import Clip
+from midway_hub.media.clip import Clip, VideoClip
+from midway_hub.media.finding import IMAGE_SUFFIXES
 from midway_hub.media.outputs import output_suffix
+from midway_hub.media.video.images import ImageReader
+from midway_hub.media.video.sound import Sound
 from midway_hub.media.video.writer import TRANSPARENT_ENDINGS, video_writer
 
 if TYPE_CHECKING:
@@ -23,6 +27,8 @@ if TYPE_CHECKING:
 Results = Iterable["SegmentationResult"]
 Chosen = bool | str | int | Sequence[str | int]
 """What to cut out: True for all but the background, or the names or numbers of classes or objects."""
+
+ICC_COLOUR_SPACE = slice(16, 20)  # bytes of a profile's header (ICC.1, 7.2.6)
 
 
 def cutout_suffix(path: str | Path) -> str:
@@ -42,7 +48,7 @@ def with_cutouts(
     """Pass results on, and write their objects on a transparent background.
 
     Args:
-        clip: Their frames, whose timing a video gets.
+        clip: Their frames, whose timing and sound a video gets.
         files: One video, or a PNG for each of the first frames.
         folder: That of the PNGs if they have their own. Those that may have been corrected then go to a backup.
     """
@@ -55,9 +61,9 @@ def with_cutouts(
         if clip is None:
             raise ValueError(f"{files[0]} is a video, but this is one image; use .png")
         timing: dict[str, Any] = {"fps": clip.fps, "shown_at": clip.times, "pixel_aspect": clip.pixel_aspect}
-        with video_writer(files[0], transparent=True, **timing) as add:
+        with video_writer(files[0], transparent=True, sound=_sound_of(clip), **timing) as add:
             for result in results:
-                add(cut(result))
+                add(_in_srgb(cut(result), _colour_profile(result)))
                 yield result
         return
 
@@ -65,10 +71,41 @@ def with_cutouts(
         for position, result in enumerate(results):
             if position < len(files):
                 image = Image.fromarray(cut(result))
+                image.info["icc_profile"] = _colour_profile(result)
                 if not can_replace_label_map(files[position], image):
                     backup.move(files[position])
                 save_label_map(image, files[position])
             yield result
+
+
+def _sound_of(clip: Clip) -> Sound | None:
+    """Return the sound of consecutive frames of a video file."""
+    if not isinstance(clip, VideoClip) or clip.path is None or clip.reader == ImageReader.name:
+        return None
+    if clip.every != 1 or (np.diff(clip.numbers) != 1).any():
+        return None
+    return Sound(clip.path, start=clip.start_time + clip.time(clip.numbers[0]), duration=float(clip.times[-1]))
+
+
+def _colour_profile(result: SegmentationResult) -> bytes | None:
+    """Return the ICC profile of a result's image file if it describes RGB, and otherwise None."""
+    file = result._frame(0).origin.file
+    if file is None or file.suffix.lower() not in IMAGE_SUFFIXES:
+        return None
+    with Image.open(file) as image:
+        profile = image.info.get("icc_profile")
+    return profile if profile and profile[ICC_COLOUR_SPACE] == b"RGB " else None
+
+
+def _in_srgb(pixels: np.ndarray, profile: bytes | None) -> np.ndarray:
+    """Convert a cut-out (H, W, 4) for a video, which cannot have a profile. A damaged one is ignored, as by viewers."""
+    if profile is None:
+        return pixels
+    try:
+        image = ImageCms.profileToProfile(Image.fromarray(pixels), io.BytesIO(profile), ImageCms.createProfile("sRGB"))
+    except ImageCms.PyCMSError:
+        return pixels
+    return np.asarray(image)
 
 
 def chosen_labels(classes: Classes, chosen: Chosen) -> list[int]:

@@ -4,7 +4,7 @@ import logging
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from fractions import Fraction
 from pathlib import Path
@@ -17,6 +17,7 @@ from av.video.reformatter import ColorRange, Colorspace, VideoReformatter
 from midway_hub._utils.files.atomic import whole_file
 from midway_hub.media.video.container import FilterGraph
 from midway_hub.media.video.reader import VideoError
+from midway_hub.media.video.sound import Sound, encode_sound
 
 logger = logging.getLogger("midway_hub")
 
@@ -95,10 +96,12 @@ def video_writer(
     shown_at: ShownAt | None = None,
     pixel_aspect: Fraction = SQUARE,
     transparent: bool = False,
+    sound: Sound | None = None,
 ) -> Iterator[Callable[[np.ndarray], None]]:
     """Do as `write_video`, but yield a function that takes one frame at a time.
 
-    `transparent` frames are (H, W, 4), with straight alpha. They are written to one of `TRANSPARENT_ENDINGS`.
+    `transparent` frames are (H, W, 4), with straight alpha. They are written to one of `TRANSPARENT_ENDINGS`, which
+    may also have a `sound`.
     """
     suffix = path.suffix.lower()
     if not transparent:
@@ -119,8 +122,12 @@ def video_writer(
 
     options = {"movflags": "+faststart"} if suffix == ".mp4" else {}
     pixel_format = TRANSPARENT_FORMATS[suffix] if transparent else "yuv420p"
-    with whole_file(path) as partial, av.open(str(partial), "w", format=suffix[1:], options=options) as container:
-        encoder = _Encoder(container, _as_ratio(fps), crf, shown_at, pixel_aspect, pixel_format)
+    with (
+        whole_file(path) as partial,
+        av.open(str(partial), "w", format=suffix[1:], options=options) as container,
+        closing(encode_sound(sound, container)) as audio,
+    ):
+        encoder = _Encoder(container, _as_ratio(fps), crf, shown_at, pixel_aspect, pixel_format, audio)
         yield encoder.add
         encoder.finish()
 
@@ -158,6 +165,7 @@ class _Encoder:
     shown_at: ShownAt | None
     pixel_aspect: Fraction
     pixel_format: str
+    audio: Iterator[av.Packet]
 
     def __post_init__(self) -> None:
         self._is_gif = self.container.format.name == "gif"
@@ -165,6 +173,7 @@ class _Encoder:
         self._stream: Any = None
         self._shape: tuple[int, ...] | None = None
         self._count = 0
+        self._audio_time = -math.inf  # seconds of the last packet of the sound
         self._last_time = -1  # in ticks of the stream's clock
         self._durations: dict[int, int] = {}  # by time; of the last frame nothing else tells it
 
@@ -180,6 +189,7 @@ class _Encoder:
             self._last_time = max(self._last_time + 1, shown)
             if gone:
                 self._durations[self._last_time] = max(1, gone[0] - self._last_time)
+            self._mux_audio(until=float(shown * clock))
             image = self._convert(frame)
             image.pts = self._last_time
             image.time_base = clock
@@ -190,6 +200,13 @@ class _Encoder:
         if self._stream is None:
             raise ValueError("there are no frames to write")
         self._mux(self._stream.encode())
+        self._mux_audio(until=math.inf)
+
+    def _mux_audio(self, until: float) -> None:
+        """Write the sound up to a time in seconds, so that a player finds it beside its frames."""
+        while self._audio_time < until and (packet := next(self.audio, None)) is not None:
+            self._audio_time = float(packet.pts * packet.time_base)
+            self.container.mux(packet)
 
     def _mux(self, packets: Iterable[Any]) -> None:
         for packet in packets:
