@@ -1,14 +1,11 @@
 """Text files, as editors and spreadsheets save them."""
 
-import math
 import re
+from json import detect_encoding
 from pathlib import Path
-
-from charset_normalizer import from_bytes
 
 from midway_hub._utils.files.atomic import refuse_irregular
 
-ENCODINGS = ["utf_8", "utf_16", "cp1252"]
 MAX_ACCENTS = 3  # that may outnumber the plain letters of a very short text
 
 TOTAL = re.compile(r"(grand |sub)?totals?\b:?|sum\b:?", re.IGNORECASE)
@@ -31,17 +28,12 @@ def read_lines(path: Path, *, any_encoding: bool = False) -> list[str]:
     refuse_irregular(path)
 
     data = path.read_bytes()
-    encodings = ["utf_16_le"] if data[1:2] == b"\0" else ENCODINGS  # without a byte order mark
-
-    # Paths and numbers are not prose, so the library's ranking by language would garble some valid UTF-8
-    matches = from_bytes(data, cp_isolation=encodings, threshold=math.inf, preemptive_behaviour=False)
-    match = min(matches, key=lambda match: match.encoding == "cp1252", default=None)
-    if match is not None and not (match.encoding == "cp1252" and _is_other_script(str(match))):
-        text = str(match)
-    elif any_encoding:
-        text = data.decode("ascii", errors="replace")
-    else:
-        raise ValueError(f"{path} is not a text file in UTF-8, UTF-16 or Windows-1252; save it as UTF-8")
+    try:
+        text = data.decode(detect_encoding(data))
+    except UnicodeDecodeError:
+        text = data.decode("cp1252", errors="replace")  # what Excel saves as CSV
+        if not any_encoding and ("\ufffd" in text or _is_other_script(text)):
+            raise ValueError(f"{path} is not a text file in UTF-8, UTF-16 or Windows-1252; save it as UTF-8") from None
 
     lines = re.split(r"\r\n|\n|\r", text.rstrip("\x1a"))  # without the end-of-file mark of DOS
     for number, line in enumerate(lines, start=1):
