@@ -27,29 +27,34 @@ def episode_statistics(files: Iterable[Path], name: str) -> dict[int, Statistics
         vectors = table[name].combine_chunks().flatten().to_numpy().reshape(len(table), -1)
         for episode in np.unique(episodes).tolist():
             rows = vectors[episodes == episode].astype(np.float64)
+            quantiles = np.quantile(rows, [*QUANTILES.values()], axis=0, method="inverted_cdf")  # as from a histogram
             statistics[episode] = {
                 "min": rows.min(axis=0),
                 "max": rows.max(axis=0),
                 "mean": rows.mean(axis=0),
                 "std": rows.std(axis=0),
                 "count": np.array([len(rows)]),
-                **dict(zip(QUANTILES, np.quantile(rows, [*QUANTILES.values()], axis=0), strict=True)),
+                **dict(zip(QUANTILES, quantiles, strict=True)),
             }
     return statistics
 
 
 def aggregate(episodes: Sequence[Statistics]) -> dict[str, list[float]]:
-    """Return a column's entry in `meta/stats.json`. A quantile is the weighted mean of the episodes' quantiles."""
+    """Return a column's entry in `meta/stats.json`.
+
+    As in LeRobot 0.7.1, the quantiles enclose those of all episodes: up to the median the lowest, above it the highest.
+    """
     values = {key: np.stack([episode[key] for episode in episodes]) for key in episodes[0]}
     counts = values["count"][:, 0]
-    means = {key: np.average(values[key], axis=0, weights=counts) for key in ("mean", *QUANTILES)}
-    variance = np.average(values["std"] ** 2 + (values["mean"] - means["mean"]) ** 2, axis=0, weights=counts)
+    mean = np.average(values["mean"], axis=0, weights=counts)
+    variance = np.average(values["std"] ** 2 + (values["mean"] - mean) ** 2, axis=0, weights=counts)
     statistics = {
         "min": values["min"].min(axis=0),
         "max": values["max"].max(axis=0),
+        "mean": mean,
         "std": np.sqrt(variance),
         "count": counts.sum(keepdims=True),
-        **means,
+        **{key: (np.min if level <= 0.5 else np.max)(values[key], axis=0) for key, level in QUANTILES.items()},
     }
     return {key: statistic.tolist() for key, statistic in statistics.items()}
 

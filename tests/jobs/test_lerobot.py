@@ -146,9 +146,8 @@ def test_statistics_suit_lerobot(net, tmp_path):
         for episode, rows in zip(episodes, parts, strict=True):
             assert episode[f"stats/{name}/count"] == [len(rows)]
             np.testing.assert_allclose(episode[f"stats/{name}/std"], rows.std(axis=0), atol=1e-6)
-        for key, level in (("q01", 0.01), ("q99", 0.99)):
-            expected = np.average([np.quantile(rows, level, axis=0) for rows in parts], axis=0, weights=LENGTHS)
-            np.testing.assert_allclose(stats[name][key], expected, atol=1e-6)
+        np.testing.assert_allclose(stats[name]["q01"], columns(out)[name].min(axis=0), atol=1e-6)  # of so few rows
+        np.testing.assert_allclose(stats[name]["q99"], columns(out)[name].max(axis=0), atol=1e-6)
 
 
 def test_existing_output_keeps_its_column_names(net, tmp_path, monkeypatch):
