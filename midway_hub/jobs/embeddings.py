@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any, Unpack
 
@@ -12,6 +11,7 @@ import numpy as np
 from midway_hub._utils.files.atomic import need_folder
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.reuse import describe_mismatch
+from midway_hub._utils.files.shared_paths import stored_path
 from midway_hub._utils.messages import some_of
 from midway_hub.inference.core.array_files import ROW_GROUP_BYTES, read_arrays, read_metadata
 from midway_hub.inference.core.sizes import Size
@@ -37,7 +37,11 @@ TABLE_SUFFIX = ".parquet"
 PARTS_SUFFIX = ".parts"  # of the folder beside the table, with one file per source
 VECTORS = "cls"  # the array of these files that becomes the column `vector`
 COLUMNS = ("file", "frame", "time", "vector", "path")
+ADVICE = "choose another name, or replace it with --overwrite (overwrite=True)"
 ROW_GROUP_SOURCES = 1024  # per row group at most, since each costs memory however few rows it has
+
+Rows = tuple[tuple[str, str], Mapping[str, np.ndarray]]
+"""One source's values of the columns `file` and `path`, and its arrays."""
 
 
 def extract_embeddings(
@@ -54,7 +58,7 @@ def extract_embeddings(
     """Write the embedding of every image and frame, as `midway_hub.embed` computes it, to one Parquet table.
 
     The columns are `file` (its name below the input folder or list), `frame`, `time` in seconds, `vector` (D,)
-    float32, and `path` (as it was opened).
+    float32, and `path` (relative to the table's folder).
 
     Rows are in the order of the inputs. Each source is first written to the folder `NAME.parts` beside the
     table, so runs resume and share work as in `extract_features`, which describes the other arguments and errors. The
@@ -70,8 +74,7 @@ def extract_embeddings(
 
     Note:
         The table has the inputs of the last run, repeated ones too, without those that failed. Each image has frame 0
-        and time 0. Join a list of absolute paths on `path`, and a list of relative ones on `file`. A table that was
-        edited, or that has the only copy of some rows, is replaced only with `overwrite`.
+        and time 0. A table that was edited, or that has the only copy of some rows, is replaced only with `overwrite`.
     """
     stored = None if overwrite else model_of_table(Path(output), inputs, clips=False)
     settings = Settings(net, reading, batch, feature_processor(net, size, stored), "safetensors")
@@ -162,14 +165,23 @@ def run_embedding_job(
         and not overwrite
         and (reason := _what_would_be_lost(table, job, sources))
     ):
-        raise OutputExistsError(
-            f"{table} exists, and {reason}; choose another name, or replace it with --overwrite (overwrite=True)"
-        )
+        raise OutputExistsError(f"{table} exists, and {reason}; {ADVICE}")
     result = job.run(**running)
 
     rows = sources.as_listed or sources.items
-    write = partial(_write_table, sources=rows, frames=frames, metadata=as_metadata(job.request))
-    label = repr([(source.name, str(source)) for source in rows]) + ("" if frames is None else repr(frames))
+
+    def write(path: Path, outputs: Mapping[str, Path], state: Mapping[str, str]) -> None:
+        if not overwrite and (lost := _rows_not_rebuilt(table, job)):
+            raise OutputExistsError(
+                f"{table} stays as it is, since it has the only copy of its rows for {some_of(lost)}, which can no "
+                f"longer be read in full; restore these files, {ADVICE}"
+            )
+        _write_table(
+            path, outputs, as_metadata(job.request) | dict(state), sources=rows, frames=frames, folder=table.parent
+        )
+
+    label = repr([(source.name, _names_of(source, table.parent)[1]) for source in rows])
+    label += "" if frames is None else repr(frames)
     result.table = merge_outputs(table, job, result, sources=sources.items, write=write, label=label)
     return result
 
@@ -197,45 +209,74 @@ def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
 
     # A row can be rebuilt from its part, or from the same input with the same request
     is_same_request = not describe_mismatch(request, job.request)
-    asked = {_names_of(source) for source in sources.items} if is_same_request else set()
-    known = table_keys(asked)
+    names = {source: _names_of(source, table.parent) for source in sources.items}
+    known = table_keys((*names[source], _as_text(str(source))) for source in names if is_same_request)
     others = [row.get("file", "") for row in inputs if (row.get("file"), row.get("path")) not in known]
-    parts = {_names_of(source)[0]: source.name for source in sources.items}
+    parts = {file: source.name for source, (file, _) in names.items()}
     lost = [name for name in others if not output_of(parts.get(name, name), job.folder, "safetensors").exists()]
     return f"it has the only copy of its rows for {some_of(lost)}" if lost else ""
 
 
-def _names_of(source: Source) -> tuple[str, str]:
-    """Return a source's values of the columns `file` and `path`. File names may contain bytes that are not UTF-8."""
-    file, path = (
-        text.encode(errors="surrogateescape").decode(errors="backslashreplace")
-        for text in (source.file_name, str(source))
-    )
-    return file, path
+def _rows_not_rebuilt(table: Path, job: ArrayJob) -> list[str]:
+    """Return the sources whose parts lack rows that the table has, as when a video is gone, damaged or cut off."""
+    from pyarrow import ArrowException, parquet
+
+    try:
+        with table.open("rb") as file:
+            rows = parquet.ParquetFile(file).read(["file", "time"], use_threads=False)
+    except (ArrowException, OSError):  # there is no table, or a damaged one, which is moved aside
+        return []
+    grouped = rows.group_by("file", use_threads=False).aggregate([("time", "distinct")])
+    times = dict(zip(grouped["file"].to_pylist(), grouped["time_distinct"], strict=True))
+    has_one_row = job.request["kind"] == "clips" and job.request["window"] is None
+
+    lost = []
+    for source in job.sources:
+        if (name := _as_text(source.file_name)) not in times:
+            continue
+        start, end = source.seconds or (-np.inf, np.inf)
+        stored = times[name].values.to_numpy()
+        count = np.count_nonzero((start <= stored) & (stored < end))
+        if has_one_row or source.seconds or source.kind == "image":  # its other rows are other parts, or repetitions
+            count = min(count, 1)
+        part = job.output_of(source)
+        if count > (len(read_arrays(part, "timestamps".__eq__)["timestamps"]) if part.exists() else 0):
+            lost.append(name)
+    return lost
+
+
+def _names_of(source: Source, folder: Path) -> tuple[str, str]:
+    """Return a source's values of the columns `file` and `path`, for a table in a folder."""
+    return _as_text(source.file_name), _as_text(stored_path(source.paths[0], folder).removeprefix("./"))
+
+
+def _as_text(name: str) -> str:
+    """Escape the bytes of a file name that are not UTF-8."""
+    return name.encode(errors="surrogateescape").decode(errors="backslashreplace")
 
 
 def _write_table(
     path: Path,
     outputs: Mapping[str, Path],
-    state: Mapping[str, str],
+    metadata: Mapping[str, str],
     *,
     sources: Sequence[Source],
     frames: Sequence[int] | None,
-    metadata: Mapping[str, str],
+    folder: Path,
 ) -> None:
-    """Write the Parquet file; a `WriteTable`. Only one row group is in memory."""
+    """Write the Parquet file of a table in a folder, as a `WriteTable` does. Only one row group is in memory."""
     from pyarrow import parquet
 
-    def read(position: int, source: Source) -> tuple[Source, Mapping[str, np.ndarray]]:
+    def read(position: int, source: Source) -> Rows:
         arrays = read_arrays(outputs[source.name], lambda _: True)
         if frames is not None:
             arrays["frame_indices"] = np.array([frames[position]], dtype=np.int64)
             arrays["timestamps"] = np.array([IMAGE_TIMING.time(frames[position])]).round(9)  # as in `origins`
-        return source, arrays
+        return _names_of(source, folder), arrays
 
     groups = _row_groups(read(position, source) for position, source in enumerate(sources) if source.name in outputs)
     first = next(groups)
-    schema = first.schema.with_metadata({**metadata, **state})
+    schema = first.schema.with_metadata(metadata)
     with path.open("wb") as file, parquet.ParquetWriter(file, schema, use_dictionary=["file", "path"]) as writer:
         writer.write_table(first)
         for group in groups:
@@ -243,12 +284,12 @@ def _write_table(
         writer.add_key_value_metadata({CHECKSUM: BLANK})
 
 
-def _row_groups(outputs: Iterable[tuple[Source, Mapping[str, np.ndarray]]]) -> Iterator[Any]:
+def _row_groups(outputs: Iterable[Rows]) -> Iterator[Any]:
     """Yield the rows of consecutive sources as Arrow tables."""
     group = []
     size = 0
-    for source, arrays in outputs:
-        group.append((source, arrays))
+    for names, arrays in outputs:
+        group.append((names, arrays))
         size += arrays[VECTORS].nbytes
         if size >= ROW_GROUP_BYTES or len(group) == ROW_GROUP_SOURCES:
             yield _as_arrow(group)
@@ -258,13 +299,13 @@ def _row_groups(outputs: Iterable[tuple[Source, Mapping[str, np.ndarray]]]) -> I
         yield _as_arrow(group)
 
 
-def _as_arrow(group: Sequence[tuple[Source, Mapping[str, np.ndarray]]]) -> Any:
+def _as_arrow(group: Sequence[Rows]) -> Any:
     import pyarrow as pa
 
     def column(name: str) -> np.ndarray:
         return np.concatenate([arrays[name] for _, arrays in group])
 
-    files, paths = zip(*(_names_of(source) for source, _ in group), strict=True)
+    files, paths = zip(*(names for names, _ in group), strict=True)
     positions = np.arange(len(group)).repeat([len(arrays[VECTORS]) for _, arrays in group])
     vectors = column(VECTORS).astype(np.float32, copy=False)
     return pa.table(

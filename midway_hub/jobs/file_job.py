@@ -149,12 +149,12 @@ class FileJob(Job[FileTask]):
         if not self.overwrite:
             refuse_conflicts({task.output: task.conflict for task in tasks})
         if self._file is None:
-            self._check_precision(tasks)
+            self._check_other_outputs(tasks)
         remove_leftovers(self.folder, warn=len(tasks) == len(self.sources))
         return tasks
 
-    def _check_precision(self, tasks: Sequence[FileTask]) -> None:
-        """Refuse to mix int8 results with others in a folder. Since none is mixed, one further file tells."""
+    def _check_other_outputs(self, tasks: Sequence[FileTask]) -> None:
+        """Refuse to mix int8 with other precisions, or two gaps, in a folder. Since none is mixed, one file tells."""
         if all(task.output.exists() and not task.conflict for task in tasks):
             return
         precision = self._settings.net.precision
@@ -163,12 +163,19 @@ class FileJob(Job[FileTask]):
             if file in replaced:
                 continue
             try:
-                stored = read_metadata(file)["dtype"]
+                metadata = read_metadata(file)
+                dtype = metadata["dtype"]
             except (OSError, ValueError, KeyError):  # not one of our outputs
                 continue
-            if (stored == "int8") != (precision == "int8"):
+            if (dtype == "int8") != (precision == "int8"):
                 raise OutputExistsError(
-                    f"{file} was computed in {stored}, not {precision}; use that dtype, or another folder"
+                    f"{file} was computed in {dtype}, not {precision}; use that dtype, or another folder"
+                )
+            stored = stored_request(metadata) or {}
+            gaps = {_gap_of(stored), _gap_of(self.request)} - {None}
+            if len(gaps) > 1 and "gap" in {*stored, *self.request}:  # `every` alone may follow each video's frame rate
+                raise OutputExistsError(
+                    f"{file} was computed with --gap {_gap_of(stored)}; use that, or another folder"
                 )
             return
 
@@ -177,11 +184,23 @@ class FileJob(Job[FileTask]):
 
     @contextmanager
     def _writing(self, task: FileTask) -> Iterator[None]:
-        """Keep the receipt of a block that writes the output."""
+        """Keep the receipt of a block that writes the output, unless another run has written it with other options."""
+        if task.receipt and not self.overwrite and task.output.exists():
+            stored = stored_request(inspect_arrays(task.output)[1])
+            if stored and (conflict := describe_mismatch(upgrade_array_request(stored), self.request, changes)):
+                raise OutputExistsError(
+                    f"another run has written {task.output} meanwhile: {conflict}; use another folder"
+                )
         with task.receipt.writing({task.output: ""}, self.backup()) if task.receipt else nullcontext():
             yield
         if task.receipt:
             task.receipt.finish([task.output])
+
+
+def _gap_of(request: Mapping[str, Any]) -> int | None:
+    """Return the frames between those of a pair; None for a request without motion latents."""
+    has_latents = request.get("kind") == "motion" or request.get("motion")
+    return request.get("gap", request.get("every")) if has_latents else None
 
 
 def _outputs_below(folder: Path) -> Iterator[Path]:

@@ -251,6 +251,9 @@ class FlowJob(FolderJob[FlowTask]):
             names = first_frames(clip, "flow").names()
             self._prepare_folder(task.output, names)
             colours = task.output / COLOURS
+            may_be_damaged = task.receipt.lists(colours) and not task.receipt.is_edited(colours)
+            if self._draws and not (self.overwrite or may_be_damaged) and _is_other_file(colours, names):
+                raise ValueError(describe_edits([colours]))
             if self._draws and task.receipt.lists(colours) and not is_readable(colours):  # draw with a new scale
                 drawn = [path for name in names for path, look in self._variants(task.output, name).items() if look]
                 task.receipt.discard(path for path in drawn if not task.receipt.is_edited(path))
@@ -274,7 +277,8 @@ class FlowJob(FolderJob[FlowTask]):
 
         colours = task.output / COLOURS
         extended = {colours: ""} if self._draws and (count or colours.exists()) else {}
-        with task.receipt.writing(extended, Backup(self.folder, overwrite=True)):  # it is updated in place
+        is_updated = self.overwrite or not _is_other_file(colours, pairs.names)
+        with task.receipt.writing(extended, Backup(self.folder, overwrite=is_updated)):
             for run in pairs.missing:
                 for name, result, largest in self._with_scales(islice(results, len(run)), pairs.names, run, colours):
                     self._write(task, name, result, largest)
@@ -346,6 +350,16 @@ class FlowJob(FolderJob[FlowTask]):
 
     def _has(self, task: FlowTask, name: str) -> bool:
         return all(task.receipt.has(path, variant) for path, variant in self._variants(task.output, name).items())
+
+
+def _is_other_file(colours: Path, names: Sequence[str]) -> bool:
+    """Return whether a file exists that is no colour scale. Its contents decide: a killed run leaves no receipt."""
+    with suppress(OSError, ValueError):
+        steps = read_json(colours)
+        others = steps.keys() - names  # a run that was overwritten may have had other frames
+        is_numbered = all(name.isdecimal() and len(name) >= 5 for name in others)
+        return not (is_numbered and all(isinstance(scale, int | float) for scale in steps.values()))
+    return colours.is_file() and colours.stat().st_size > 0
 
 
 def _folder_of(source: Source) -> str:

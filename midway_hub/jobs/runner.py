@@ -180,11 +180,12 @@ def run_job(
     is_srun = may_be_alone(rank, world_size)
     rank, world_size = this_process(rank, world_size)
     result = JobResult()
-    work = repr([job.request, [source.name for source in job.sources], job.overwrite])
+    names = [source.name for source in job.sources]
+    work = repr([job.request, names, job.overwrite])
 
     # With several processes, an empty folder may be one that another is about to write to.
     with (
-        one_at_a_time(job.folder, f"{rank} {world_size} {work}"),
+        one_at_a_time(job.folder, f"{rank} {world_size} {names}"),
         no_empty_folder(job.folder) if world_size == 1 else nullcontext(),
     ):
         resumable_folder(job.folder)

@@ -72,7 +72,7 @@ def ranks_to_do(folder: Path, work: str, rank: int, shares: int) -> Iterator[int
 
 @contextmanager
 def one_at_a_time(folder: Path, work: str) -> Iterator[None]:
-    """Make a second copy of a job wait for the first, and so find its outputs finished.
+    """Make a second job on the same outputs wait for the first, and so find them finished, or made with other options.
 
     The lock is in the user's cache, since the folder may be read-only. Copies that do not share a writable cache both
     work, which is safe but slower.
@@ -86,7 +86,7 @@ def one_at_a_time(folder: Path, work: str) -> Iterator[None]:
                 stack.enter_context(lock.acquire(timeout=0))
             except Timeout:
                 if not isinstance(lock, SoftFileLock):  # which a killed process would leave behind for ever
-                    logger.warning("waiting for another process that runs the same job in %s", folder)
+                    logger.warning("waiting for another process that writes the same outputs in %s", folder)
                     stack.enter_context(lock)
         yield
 

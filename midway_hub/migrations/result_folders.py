@@ -101,9 +101,13 @@ def predates_checksums(metadata: Mapping[str, str]) -> bool:
     return "request" in metadata and "input_checksum" not in metadata
 
 
-def table_keys(keys: set[tuple[str, str]]) -> set[tuple[str, str | None]]:
-    """Add to the values of the columns `file` and `path` how a table without the latter has them."""
-    return {*keys, *((file, None) for file, _ in keys)}
+def table_keys(sources: Iterable[tuple[str, str, str]]) -> set[tuple[str, str | None]]:
+    """Return the values of the columns `file` and `path` that tables of any release have for some sources.
+
+    Args:
+        sources: The `file` and the `path` of each, and its path as it was opened. The first tables had no `path`.
+    """
+    return {(file, each) for file, path, opened in sources for each in (path, opened, None)}
 
 
 def started_cameras(files: Iterable[Path], cameras: Mapping[str, str]) -> Mapping[str, str]:

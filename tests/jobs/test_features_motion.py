@@ -1,6 +1,7 @@
 """The motion latents that `extract_motion` stores."""
 
 import json
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,7 +13,9 @@ from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import MidwayImageProcessor
 from midway_hub.inference import read_metadata
+from midway_hub.inference.features.motion_files import load_motion
 from midway_hub.jobs.features import extract_motion
+from midway_hub.jobs.records import OutputExistsError
 
 
 def pairwise(net, frames: np.ndarray) -> dict[str, np.ndarray]:
@@ -95,3 +98,26 @@ def test_motion_of_real_clips_is_the_same_whatever_the_reader_and_batch(tiny_net
     one = extract_motion(tiny_net, clip, tmp_path / "pyav", reader="pyav", batch=1, **options).done[0]
     other = extract_motion(tiny_net, clip, tmp_path / "decord", reader="decord", batch=3, **options).done[0]
     assert_same(load_file(other.output), load_file(one.output))
+
+
+@pytest.fixture
+def videos(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return [make_video(Path(name), frames=4) for name in ("a.mp4", "b.mp4")]
+
+
+def test_folder_has_one_gap(tiny_net, videos):
+    extract_motion(tiny_net, videos[0], "latents")
+    with pytest.raises(OutputExistsError, match="--gap 1"):
+        extract_motion(tiny_net, videos[1], "latents", gap=2)
+    assert extract_motion(tiny_net, videos[1], "latents", every=2, gap=1).done
+
+
+def test_output_of_simultaneous_run_stays(tiny_net, videos):
+    def run_another(progress):
+        if not Path("latents/a.mp4.safetensors").exists():
+            extract_motion(tiny_net, videos[0], "latents", gap=2)
+
+    (failure, *_) = extract_motion(tiny_net, videos[:2], "latents", progress=run_another).failed
+    assert "gap" in failure.reason
+    assert load_motion("latents/a.mp4.safetensors").pairs.tolist() == [[0, 2], [1, 3]]
