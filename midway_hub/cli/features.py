@@ -262,7 +262,7 @@ def features(
         if format == "lerobot":
             stored = model_of_files(out.glob("data/*/*.parquet"))
         else:
-            stored = model_of_folder(out, find_clips(inputs, CLIPS if motion else FILES), format)
+            stored = model_of_folder(out, find_clips(inputs, CLIPS if motion else FILES, parts=True), format)
     name, net = runtime.model_for(model, stored)
     processor = feature_processor(net, opt.size_value(size), stored)
 
@@ -324,7 +324,8 @@ def motion(
     from midway_hub.media.sources import find_clips
 
     inputs = opt.fetched(inputs)
-    stored = model_of_folder(out, find_clips(inputs, CLIPS), format) if out.is_dir() and not overwrite else None
+    resumes = out.is_dir() and not overwrite
+    stored = model_of_folder(out, find_clips(inputs, CLIPS, parts=True), format) if resumes else None
     name, net = runtime.model_for(model, stored)
     with console.job_bars() as progress:
         result = extract_motion(

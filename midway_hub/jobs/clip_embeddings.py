@@ -13,10 +13,9 @@ from midway_hub.inference.actions.embedding import (
     Part,
     check_window,
     check_window_length,
-    cut_segment,
     split_windows,
 )
-from midway_hub.inference.core.inputs import open_frame_folder, open_source
+from midway_hub.inference.core.inputs import cut_segment, open_frame_folder, open_source
 from midway_hub.inference.core.sizes import Size, short_side
 from midway_hub.inference.features.stages import Rows
 from midway_hub.jobs.embeddings import VECTORS, run_embedding_job
@@ -83,12 +82,9 @@ class _ClipExtractor(Extractor):
 
     def open(self, source: Source, reading: Reading) -> Clip:
         (path,) = source.paths
-        clip = open_frame_folder(path, reading) if path.is_dir() else open_source(source, reading)
-        try:
-            return cut_segment(clip, source.seconds)
-        except ValueError:
-            clip.close()
-            raise
+        if path.is_dir():
+            return cut_segment(open_frame_folder(path, reading), source.seconds)
+        return open_source(source, reading)
 
     def count(self, frames: Frames) -> int:
         return len(self.read(frames))

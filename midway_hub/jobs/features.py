@@ -117,7 +117,7 @@ def extract_features(
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     options = FeatureOptions(tuple(name for name in KEEPABLE if name in keep), wanted, network, output_format)
     job = _Motion(settings, gap, options) if motion else FeatureExtractor(settings, options)
-    sources = find_clips(inputs, CLIPS if motion else FILES)
+    sources = find_clips(inputs, CLIPS if motion else FILES, parts=True)
     return ArrayJob(job, settings, sources, Path(output), overwrite=overwrite).run(**running)
 
 
@@ -173,7 +173,7 @@ def extract_motion(
     reading = Reading(every, start, end, reader, stretch)
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     job = _Motion(settings, gap)
-    sources = find_clips(inputs, CLIPS)
+    sources = find_clips(inputs, CLIPS, parts=True)
     return ArrayJob(job, settings, sources, Path(output), overwrite=overwrite).run(**running)
 
 

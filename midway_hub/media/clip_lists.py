@@ -25,6 +25,7 @@ PATH_COLUMNS = (
     *("video", "clip", "video_name", "clip_name", YOUTUBE_ID, "video_id"),
 )
 LABEL_COLUMNS = ("label_name", "class_name", "label", "class", "action", "category", "tag", "label_id", "class_id")
+SPLIT_COLUMNS = ("split", "subset", "partition")
 TIME_COLUMNS = (("time_start", "time_end"), ("start_time", "end_time"))  # in seconds
 UNITLESS_COLUMNS = ("start", "end", "start_frame", "end_frame")
 
@@ -50,12 +51,14 @@ class ListedClip:
         path: Absolute, or relative to the list's folder. It may not exist.
         label: Its class; empty if the line lacks one, and None if the list has only paths.
         seconds: Start and end of the part of the video that is meant, if the list gives them.
+        split: The name of its split, such as `train`, if a table gives it.
     """
 
     line: int
     path: str
     label: str | None = None
     seconds: tuple[float, float] | None = None
+    split: str = ""
 
 
 def is_clip_list(path: Path) -> bool:
@@ -131,10 +134,7 @@ def clips_of_table(table: Table, listing: Path) -> list[ListedClip]:
             f"{table.path} has the columns {', '.join(unitless)}, which may select parts of its videos; give "
             "time_start and time_end in seconds, or delete these columns to read whole videos"
         )
-    if "split" in table.header:
-        splits = sorted({cells[table.header.index("split")] for _, cells in table.rows} - {""})
-        if len(splits) > 1:
-            logger.warning("%s contains the splits %s, and all will be used", table.path, " and ".join(splits))
+    split_column = _column(table.header, SPLIT_COLUMNS)
 
     times = _times(table)
     clips = [
@@ -143,6 +143,7 @@ def clips_of_table(table: Table, listing: Path) -> list[ListedClip]:
             path=cells[path_column],
             label=no_label if label_column is None else " ".join(cells[label_column].split()),
             seconds=times.get(line),
+            split="" if split_column is None else cells[split_column].strip(),
         )
         for line, cells in table.rows
     ]

@@ -5,11 +5,13 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path, PurePosixPath
 from typing import Literal
 
 from midway_hub._utils.files.atomic import refuse_irregular
+from midway_hub._utils.files.json import read_json
 from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import redact_urls
@@ -18,9 +20,11 @@ from midway_hub.media.clip_lists import is_clip_list, read_clip_list
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import select_frames
+from midway_hub.media.splits import splits_of_folders, without_held_out
 from midway_hub.media.video.images import numbered_pictures
 
 RECORD = "flow.json"  # marks folders that flow was written into, whose images are no frames
+OUTPUT_RECORDS = (RECORD, "classes.json")  # of the commands that write images and videos: `flow` and `segment`
 SHOWN_SUFFIXES = 7  # extensions per kind of file that an error lists
 SHOWN_FOLDERS = 20  # in one warning
 
@@ -45,12 +49,14 @@ class Source:
         name: Path of the output below the output folder, without the output's own extension: `day/clip.mp4`.
         kind: `"image"`, `"pair"`, or `"video"` for every kind of clip.
         seconds: Start and end of the part of a video that is meant, with which `name` then ends; default: all of it.
+        split: What the table that lists it says in its column of splits.
     """
 
     paths: tuple[Path, ...]
     name: str
     kind: Kind
     seconds: tuple[float, float] | None = None
+    split: str = ""
 
     @property
     def file_name(self) -> str:
@@ -89,7 +95,9 @@ class Sources:
     as_listed: tuple[Source, ...] = ()  # for a table: the items as often as the inputs name them
 
 
-def find_clips(inputs: Inputs, kinds: Sequence[Wanted] = FILES, *, for_table: bool = False) -> Sources:
+def find_clips(
+    inputs: Inputs, kinds: Sequence[Wanted] = FILES, *, parts: bool = False, for_table: bool = False
+) -> Sources:
     """Find images and clips; a multi-page TIFF counts as a video.
 
     Each source is named after its path relative to the folder or list through which it was found. Files that a list
@@ -100,8 +108,9 @@ def find_clips(inputs: Inputs, kinds: Sequence[Wanted] = FILES, *, for_table: bo
         kinds: What to look for. With `"frames"`, the numbered images of a folder are one clip, unless there are videos
             beside them, and the inputs may instead be exactly two images, which are a pair. With `"pair"` too, as
             for flow, any folder with several images is a clip, and a line of a list may name two images.
-        for_table: Each source becomes rows of a table. A file that a list names may then be missing, and fails alone.
-            With `"frames"`, a list may give parts of videos, and a folder of frames may contain other images.
+        parts: A list may give the times of parts of videos, which `open_source` then reads.
+        for_table: Each source becomes rows of a table. A list may then give `parts`, and a file that it names may be
+            missing, and fails alone. With `"frames"`, a folder of frames may contain other images.
 
     Returns:
         The sources in the order of the inputs, and what was skipped. With `"pair"`, a clip is named as the folder of
@@ -109,8 +118,8 @@ def find_clips(inputs: Inputs, kinds: Sequence[Wanted] = FILES, *, for_table: bo
 
     Raises:
         FileNotFoundError: An input or an entry of a list does not exist.
-        ValueError: There are no inputs, a folder or list is empty, a file is of another kind, or two outputs would have
-            one name.
+        ValueError: There are no inputs, a folder or list is empty, a file is of another kind, a list gives times
+            that would be ignored, or two outputs would have one name.
     """
     paths = [Path(inputs)] if isinstance(inputs, str | os.PathLike) else [*map(Path, inputs)]
     frame_folders = "frames" in kinds
@@ -141,10 +150,23 @@ def find_clips(inputs: Inputs, kinds: Sequence[Wanted] = FILES, *, for_table: bo
         else:
             sources, skipped = _in_list(path, file_kinds, frame_folders=frame_folders, for_table=for_table)
             comments += skipped
+            if not (parts or for_table) and any(source.seconds for source in sources):
+                raise ValueError(
+                    f"{path} gives start and end times, but this task reads only whole videos; trim the videos, or "
+                    "delete these columns"
+                )
         items += sources
     distinct = _without_collisions(items)
     listed = tuple(items) if for_table else ()
     return Sources(_named_for_flow(distinct) if for_flow else distinct, LeftOut(left_out, comments), listed)
+
+
+def training_sources(sources: Sequence[Source], name: object) -> list[Source]:
+    """Leave out the sources that a table or the name of a folder holds out; see `without_held_out`."""
+    splits = [source.split for source in sources]
+    if not any(splits):
+        splits = splits_of_folders([source.paths[0].parent for source in sources])
+    return without_held_out(sources, splits, name)
 
 
 def find_in_folder(
@@ -157,12 +179,11 @@ def find_in_folder(
     """Find the sources below a folder.
 
     Args:
-        folder: It is searched recursively.
+        folder: It is searched recursively, but for the subfolders that `flow` or `segment` wrote.
         kinds: What to look for.
         list_frames: Returns the frames in a folder, or raises a ValueError. With it, a folder of frames is one video,
             and a warning names the folders whose images are not used.
-        for_flow: Images may be frames even beside videos, a folder keeps its name if there is a link to it, and
-            folders that flow was written into are skipped.
+        for_flow: Images may be frames even beside videos, and a folder keeps its name if there is a link to it.
 
     Returns:
         The files and then the folders of frames, each in natural order; and the files that belong to none of them.
@@ -171,10 +192,13 @@ def find_in_folder(
         ValueError: There are no sources.
     """
     files = [(name, path, finding.kind_of(path)) for name, path in _named_files(folder, links_last=for_flow)]
+    if written := {path.parent for _, path, _ in files if _is_output_record(path)} - {folder}:
+        logger.warning(
+            "skipped the outputs of flow or segment in %s", some_of(sorted(map(str, written)), SHOWN_FOLDERS)
+        )
+        files = [(name, path, kind) for name, path, kind in files if written.isdisjoint(path.parents)]
     clips: list[Path] = []
     if list_frames is not None:
-        if for_flow and (written := {path.parent for _, path, _ in files if path.name == RECORD} - {folder}):
-            files = [(name, path, kind if written.isdisjoint(path.parents) else None) for name, path, kind in files]
         mixed = {path.parent for _, path, kind in files if not for_flow and (kind == "video" or path.name == RECORD)}
         with_images = dict.fromkeys(path.parent for _, path, kind in files if kind == "image")
         clips = [each for each in with_images if each not in mixed and _has_frames(each, list_frames)]
@@ -193,6 +217,13 @@ def find_in_folder(
         held = f"; it contains {endings}" if others else f"; expected {_usual_suffixes(kinds)}"
         raise ValueError(f"folder {folder} contains no {wanted} ({len(files)} other files){held}")
     return found, others
+
+
+def _is_output_record(path: Path) -> bool:
+    """Return whether a file is the record of an output folder, rather than a dataset's file of that name."""
+    with suppress(OSError, ValueError):
+        return path.name in OUTPUT_RECORDS and isinstance(read_json(path).get("request"), dict)
+    return False
 
 
 def _has_frames(folder: Path, list_frames: Callable[[Path], Sequence[Path]]) -> bool:
@@ -255,9 +286,6 @@ def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_t
     """Find the files in a list, and how many of its lines are comments."""
     lines, comments = read_clip_list(listing, give_up=not for_table)
     may_be_missing = for_table and any((listing.parent / line.path).exists() for line in lines)
-    takes_parts = for_table and frame_folders
-    if not takes_parts and any(line.seconds for line in lines):
-        logger.warning("%s: ignored the start and end times; whole videos are read", listing)
     found = []
     for line in lines:
         written, path = Path(line.path), listing.parent / line.path
@@ -272,7 +300,8 @@ def _in_list(listing: Path, kinds: Sequence[Kind], *, frame_folders: bool, for_t
         raise ValueError(f"list {listing} is empty: expected one path per line, relative to its folder{passed}")
     sources = _told_apart(found)
     for position, line in enumerate(lines):
-        if takes_parts and line.seconds:
+        sources[position] = replace(sources[position], split=line.split)
+        if line.seconds:
             name = f"{sources[position].name}@{line.seconds[0]}-{line.seconds[1]}"
             sources[position] = replace(sources[position], name=name, seconds=line.seconds)
     return sources, comments

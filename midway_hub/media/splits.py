@@ -1,12 +1,19 @@
-"""Recognise the folders of a dataset's training, validation and test splits."""
+"""Recognise a dataset's training, validation and test splits, and keep the held-out ones out of training."""
 
 import logging
-from collections.abc import Iterable
-from pathlib import Path
+import os
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from pathlib import Path, PurePath
+from typing import TypeVar
 
 from midway_hub._utils.files.listing import folders
+from midway_hub._utils.messages import some_of
 
 logger = logging.getLogger("midway_hub")
+
+T = TypeVar("T")
 
 SPLITS = {
     **{"train": "train", "training": "train", "val": "val", "valid": "val", "test": "test", "testing": "test"},
@@ -42,3 +49,61 @@ def warn_of_splits(folder: Path, choice: str) -> None:
             " and ".join(splits.values()),
             choice,
         )
+
+
+def split_of(name: str) -> str | None:
+    """Return which split a name such as `Train`, `val_256` or `test1` stands for."""
+    return SPLITS.get(re.split(r"[\W\d_]", name.lower())[0])
+
+
+def splits_of_folders(folders: Sequence[PurePath]) -> list[str]:
+    """Return the split that each of some folders lies in, below the folder that they share; empty for none.
+
+    A name such as `test_drive` may be that of a video. It names a split only beside one like `train_drive`.
+    """
+    distinct = {folder: folder.parts for folder in set(folders)}
+    shared = len(os.path.commonprefix([*distinct.values()]))  # noqa: RUF071  # of parts, not characters
+    named = {}  # the split and the other words of each name, by the parts of its path
+    for path in {parts[: depth + 1] for parts in distinct.values() for depth in range(shared, len(parts))}:
+        words = re.findall(r"[^\W\d_]+", path[-1].lower())
+        if split := next((SPLITS[word] for word in words if word in SPLITS), None):
+            named[path] = (split, tuple(word for word in words if word not in SPLITS))
+    siblings = defaultdict(set)
+    for path, (split, others) in named.items():
+        siblings[path[:-1], others].add(split)
+    splits = {
+        path: split
+        for path, (split, others) in named.items()
+        if path[-1].lower() in SPLITS or len(siblings[path[:-1], others]) > 1
+    }
+
+    outermost = {
+        folder: next((splits[parts[:end]] for end in range(len(parts) + 1) if parts[:end] in splits), "")
+        for folder, parts in distinct.items()
+    }
+    return [outermost[folder] for folder in folders]
+
+
+def without_held_out(items: Sequence[T], splits: Sequence[str], source: object) -> list[T]:
+    """Return the items to learn from. If all are of one split, the user has chosen it. A warning counts the others.
+
+    Args:
+        items: The examples of a dataset.
+        splits: The name of each one's split; empty if it has none.
+        source: What messages call the dataset.
+
+    Raises:
+        ValueError: There are several splits, and none is for training.
+    """
+    names = {name: split_of(name) or name for name in set(splits)}
+    held_out = sorted(set(names.values()) - {"", "train"})
+    if not held_out or len(set(names.values())) == 1:
+        return [*items]
+    kept = [item for item, name in zip(items, splits, strict=True) if names[name] in ("", "train")]
+    if not kept:
+        raise ValueError(
+            f"{source} contains the splits {some_of(held_out)}, and none is called train; pass the one to learn from"
+        )
+    count = len(items) - len(kept)
+    logger.warning("%s: not learning from the %d of %d examples in %s", source, count, len(items), some_of(held_out))
+    return kept

@@ -10,8 +10,8 @@ import numpy as np
 
 from midway_hub._utils.messages import some_of
 from midway_hub.media.labels import IGNORE
-from midway_hub.segmentation.labels import open_label_folder
 from midway_hub.segmentation.labels.class_files import Colour
+from midway_hub.segmentation.labels.folder import open_training_folder
 
 
 @dataclass(frozen=True)
@@ -51,10 +51,10 @@ class Examples:
 
 
 def read_examples(folder: Path) -> Examples:
-    """Read all labelled images of a folder.
+    """Read the labelled images of a folder, without those that are held out.
 
     Args:
-        folder: As for `open_label_folder`.
+        folder: As for `open_training_folder`.
 
     Returns:
         The images and their labels.
@@ -63,7 +63,7 @@ def read_examples(folder: Path) -> Examples:
         OSError: The folder, its labels or their images are missing.
         ValueError: A file is unreadable or does not match its image, or fewer than two classes are labelled.
     """
-    labelled = open_label_folder(folder)
+    labelled = open_training_folder(folder)
     images, labels = zip(*map(labelled.read, range(len(labelled.samples))), strict=True)
     pixels = np.sum([np.bincount(each.ravel(), minlength=IGNORE + 1) for each in labels], axis=0)
 

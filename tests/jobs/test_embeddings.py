@@ -237,7 +237,7 @@ def test_rows_are_those_of_the_function(net, run, videos):
     Path("list.csv").write_text("\n".join(["path,label,time_start,time_end", *lines]), encoding="utf-8")
     code, facts, _ = run("embed-clip", "list.csv", "-o", TABLE)
     assert (code, len(facts["failed"])) == (1, 1)
-    assert column("path") == [a, a, c, b, c]
+    assert column("path") == [videos[index].as_posix() for index in (0, 0, 2, 1, 2)]
 
     expected = mh.embed_clip("list.csv", model=net, size=32, skip_broken=True, progress=False)
     table = mh.load_features(TABLE)
@@ -288,3 +288,64 @@ def test_a_table_is_written_where_nothing_is_lost(run):
     shutil.rmtree("embeddings.parts")
     assert run("embed", "videos")[0] == 0
     assert len(column("path")) == 12
+
+
+@pytest.mark.parametrize("command", ["embed", "embed-clip"])
+@pytest.mark.parametrize("spoil", [Path.unlink, lambda path: path.write_bytes(b"broken")], ids=["gone", "damaged"])
+def test_rows_outlive_their_video(run, videos, command, spoil):
+    Path("list.txt").write_text("\n".join(map(str, videos)))
+    assert run(command, "list.txt", "-o", TABLE)[0] == 0
+    before = TABLE.read_bytes()
+    shutil.rmtree(TABLE.with_suffix(".parts"))
+    spoil(videos[1])
+    for _ in range(2):
+        code, _, err = run(command, "list.txt", "-o", TABLE)
+        assert code != 0
+        assert "b.mp4" in err
+        assert TABLE.read_bytes() == before
+    run(command, "list.txt", "-o", TABLE, "--overwrite")
+    assert set(column("file")) == {"videos/a.mp4", "videos/day/c.mp4"}
+
+
+def test_rows_outlive_a_shortened_video(net, videos):
+    extract_embeddings(net, "videos", TABLE, size=32)
+    shutil.rmtree(TABLE.with_suffix(".parts"))
+    make_video(videos[0], frames=2)
+    with pytest.raises(OutputExistsError, match=r"a\.mp4"):
+        extract_embeddings(net, "videos", TABLE, size=32)
+    assert column("file").count("a.mp4") == 4
+
+
+@pytest.mark.parametrize(("table", "prefix"), [(TABLE, "videos"), (Path("tables/t.parquet"), "../videos")])
+def test_paths_are_relative_to_table(net, tmp_path, table, prefix):
+    table.parent.mkdir(exist_ok=True)
+    extract_embeddings(net, tmp_path / "videos", table, size=32)
+    assert column("path", table)[::4] == [f"{prefix}/{name}" for name in NAMES]
+    assert tmp_path.name.encode() not in table.read_bytes()
+
+
+def test_rerun_replaces_absolute_paths(net, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("midway_hub.jobs.embeddings.stored_path", lambda path, folder: str(path))
+        extract_embeddings(net, tmp_path / "videos", TABLE, size=32)
+    shutil.rmtree(TABLE.with_suffix(".parts"))
+    extract_embeddings(net, tmp_path / "videos", TABLE, size=32)
+    assert column("path")[0] == "videos/a.mp4"
+
+
+def test_listed_times_select_frames(net, run):
+    Path("parts.csv").write_text("path,time_start,time_end\nvideos/a.mp4,0,0.2\nvideos/b.mp4,0.2,0.4\n")
+    assert run("embed", "parts.csv", "-o", TABLE)[0] == 0
+    assert [*zip(column("file"), column("frame"), strict=True)] == [
+        (f"videos/{name}.mp4", frame) for name, frame in zip("aabb", range(4), strict=True)
+    ]
+    assert run("motion", "parts.csv", "-o", "latents")[0] == 0
+    assert mh.load_motion("latents").pairs.tolist() == [[0, 1], [2, 3]]
+    assert run("features", "parts.csv", "-o", "features")[0] == 0
+    assert mh.load_features("features").frames.tolist() == [0, 1, 2, 3]
+
+    code, _, err = run("index", "parts.csv")
+    assert code != 0
+    assert "parts.csv" in err
+    Path("part.csv").write_text("path,time_start,time_end\nvideos/b.mp4,0.2,0.4\n")
+    assert [each.frame for each in mh.embed("part.csv", model=net, size=32, progress=False).origins] == [2, 3]

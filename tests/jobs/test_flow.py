@@ -14,12 +14,13 @@ from tiny_networks import make_minimal_net
 from video_clips import numbered_frame, write_clip
 
 import midway_hub as mh
+from midway_hub.inference.actions.collection import read_collection
 from midway_hub.inference.flow.drawing import FlowStyle
 from midway_hub.inference.flow.function import FlowOptions
 from midway_hub.jobs.flow import REVISION, run_flow_job
 from midway_hub.media.clip import Reading
 from midway_hub.media.flow import read_flow
-from midway_hub.media.sources import PAIRS, find_clips
+from midway_hub.media.sources import CLIPS, PAIRS, find_clips
 from midway_hub.media.video import open_video
 from midway_hub.models.heads.base import MissingHeadError
 
@@ -409,3 +410,29 @@ def test_revisions_are_not_mixed(run, tmp_path, monkeypatch, earlier):
     assert run(clips, "-o", out, "--overwrite")[0] == 0
     assert len(estimated) == 2
     assert json.loads((out / "flow.json").read_text())["request"]["revision"] == REVISION
+
+
+@pytest.mark.parametrize("text", ['{"road": [128, 64, 128]}', '{"road": 0.5}', '["red"]', "red"])
+@pytest.mark.parametrize("first_format", ["flo", "png"])
+def test_foreign_colours_stay(run, tmp_path, text, first_format):
+    frames = write_frames(tmp_path / "frames", range(2), size=(32, 32))
+    out = tmp_path / "out"
+    assert run(frames, "-o", out, "--format", first_format)[0] == 0
+    (out / "colours.json").write_text(text)
+    code, _, _ = run(frames, "-o", out, "--format", "jpg")
+    assert [file.read_text() for file in tmp_path.rglob("colours.json")].count(text) == 1
+    if first_format == "flo":
+        assert code == 1
+        assert (out / "colours.json").read_text() == text
+
+
+@pytest.mark.parametrize("record", ["flow.json", "classes.json"])
+def test_own_outputs_are_no_inputs(run, tmp_path, record):
+    videos = tmp_path / "videos"
+    clips = [write_frames(videos / name, range(3), size=(32, 32)) for name in "ab"]
+    (clips[0] / "classes.json").write_text('{"road": 0}')
+    assert run(videos, "-o", videos / "out", "--format", "png")[0] == 0
+    (videos / "out/flow.json").rename(videos / "out" / record)
+    assert [source.name for source in find_clips(videos, CLIPS).items] == ["a", "b"]
+    assert len(find_clips(videos).items) == 6
+    assert read_collection(videos).paths == clips

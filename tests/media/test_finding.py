@@ -250,6 +250,7 @@ def test_written_flow_is_no_clip(tmp_path):
     for name in ("a.mp4", "flow/flow.json", "flow/a.mp4/00000.png", "flow/a.mp4/00001.png"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
+    (tmp_path / "flow/flow.json").write_text('{"request": {}}')
     assert [source.paths for source in find_clips(tmp_path, PAIRS).items] == [(tmp_path / "a.mp4",)]
 
 

@@ -398,7 +398,7 @@ class SegmentationData(TaskData):
         if self.dataset is None:
             return CLASSES, PALETTE
         if "classes" not in self.options and self.root and is_export(self.dataset, self.root, self.options):
-            export = build_segmentation_dataset(self.dataset, self.root, **self.options)
+            export = build_segmentation_dataset(self.dataset, self.root, for_training=True, **self.options)
             return export.classes, export.palette
 
         layout = SEGMENTATION_DATASETS[self.dataset].model_copy(update=self.options)
@@ -415,7 +415,7 @@ class SegmentationData(TaskData):
         partial = None
         if self.cache.partial is not None:
             layout: dict[str, Any] = self.options | {"images": "images", "labels": "labels", "published": None}
-            partial = build_segmentation_dataset(self.dataset or "", self.cache.partial, **layout)
+            partial = build_segmentation_dataset(self.dataset or "", self.cache.partial, for_training=True, **layout)
             check_segmentation_dataset(partial)
         return CachedExamples(dataset, partial, self.cache)
 
@@ -467,7 +467,7 @@ class SegmentationData(TaskData):
         if root != self.root and is_export(name, root, options):
             classes, palette = self.classes()  # an export for evaluation may lack classes, or order them differently
             options = options | {"classes": classes, "palette": palette, "classes_from": self.root}
-        return build_segmentation_dataset(name, root, **options)
+        return build_segmentation_dataset(name, root, for_training=section == "data", **options)
 
 
 class SegmentationExamples:

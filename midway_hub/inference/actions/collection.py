@@ -39,11 +39,13 @@ class ClipEntry:
         source: Anything that `open_clip` takes.
         label: Its class; empty if it lacks one, and None if the input has no labels.
         seconds: Start and end of the part of the video that is meant; default: all of it.
+        split: The name of its split, such as `train`, if a table gives it.
     """
 
     source: Any
     label: str | None = None
     seconds: tuple[float, float] | None = None
+    split: str = ""
 
     @property
     def path(self) -> Path | None:
@@ -203,7 +205,7 @@ def _read_listed(listed: Sequence[ListedClip], folder: Path, name: str, skip_mis
 
     return ClipCollection(
         [
-            replace(entry, label=clip.label, seconds=clip.seconds)
+            replace(entry, label=clip.label, seconds=clip.seconds, split=clip.split)
             for clip in present
             for entry in _read_item(folder / clip.path, skip_missing)
         ]

@@ -17,9 +17,9 @@ from torch import Tensor
 
 from midway_hub.inference.actions.collection import ClipEntry
 from midway_hub.inference.actions.descriptor import PAIRS, FrameDescriptor, describe, frame_features
-from midway_hub.inference.core.inputs import open_clip, open_frame_folder
+from midway_hub.inference.core.inputs import cut_segment, open_clip, open_frame_folder
 from midway_hub.inference.core.sizes import Size, of_one_clip, short_side
-from midway_hub.media.clip import Clip, Frame, Reading, VideoClip, size_of
+from midway_hub.media.clip import Clip, Frame, Reading, size_of
 from midway_hub.media.video import VideoError
 from midway_hub.models.batching import Batcher, Marked, check_batch
 from midway_hub.models.network import MidwayNetwork
@@ -27,7 +27,6 @@ from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.processing.validation import need_finite
 
 MAX_SECONDS = 5.0  # that the sampled frames span; a longer clip is the mean of several sections
-TIME_TOLERANCE = 0.5  # seconds by which a trimmed video may differ from its annotation
 
 Part = Literal["both", "appearance", "motion"]
 
@@ -180,26 +179,6 @@ def open_video_clip(source: Any, reading: Reading) -> Clip:
     if clip.note:
         logger.warning("%s: %s", name, clip.note)
     return clip
-
-
-def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
-    """Return the frames between two times, or all of them if the video was evidently trimmed to these times already.
-
-    Raises:
-        ValueError: There are fewer than two frames between them.
-    """
-    if seconds is None:
-        return clip
-    start, end = seconds
-    duration = clip.time(clip.length if isinstance(clip, VideoClip) else clip.numbers[-1] + 1)
-    if duration + TIME_TOLERANCE < end and duration <= end - start + TIME_TOLERANCE:
-        return clip
-    first, last = np.searchsorted([*map(clip.time, clip.numbers)], np.subtract(seconds, 1e-6)).tolist()
-    if last - first < 2:
-        raise ValueError(
-            f"{clip.files[0]} lasts {duration:.3g} seconds, and has no two frames from {start:g} to {end:g}"
-        )
-    return clip.part(slice(first, last))
 
 
 def read_windows(entry: ClipEntry, reading: Reading, window: float | None) -> Generator[list[Clip]]:

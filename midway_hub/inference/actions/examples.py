@@ -28,7 +28,7 @@ from midway_hub.media.clip_lists import LABEL_COLUMNS
 from midway_hub.media.finding import kind_of
 from midway_hub.media.identity import files_identity
 from midway_hub.media.natural_order import natural_path_key
-from midway_hub.media.splits import SPLITS
+from midway_hub.media.splits import split_of, splits_of_folders, without_held_out
 from midway_hub.models.storage.identity import network_identity, network_request
 
 LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
@@ -42,6 +42,7 @@ def read_examples(source: Any) -> ClipCollection:
     """List labelled clips, from a folder of classes or from anything that `read_collection` takes.
 
     A path without a label gets the name of its folder. Clips that have no class are named in a warning and left out.
+    So are those that a table or the name of a folder holds out for validation or testing.
 
     Raises:
         FileNotFoundError: There is no such folder or list.
@@ -60,7 +61,8 @@ def read_examples(source: Any) -> ClipCollection:
 def _read_labelled(source: Any) -> ClipCollection:
     path = Path(source).expanduser() if isinstance(source, str | os.PathLike) else None
     if path is not None and path.is_dir():
-        return ClipCollection([ClipEntry(clip, name) for name, clips in find_examples(path).items() for clip in clips])
+        examples = [ClipEntry(clip, name) for name, clips in find_examples(path).items() for clip in clips]
+        return ClipCollection(_training_clips(examples, str(path)))
     clips = read_collection(source, skip_missing=True)
     name = "the examples" if path is None else str(path)
     if clips.is_single and path is not None and not path.exists():
@@ -69,7 +71,7 @@ def _read_labelled(source: Any) -> ClipCollection:
         )
 
     examples = [replace(entry, label=_class_of(entry)) for entry in clips.entries]
-    labelled = ClipCollection([entry for entry in examples if entry.label])
+    labelled = ClipCollection(_training_clips([entry for entry in examples if entry.label], name))
     if len(labelled.classes) < 2:
         raise ValueError(
             f"expected at least two classes, but found {labelled.classes} in {name}; write a label after each path, "
@@ -80,6 +82,20 @@ def _read_labelled(source: Any) -> ClipCollection:
     if unlabelled := [str(entry.path or "a clip in memory") for entry in examples if not entry.label]:
         logger.warning("skipped, because they have no label in %s: %s", name, some_of(unlabelled, MAX_NAMED))
     return labelled
+
+
+def _training_clips(examples: Sequence[ClipEntry], name: str) -> list[ClipEntry]:
+    """Leave out the held-out clips. A class's own folder is no split, even if it is called `train` or `test`."""
+    splits = [entry.split for entry in examples]
+    if not any(splits):
+        folders = [(entry.path or Path()).absolute().parent.parts for entry in examples]
+        splits = splits_of_folders(
+            [
+                Path(*(part for part in parts if part != entry.label))
+                for entry, parts in zip(examples, folders, strict=True)
+            ]
+        )
+    return without_held_out(examples, splits, name)
 
 
 def _class_of(entry: ClipEntry) -> str:
@@ -130,7 +146,7 @@ def find_examples(folder: Path) -> dict[str, list[Path]]:
 
 def _check_splits(folder: Path, examples: Mapping[str, Sequence[Path]]) -> str:
     """Raise a ValueError for the root of a dataset. Return a hint if a class, such as `train`, may be a split."""
-    splits = sorted(filter(_split_of, examples), key=lambda name: _split_of(name) != "train")
+    splits = sorted(filter(split_of, examples), key=lambda name: split_of(name) != "train")
     nested = [name for name in splits if len({clip.parent for clip in examples[name]} - {folder / name}) > 1]
     if nested and (_are_splits(nested) or _are_splits(examples)):
         raise ValueError(
@@ -150,14 +166,9 @@ def _check_splits(folder: Path, examples: Mapping[str, Sequence[Path]]) -> str:
 
 def _are_splits(names: Collection[str]) -> bool:
     """Return whether names differ only in their split, as `train_set` and `test_set` do, or in a number."""
-    splits = set(map(_split_of, names))
+    splits = set(map(split_of, names))
     endings = {tuple(re.findall(r"[^\W\d_]+", name.lower())[1:]) for name in names}
     return len(splits) > 1 and None not in splits and len(endings) == 1
-
-
-def _split_of(name: str) -> str | None:
-    """Return which split a name such as `Train`, `val_256` or `test1` stands for."""
-    return SPLITS.get(re.split(r"[\W\d_]", name.lower())[0])
 
 
 def embed_examples(

@@ -55,6 +55,7 @@ RGBA = 4
 PAIR = 2  # frames
 SIDECAR_SUFFIXES = (".aae", ".csv", ".json", ".txt", ".xml", ".xmp")  # metadata, of which every image may have a file
 LISTED_SIDECARS = 5
+TIME_TOLERANCE = 0.5  # seconds by which a trimmed video may differ from its annotation
 
 logger = logging.getLogger("midway_hub")
 
@@ -278,9 +279,30 @@ def read_frame(image: Any, number: int, *, bgr: bool = False) -> Frame:
 
 def open_source(source: Source, reading: Reading) -> Clip:
     """Open what `find_clips` found. Frames are selected only in a video."""
-    if source.kind == "video":
-        return VideoClip.open(source.paths[0], reading)
-    return ImageClip(dict(enumerate(source.paths)), Reading(stretch=reading.stretch))
+    if source.kind != "video":
+        return ImageClip(dict(enumerate(source.paths)), Reading(stretch=reading.stretch))
+    return cut_segment(VideoClip.open(source.paths[0], reading), source.seconds)
+
+
+def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
+    """Return the frames between two times, or all of them if the video was evidently trimmed to these times already.
+
+    Raises:
+        ValueError: There are fewer than two frames between them. The clip is then closed.
+    """
+    if seconds is None:
+        return clip
+    start, end = seconds
+    duration = clip.time(clip.length if isinstance(clip, VideoClip) else clip.numbers[-1] + 1)
+    if duration + TIME_TOLERANCE < end and duration <= end - start + TIME_TOLERANCE:
+        return clip
+    first, last = np.searchsorted([*map(clip.time, clip.numbers)], np.subtract(seconds, 1e-6)).tolist()
+    if last - first < 2:
+        clip.close()
+        raise ValueError(
+            f"{clip.files[0]} lasts {duration:.3g} seconds, and has no two frames from {start:g} to {end:g}"
+        )
+    return clip.part(slice(first, last))
 
 
 def open_pairs(
@@ -410,9 +432,9 @@ def _open_path(path: Path, reading: Reading, *, collection: bool) -> Clip:
             reading,
             collection=collection,
         )
-    sources = find_clips(path).items
+    sources = find_clips(path, parts=True).items
     if len(sources) == 1 and sources[0].kind == "video":
-        return VideoClip.open(sources[0].paths[0], reading)
+        return open_source(sources[0], reading)
     if kind_of(path) == "image":
         return SingleImage(path, reading)
     return open_clip([each.paths[0] for each in sources], reading, collection=collection)  # a .txt list

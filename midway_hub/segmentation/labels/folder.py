@@ -14,7 +14,8 @@ from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media.finding import files_in
 from midway_hub.media.natural_order import natural_key
-from midway_hub.media.splits import SPLITS
+from midway_hub.media.splits import SPLITS, splits_of_folders, without_held_out
+from midway_hub.media.text import read_lines
 from midway_hub.segmentation.labels import coco, label_studio, labelme
 from midway_hub.segmentation.labels.cityscapes import cityscapes_classes
 from midway_hub.segmentation.labels.class_files import (
@@ -45,6 +46,7 @@ JSON_FORMATS: dict[str, tuple[Callable[[Any], bool], Callable[[Path, Any], list[
     "Label Studio JSON": (label_studio.is_label_studio, label_studio.read_label_studio),
 }
 CLASS_FILES = (CLASS_FILE, *TOOL_CLASS_FILES)
+VOC_LISTS = "ImageSets/Segmentation"  # with the names of the images in train.txt and val.txt
 
 logger = logging.getLogger("midway_hub")
 
@@ -107,6 +109,25 @@ def open_label_folder(root: Path, *, warn_of_splits: bool = True, classes_from: 
     _warn_of_selection(images, [sample.image for sample in folder.samples], warn_of_splits)
     samples = sorted(folder.samples, key=lambda sample: natural_key(sample.image.relative_to(root).as_posix()))
     return replace(folder, samples=tuple(samples))
+
+
+def open_training_folder(root: Path, *, classes_from: Path | None = None) -> LabelFolder:
+    """Do as `open_label_folder`, without the images that are held out for validation or testing.
+
+    The names of folders tell them, or else those of COCO's files, or VOC's lists.
+    """
+    folder = open_label_folder(root, warn_of_splits=False, classes_from=classes_from)
+    samples = folder.samples
+    splits = splits_of_folders([sample.image.parent for sample in samples])
+    if not any(splits):
+        files = [sample.annotation for sample in samples]
+        is_shared = len(set(files)) < len(files)  # the file of a single image is named after it
+        splits = splits_of_folders([file.with_suffix("") if is_shared else file.parent for file in files])
+    if not any(splits):
+        lists = [file for file in files_in(root / VOC_LISTS, (".txt",)) if file.stem.lower() in SPLITS]
+        listed = {line.strip(): file.stem for file in lists for line in read_lines(file)}
+        splits = [listed.get(sample.image.stem, "") for sample in samples]
+    return replace(folder, samples=tuple(without_held_out(samples, splits, root)))
 
 
 def folder_class_file(root: Path) -> ClassFile:

@@ -10,7 +10,7 @@ from midway_hub.media.flow import FLOW_SUFFIXES
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.path_lists import read_list
 from midway_hub.media.series import one_series
-from midway_hub.media.splits import split_folder, warn_of_splits
+from midway_hub.media.splits import split_folder
 from midway_hub.training.data.flow.files import PairFiles
 from midway_hub.training.data.sources.frames import places_of
 
@@ -42,7 +42,6 @@ def folder_pairs(
     """
     if (root / pairs).is_file():
         return _pairs_from_list(root, root / pairs)
-    warn_of_splits(root / images, f"options images={images}/SPLIT and flow={flow}/SPLIT")
     return _pairs_from_folders(root, _resolve_split(root, images), _resolve_split(root, flow))
 
 

@@ -148,7 +148,7 @@ def build_flow_mix(settings: FlowMixSettings) -> MixedFlow:
     parts = []
     for part in settings.parts:
         options = {"occlusions": False, **part.options}
-        parts.append((build_flow_dataset(part.name, settings.root_of(part), **options), part.repeat))
+        parts.append((build_flow_dataset(part.name, settings.root_of(part), for_training=True, **options), part.repeat))
     return MixedFlow(parts)
 
 

@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any
 
 from midway_hub._utils.files.listing import folders
+from midway_hub.media.splits import splits_of_folders, warn_of_splits, without_held_out
 from midway_hub.training.configuration.settings import did_you_mean
 from midway_hub.training.data.flow.files import FileForm, FlowSet, PairList
 from midway_hub.training.data.flow.folders import FLOW_FOLDER, IMAGES_FOLDER, LIST_FILE, folder_pairs
@@ -50,13 +51,16 @@ def check_flow_name(name: str) -> str:
     return name
 
 
-def build_flow_dataset(name: str, root: Path, *, occlusions: bool = True, **options: Any) -> PairList:
+def build_flow_dataset(
+    name: str, root: Path, *, occlusions: bool = True, for_training: bool = False, **options: Any
+) -> PairList:
     """Build a registered dataset by listing its pairs, without reading any.
 
     Args:
         name: A key of `FLOW_DATASETS`, such as `sintel/subtrain/clean`.
         root: The dataset's own folder, which contains its unpacked archives.
         occlusions: Whether samples include occlusion masks, if the dataset has them.
+        for_training: Leave out the held-out pairs of a custom dataset that has several splits.
         **options: Options of the dataset's reader, such as `cameras=("left", "right")` for FlyingThings3D.
 
     Raises:
@@ -75,6 +79,12 @@ def build_flow_dataset(name: str, root: Path, *, occlusions: bool = True, **opti
     # Selecting cameras or directions changes the number of pairs; excluding masked pixels does not
     expected = flow_set.expected if set(options) <= {"exclude_masked"} else None
     pairs = flow_set.find(root, **options)
+    if for_training and name not in PUBLISHED_DATASETS:
+        listed = [*pairs]
+        pairs = iter(without_held_out(listed, splits_of_folders([Path(pair.first).parent for pair in listed]), root))
+    elif name not in PUBLISHED_DATASETS and not (root / options.get("pairs", LIST_FILE)).is_file():
+        images, flow = options.get("images", IMAGES_FOLDER), options.get("flow", FLOW_FOLDER)
+        warn_of_splits(root / images, f"options images={images}/SPLIT and flow={flow}/SPLIT")
     dataset = PairList(name, root, pairs, form=flow_set.form, occlusions=occlusions, expected=expected)
     if not len(dataset):
         hint = _suggest_root(flow_set, root, options)

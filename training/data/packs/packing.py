@@ -22,7 +22,7 @@ from midway_hub._utils.files.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.version import __version__
 from midway_hub.media.identity import files_identity
-from midway_hub.media.sources import StrPath, find_clips
+from midway_hub.media.sources import StrPath, find_clips, training_sources
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.training.data.packs.forecast import Forecast, check_room, forecast_files, read_headers, usable_cores
 from midway_hub.training.data.packs.forms import finish_tar, write_video
@@ -154,9 +154,10 @@ def find_videos(videos: StrPath | Sequence[StrPath], out: Path) -> list[tuple[st
             raise PackError(f"the output {out} is inside the input folder {path}; choose another with -o")
 
     sources = find_clips(inputs, kinds=("video",))
+    name = ", ".join(map(str, inputs))
     if str(sources.left_out):
-        logger.warning("%s: %s", ", ".join(map(str, inputs)), sources.left_out)
-    return [(source.name, str(source.paths[0].absolute())) for source in sources.items]
+        logger.warning("%s: %s", name, sources.left_out)
+    return [(source.name, str(source.paths[0].absolute())) for source in training_sources(sources.items, name)]
 
 
 @contextmanager

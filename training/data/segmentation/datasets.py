@@ -17,10 +17,10 @@ from midway_hub.media import labels as label_files
 from midway_hub.media.finding import IMAGE_SUFFIXES
 from midway_hub.media.labels import IGNORE
 from midway_hub.media.picture_files import read_picture
-from midway_hub.media.splits import split_folder, warn_of_splits
+from midway_hub.media.splits import split_folder, splits_of_folders, warn_of_splits, without_held_out
 from midway_hub.segmentation.labels import LabelFolder, open_label_folder
 from midway_hub.segmentation.labels.class_files import BACKGROUND, VOID_NAMES, is_background
-from midway_hub.segmentation.labels.folder import folder_class_file
+from midway_hub.segmentation.labels.folder import folder_class_file, open_training_folder
 from midway_hub.training.configuration.settings import Settings, did_you_mean
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.segmentation.classes import ENCODINGS, ClassList, Encoding, LabelError, class_list
@@ -441,7 +441,7 @@ SEGMENTATION_DATASETS: dict[str, FolderLayout] = {
 
 
 def build_segmentation_dataset(
-    name: str, root: str | Path, *, classes_from: Path | None = None, **options: Any
+    name: str, root: str | Path, *, classes_from: Path | None = None, for_training: bool = False, **options: Any
 ) -> LabelledFolder | ExportedFolder:
     """Find the files of a segmentation dataset below `root`.
 
@@ -449,6 +449,7 @@ def build_segmentation_dataset(
         name: A key of `SEGMENTATION_DATASETS`. `folder` reads custom data, which may also be the export of an
             annotation tool with its own classes; see `is_export`.
         classes_from: As for `open_label_folder`.
+        for_training: Leave out the images that are held out, if there are several splits.
         **options: Overrides of the dataset's `FolderLayout`. For example, Cityscapes' train ids are read with
             `encoding="train_ids"` and `label_suffix="_gtFine_labelTrainIds.png"`.
 
@@ -468,17 +469,20 @@ def build_segmentation_dataset(
     layout = FolderLayout(**{**SEGMENTATION_DATASETS[name].model_dump(), **options})
     root = Path(root)
     if is_export(name, root, options):
-        return _open_export(name, root, layout, options, classes_from)
+        return _open_export(name, root, layout, options, classes_from, for_training)
 
     classes = class_list(layout.classes, layout.palette)
     encoding = ENCODINGS[layout.encoding](classes, layout.ignore)
 
     images = split_folder(root / layout.images)
     labels = split_folder(root / layout.labels)
-    warn_of_splits(images, f"options images={layout.images}/SPLIT and labels={layout.labels}/SPLIT")
     files = _pair_files(images, labels, layout.image_suffixes, layout.label_suffix)
     if not files:
         raise FileNotFoundError(f"{name}: {_explain_no_files(root, layout)}")
+    if for_training:
+        files = without_held_out(files, splits_of_folders([Path(file.name).parent for file in files]), images)
+    else:
+        warn_of_splits(images, f"options images={layout.images}/SPLIT and labels={layout.labels}/SPLIT")
     return LabelledFolder(name, files, classes, encoding, published=layout.published)
 
 
@@ -495,7 +499,12 @@ def is_export(name: str, root: Path, options: Mapping[str, Any]) -> bool:
 
 
 def _open_export(
-    name: str, root: Path, layout: FolderLayout, options: Mapping[str, Any], classes_from: Path | None
+    name: str,
+    root: Path,
+    layout: FolderLayout,
+    options: Mapping[str, Any],
+    classes_from: Path | None,
+    for_training: bool,
 ) -> ExportedFolder:
     keys = ("images", "labels", "image_suffixes", "label_suffix", "ignore")
     conflicting = [key for key in keys if key in options and getattr(layout, key) != getattr(FolderLayout(), key)]
@@ -503,19 +512,19 @@ def _open_export(
         raise ValueError(f"encoding={AUTO} finds the files and their meaning itself; remove {', '.join(conflicting)}")
 
     files = tuple((path, path.stat().st_mtime_ns) for path in files_below(root))
-    folder = _open_label_folder(root, classes_from, files, folder_class_file(classes_from or root))
+    folder = _open_label_folder(root, classes_from, for_training, files, folder_class_file(classes_from or root))
     if "classes" in options:
         return ExportedFolder(name, root, folder, class_list(layout.classes, layout.palette))
     return ExportedFolder(name, root, folder, class_list(folder.classes, layout.palette or folder.palette))
 
 
 @lru_cache(maxsize=2)
-def _open_label_folder(root: Path, classes_from: Path | None, *contents: object) -> LabelFolder:
+def _open_label_folder(root: Path, classes_from: Path | None, for_training: bool, *contents: object) -> LabelFolder:
     """Open a folder of labels. This reads all of them, and a run asks for its classes often, so the result is cached.
 
     `contents`, such as the paths with their modification times, only serve as the cache key.
     """
-    folder = open_label_folder(root, classes_from=classes_from)
+    folder = (open_training_folder if for_training else open_label_folder)(root, classes_from=classes_from)
     logger.info("%s: reading %s", root, folder.description)
     return folder
 

@@ -13,6 +13,7 @@ from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import count_endings
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.series import Series, series_of
+from midway_hub.media.sources import training_sources
 from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.training.data.clip import (
     TIME_TOLERANCE,
@@ -72,12 +73,12 @@ def find_frame_folders(path: Path, pattern: str = "*", *, skip_label_maps: bool 
         )
 
     names_by_folder: dict[str, list[str]] = {}
-    images = [PurePosixPath(item.name) for item in find_files(path, "image")]
-    for image in images:
-        if image.match(pattern):
-            names_by_folder.setdefault(image.parent.as_posix(), []).append(image.name)
+    images = find_files(path, "image")
+    for item in training_sources([item for item in images if PurePosixPath(item.name).match(pattern)], path):
+        image = PurePosixPath(item.name)
+        names_by_folder.setdefault(image.parent.as_posix(), []).append(image.name)
     if not names_by_folder:
-        extensions = count_endings(Counter(image.suffix.lower() for image in images))
+        extensions = count_endings(Counter(item.paths[0].suffix.lower() for item in images))
         raise ValueError(f"no image in {path} matches data.pattern={pattern!r}; found {extensions}")
 
     videos: list[FrameFolder] = []

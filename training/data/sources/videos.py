@@ -11,7 +11,7 @@ from typing import Any, Literal, Self
 import numpy as np
 
 from midway_hub.media.finding import count_endings
-from midway_hub.media.sources import Source, find_clips
+from midway_hub.media.sources import Source, find_clips, training_sources
 from midway_hub.media.video import VideoError, available_readers, open_video
 from midway_hub.training.data.clip import Clip, IndexedVideo, SampleError
 from midway_hub.training.data.contrast import STRETCH_ADVICE
@@ -51,7 +51,7 @@ def find_files(path: Path, kind: Literal["image", "video"]) -> tuple[Source, ...
 
 
 def find_videos(path: Path, pattern: str = "*") -> list[tuple[str, str]]:
-    """Find the videos of a dataset.
+    """Find the videos of a dataset, without those that are held out.
 
     Args:
         path: A folder, which is searched recursively, a `.txt` list, or one video.
@@ -68,7 +68,8 @@ def find_videos(path: Path, pattern: str = "*") -> list[tuple[str, str]]:
     if path.is_dir():  # lexicographic, not natural order: runs in progress depend on it
         items = tuple(sorted(items, key=lambda item: PurePosixPath(item.name)))
 
-    videos = [(item.name, str(item.paths[0])) for item in items if PurePosixPath(item.name).match(pattern)]
+    matching = [item for item in items if PurePosixPath(item.name).match(pattern)]
+    videos = [(item.name, str(item.paths[0])) for item in training_sources(matching, path)]
     if not videos:
         extensions = Counter(PurePosixPath(item.name).suffix.lower() for item in items)
         raise ValueError(f"no video in {path} matches data.pattern={pattern!r}; found {count_endings(extensions)}")
