@@ -22,7 +22,7 @@ from midway_hub.jobs.extractors import Settings
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
-from midway_hub.jobs.records import OutputExistsError, refuse_conflicts
+from midway_hub.jobs.records import MISREAD, OutputExistsError, refuse_conflicts
 from midway_hub.jobs.runner import (
     Job,
     JobResult,
@@ -35,9 +35,10 @@ from midway_hub.jobs.runner import (
 from midway_hub.jobs.sharing import may_be_alone
 from midway_hub.jobs.truncation import inspect_arrays
 from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
-from midway_hub.media.identity import InputFiles
+from midway_hub.media.identity import DECODING_REVISION, InputFiles
 from midway_hub.media.sources import Source, Sources
 from midway_hub.migrations.result_folders import is_input_of_arrays, upgrade_array_request
+from midway_hub.migrations.revisions import revision_of_arrays, was_misread
 
 FOREIGN = "it was not written by this command, or an edit has removed its metadata"
 FILE_FORMATS = (*FORMATS, "npy")  # of an output that is named as a file
@@ -117,7 +118,7 @@ class FileJob(Job[FileTask]):
         inputs = InputFiles(self.inputs_of(source))
         if self._file:  # a file that the user names is replaced, as by every other command
             return FileTask(source, output, None, inputs)
-        receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", inputs)
+        receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", inputs, str(DECODING_REVISION))
         task = FileTask(source, output, receipt, inputs)
         if receipt.is_finished() and (not self.overwrite or read_checksum(output)):
             return task
@@ -138,6 +139,8 @@ class FileJob(Job[FileTask]):
             return replace(task, conflict=conflict)
         if is_same_input is False:
             return replace(task, conflict="the files of its source have changed")
+        if was_misread(self.inputs_of(source), revision_of_arrays(metadata)):
+            return replace(task, conflict=MISREAD)
 
         can_stay = bool(is_same_input) and (condition == "intact" or not self.overwrite)
         if can_stay and condition in ("intact", "unverified"):

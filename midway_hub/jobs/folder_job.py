@@ -12,11 +12,12 @@ from midway_hub._utils.messages import some_of
 from midway_hub.inference.core.stored_models import name_to_store
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
-from midway_hub.jobs.records import ARCHIVE, claim_folder, read_record, record_lock, refuse_conflicts
+from midway_hub.jobs.records import ARCHIVE, MISREAD, claim_folder, read_record, record_lock, refuse_conflicts
 from midway_hub.jobs.runner import Job, Task
 from midway_hub.media.clip import Reading
 from midway_hub.media.sources import Source
 from midway_hub.migrations.result_folders import EarlierInputs, kept_by_overwriting
+from midway_hub.migrations.revisions import revision_of_folder, was_misread
 
 INPUTS = "inputs"  # key of the names of the sources, which are recorded before anything is written for them
 
@@ -104,7 +105,7 @@ class FolderJob(Job[FolderTaskT]):
         )
 
     def _check_outputs(self, tasks: Sequence[FolderTaskT], record: Mapping[str, Any]) -> None:
-        """Refuse the outputs of changed inputs, and files for inputs that the folder has never had."""
+        """Refuse the outputs of changed or misread inputs, and files for inputs that the folder has never had."""
         recorded = set(record.get(INPUTS, ()))
         earlier = EarlierInputs(record, {source.name: source.paths for source in self.sources if source.kind == "pair"})
         reasons = {}
@@ -123,5 +124,8 @@ class FolderJob(Job[FolderTaskT]):
                 reason = f"the files of {task.source.title} have changed"
             elif not is_known and (files := self.existing(task)):
                 reason = f"{self.RECORD} has no record of {some_of([*map(str, files)])}"
+            elif receipt.is_current or receipt.adopts_files:
+                revision = receipt.revision or revision_of_folder(record)
+                reason = MISREAD if was_misread(task.source.paths, revision) and self.existing(task) else ""
             reasons[self.folder / name if task.source.kind == "pair" else task.output] = reason
         refuse_conflicts(reasons)

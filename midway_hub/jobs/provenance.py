@@ -10,6 +10,7 @@ from typing import Any
 
 from midway_hub._utils.files.reuse import without_identity
 from midway_hub.media.clip import Reading
+from midway_hub.media.identity import DECODING_REVISION
 
 
 def reading_request(reading: Reading) -> dict[str, Any]:
@@ -19,8 +20,8 @@ def reading_request(reading: Reading) -> dict[str, Any]:
 
 
 def as_metadata(request: Mapping[str, Any], **more: Any) -> dict[str, str]:
-    """Turn a request and further facts into a file's metadata; what is not text becomes JSON."""
-    facts = {**without_identity(request), **more, "request": dict(request)}
+    """Turn a request and further facts into a file's metadata, with the revision; what is not text becomes JSON."""
+    facts = {**without_identity(request), **more, "revision": DECODING_REVISION, "request": dict(request)}
     texts = {name: fact if isinstance(fact, str) else json.dumps(fact) for name, fact in facts.items()}
     # Paths may contain bytes that are not UTF-8.
     return {name: text.encode(errors="backslashreplace").decode() for name, text in texts.items()}

@@ -50,6 +50,7 @@ class ReceiptData:
     request: str = ""  # its key in the store; empty if there is no receipt
     stamp: str = ""  # of the input's sizes and times
     contents: str | None = None  # the checksum of the input
+    revision: int = 0  # of the decoding that the input was read with; 0 if that is not recorded
     adopted: bool = False  # whether it lists files that were found, and so may have been edited before
     finished: str | None = None  # the selection with which the source was finished
     summary: dict[str, Any] = field(default_factory=dict)

@@ -17,7 +17,7 @@ from midway_hub._utils.messages import some_of
 from midway_hub.jobs.receipt_store import Entry, ReceiptData, ReceiptStore
 from midway_hub.jobs.truncation import is_readable
 from midway_hub.media.checksums import verify_checksum
-from midway_hub.media.identity import InputFiles, file_times
+from midway_hub.media.identity import DECODING_REVISION, InputFiles, file_times
 
 KEPT_ENTRIES = 2  # that a receipt has in memory while it is not in use
 DISCARDED = Entry(size=-1, times="", checksum=0, variant="")  # of a file that is about to be replaced
@@ -34,6 +34,7 @@ class Receipt:
 
     Attributes:
         exists: Whether the source has a receipt, of whichever request and input.
+        revision: That of the decoding, as the receipt stated it when it was read; 0 if it had none.
         has_same_input: Whether the receipt is of an input with the same checksum.
         has_other_input: Whether it is of one with another checksum. It may have none.
         adopts_files: Whether readable files that the receipt lacks are known to be of this request and input.
@@ -51,6 +52,7 @@ class Receipt:
 
         data = self._data
         self.exists = bool(data.request)
+        self.revision = data.revision
         self._has_request = data.request == store.request
         self.has_same_input = bool(inputs.stamp) and data.stamp == inputs.stamp
         if not self.has_same_input and store.record and data.contents and data.contents == inputs.checksum:
@@ -194,7 +196,7 @@ class Receipt:
     def _change(self, line: Mapping[str, Any]) -> None:
         """Apply a line in memory. A receipt of another request or input is replaced."""
         if not self.is_current:
-            self._data = ReceiptData(self._store.request, self.inputs.stamp, self.inputs.checksum)
+            self._data = ReceiptData(self._store.request, self.inputs.stamp, self.inputs.checksum, DECODING_REVISION)
             self.exists = self._has_request = self.has_same_input = True
         self._data.update(line)
         self._is_changed = True

@@ -19,6 +19,7 @@ LOOK = "look"  # key of a request's drawing options; absent if the run writes no
 ARCHIVE = "receipts"  # key of a record's receipts; see `receipt_store`
 ADVICE = "use another folder, or replace everything with --overwrite (overwrite=True)"
 OPTION_NAMES = {"both": "bidirectional"}  # command-line options whose key in a record differs
+MISREAD = "an earlier release made it from a kind of file that it read wrongly"
 SHOWN_CONFLICTS = 5
 
 

@@ -26,7 +26,7 @@ from midway_hub.inference.actions.embedding import ClipEncoder, map_windows
 from midway_hub.media.clip import Clip, Reading, VideoClip
 from midway_hub.media.clip_lists import LABEL_COLUMNS
 from midway_hub.media.finding import kind_of
-from midway_hub.media.identity import files_identity
+from midway_hub.media.identity import DECODING_REVISION, files_identity
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.splits import split_of, splits_of_folders, without_held_out
 from midway_hub.models.storage.identity import network_identity, network_request
@@ -34,8 +34,6 @@ from midway_hub.models.storage.identity import network_identity, network_request
 LAYOUT = "one subfolder of clips per class, such as wave/1.mp4 and jump/1.mp4"
 
 logger = logging.getLogger("midway_hub")
-
-DECODING = 1  # part of the key of cached embeddings; it goes up when the same file gives other pixels
 
 
 def read_examples(source: Any) -> ClipCollection:
@@ -188,7 +186,7 @@ def embed_examples(
     net = encoder.net
     settings = [
         DESCRIPTOR,
-        DECODING,
+        DECODING_REVISION,
         network_request(net),
         net.image_processor.normalisation.to_dict(),
         str(encoder.size),
