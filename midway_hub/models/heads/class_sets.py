@@ -6,7 +6,7 @@ import colorsys
 import difflib
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal, TypeAlias
 
 import torch
@@ -24,6 +24,7 @@ ALL = "all"
 COCO_OFFICIAL = "coco_official"  # all classes, with the ids of COCO's annotations
 WHOLE_SETS = (ALL, COCO_OFFICIAL)
 OTHER = "other"  # the class of everything that a list does not name
+PART_OF = {"tie": "person"}  # COCO cuts a tie out of its wearer; a list that does not name it puts it back
 LEAST_SHARE = 1e-30  # of a merged class's probability; keeps its logit finite in float32
 GOLDEN_RATIO = 0.618034  # hues this far apart stay distinct
 
@@ -87,7 +88,10 @@ class ListedClasses(ClassSet):
         selected: dict[int, Tensor] = {}
         for rivals, labels in self.rivals:
             logits = decode(rivals).float()
-            listed = {label: logits[:, index] for index, label in enumerate(labels) if label != other}
+            listed: dict[int, Tensor] = {}
+            for index, label in enumerate(labels):
+                if label != other:
+                    listed[label] = listed[label].maximum(logits[:, index]) if label in listed else logits[:, index]
             handicaps = constant([0.0 if label == other else math.log(LEAST_SHARE) for label in labels], logits)
             strongest = (logits + handicaps[:, None, None]).amax(1)
             if not selected:
@@ -124,7 +128,8 @@ class ListWithProbabilities(ListedClasses):
                 if label != other:
                     # A class that is listed beside its group is taken out of it.
                     members = {own for own, part in zip(self.labels, rivals.labels, strict=True) if part == index}
-                    probabilities[label] = shares[:, index] - sum(probabilities[own] for own in members - {label})
+                    share = shares[:, index] - sum(probabilities[own] for own in members - {label})
+                    probabilities[label] = probabilities[label] + share if label in probabilities else share
         probabilities[other] = 1 - torch.stack([*probabilities.values()]).sum(0)
         return selected.clone(), torch.stack([probabilities[label] for label in range(len(self.names))], 1).clamp(0, 1)
 
@@ -182,6 +187,7 @@ def listed_classes(names: Sequence[str], classes: ClassSet, groups: ClassSet) ->
     """Return the set of some named classes and groups in that order, followed by `other` unless it is named.
 
     A class that is named beside its group is taken out of that group. The names stay as the user has spelled them.
+    A class in `PART_OF` joins its whole, unless it or its group is named.
 
     Args:
         names: Distinct names.
@@ -197,21 +203,42 @@ def listed_classes(names: Sequence[str], classes: ClassSet, groups: ClassSet) ->
     of_classes, of_groups = _split_names(names, classes, groups)
 
     colours: dict[int, Colour] = {}
-    rivals = []
     for whole, label_of in ((classes, of_classes), (groups, of_groups)):
         colours |= {label: whole.palette[whole.names.index(name)] for name, label in label_of.items()}
-        if label_of:
-            rivals.append((whole, tuple(label_of.get(name, other) for name in whole.names)))
     colours[other] = next(
         (grey, grey, grey) for grey in (0, 64, *range(256)) if (grey, grey, grey) not in colours.values()
     )
 
+    of_classes, groups = _with_parts(of_classes, of_groups, classes, groups)
+    rivals = [
+        (whole, tuple(label_of.get(name, other) for name in whole.names))
+        for whole, label_of in ((classes, of_classes), (groups, of_groups))
+        if label_of
+    ]
     labels = tuple(
         of_classes.get(name, of_groups.get(groups.names[group], other))
         for name, group in zip(classes.names, groups.labels, strict=True)
     )
     palette = tuple(colours[label] for label in range(len(names)))
     return ListedClasses(names=names, palette=palette, labels=labels, rivals=tuple(rivals))
+
+
+def _with_parts(
+    of_classes: dict[str, int], of_groups: dict[str, int], classes: ClassSet, groups: ClassSet
+) -> tuple[dict[str, int], ClassSet]:
+    """Give each unlisted part the label of its whole, or move it to its whole's group if that is listed."""
+    group_of = dict(zip(classes.names, groups.labels, strict=True))
+    for part, whole in PART_OF.items():
+        if not {part, whole} <= group_of.keys() or part in of_classes or groups.names[group_of[part]] in of_groups:
+            continue
+        if whole in of_classes:
+            of_classes = {**of_classes, part: of_classes[whole]}
+        elif groups.names[group_of[whole]] in of_groups:
+            group_of[part] = group_of[whole]
+    moved = tuple(
+        group_of[name] if name in PART_OF else old for name, old in zip(classes.names, groups.labels, strict=True)
+    )
+    return of_classes, replace(groups, labels=moved)
 
 
 def _split_names(names: Sequence[str], classes: ClassSet, groups: ClassSet) -> tuple[dict[str, int], dict[str, int]]:

@@ -166,3 +166,32 @@ def test_classes_chosen_at_loading(tmp_path):
 def test_inconsistent_configuration(change):
     with pytest.raises(ValueError, match=r"fine_|horse"):
         head_config("segmentation", GROUPED | change)
+
+
+DRESSED = {
+    "classes": ("person", "accessory", "animal"),
+    "palette": [(200, 0, group) for group in range(3)],
+    "fine_classes": ("person", "tie", "handbag", "dog", "cat"),
+    "fine_palette": [(0, 200, label) for label in range(5)],
+    "fine_groups": (0, 1, 1, 2, 2),
+}
+
+
+@pytest.mark.parametrize(
+    ("classes", "expected"),
+    [
+        (["person"], "person"),
+        (["dog", "people"], "people"),
+        (["animal", "person"], "person"),
+        (["animal", "dog", "person"], "person"),
+        (["person", "tie"], "tie"),
+        (["person", "accessory"], "accessory"),
+        (["dog"], "other"),
+    ],
+)
+def test_unlisted_tie_belongs_to_person(classes, expected):
+    listed = ListWithProbabilities(**vars(head_config("segmentation", DRESSED).class_set(classes)))
+    shares = torch.tensor([0.05, 0.8, 0.05, 0.05, 0.05]).view(1, 5, 1, 1)
+    logits, probabilities = listed.split(listed.select(lambda rivals: rivals.merge(shares.log())))
+    assert listed.names[logits.argmax()] == expected
+    torch.testing.assert_close(probabilities, listed.merge(shares.log()).exp())
