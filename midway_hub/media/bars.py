@@ -107,7 +107,7 @@ def first_bars(pixels: Pixels) -> Bars:
 
 def next_bars(bars: Bars, pixels: Pixels) -> Bars:
     """Return the bars of a stream's next frame. Those of the frame before stay while they can, as in a dark scene."""
-    return bars if any(bars) and _has_bars(pixels, bars) else find_bars([pixels])
+    return bars if any(bars) and has_bars(pixels, bars) else find_bars([pixels])
 
 
 def sample_frames(numbers: Sequence[int], read: Callable[[list[int]], Iterable[Pixels]]) -> Iterator[Pixels]:
@@ -117,19 +117,25 @@ def sample_frames(numbers: Sequence[int], read: Callable[[list[int]], Iterable[P
             yield from read([numbers[position]])
 
 
-def without_bars(clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: True, *, separate: bool = False) -> Clip:
+def without_bars(
+    clip: Clip, can_crop: Callable[[Bars], bool] = lambda bars: True, *, separate: bool = False, ahead: int = 0
+) -> Clip:
     """Return the picture of a clip as a clip. If something is shown or followed on its bars, they stay.
 
     Args:
         clip: Of an iterator, the first frame is read now, with any blank opening; but none if it is `separate`.
         can_crop: Whether the task can do without some bars, which it cannot if it was asked to follow something there.
         separate: The task takes each frame or pair by itself, so that one which lacks the bars can be passed on whole.
+        ahead: Frames of an iterator that the task reads ahead anyway. Its bars are then found in these, as in a clip.
     """
     if clip.count is None and separate:
         return _CroppedStream(clip)
     if clip.count is None:
-        stream = clip if isinstance(clip, WithOpening) else WithOpening(clip)
-        bars = first_bars(stream.opening[-1].pixels)
+        stream = clip if isinstance(clip, WithOpening) else WithOpening(clip, ahead)
+        if ahead and len(stream.opening) >= MIN_FRAMES:
+            bars = find_bars(stream.opening[each].pixels for each in evenly_spaced(len(stream.opening), SAMPLED_FRAMES))
+        else:
+            bars = first_bars(stream.opening[-1].pixels)
         return CroppedClip(stream, bars) if any(bars) and can_crop(bars) else stream
     if clip.count < MIN_FRAMES:
         return clip
@@ -221,9 +227,9 @@ class _WithFirstFrame(_Wrapper):
 
 
 class WithOpening(_Wrapper):
-    """An iterator that has been read up to the first frame that shows its scene in full."""
+    """An iterator that has been read up to the first frame that shows its scene in full, and for `ahead` frames."""
 
-    def __init__(self, clip: Clip) -> None:
+    def __init__(self, clip: Clip, ahead: int = 0) -> None:
         super().__init__(clip)
         self._size = clip.size
         self._frames = iter(clip)
@@ -234,6 +240,7 @@ class WithOpening(_Wrapper):
             opening.includes(frame)
             if opening.has_ended:
                 break
+        self.opening.extend(islice(self._frames, max(0, ahead - len(self.opening))))
 
     @property
     def size(self) -> tuple[int, int]:
@@ -268,10 +275,10 @@ class CroppedClip(_Wrapper):
 
     def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
         for frame in self._clip.iterate(batch):
-            if size_of(frame.pixels) != self._frame_size or (self._separate and not _has_bars(frame.pixels, self.bars)):
+            if size_of(frame.pixels) != self._frame_size or (self._separate and not has_bars(frame.pixels, self.bars)):
                 yield frame
                 continue
-            if not self._lit_frames and not _has_bars(frame.pixels, self.bars):
+            if not self._lit_frames and not has_bars(frame.pixels, self.bars):
                 self._lit_frames.add(frame.origin.frame)
                 logger.warning(
                     "frame %d shows something in the black bars of the video, which are ignored", frame.origin.frame
@@ -298,7 +305,7 @@ class _CroppedStream(_Wrapper):
             yield cropped(frame, bars)
 
 
-def _has_bars(pixels: Pixels, bars: Bars) -> bool:
+def has_bars(pixels: Pixels, bars: Bars) -> bool:
     """Return whether some bars are black in a frame, and its picture has not moved into them."""
     return all(
         _is_black(lit, thickness) and (lit[: max(0, thickness - MAX_EDGE_MOTION)] < MIN_EDGE).all()

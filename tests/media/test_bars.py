@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from commands import run_cli
+from disc_clips import disc_frames, texture
 from editing import black, walking_man, with_bars, write_lossless
 from PIL import Image
 from tiny_networks import make_minimal_net
@@ -243,3 +244,48 @@ def test_jobs_crop_as_the_functions_do(letterboxed, tmp_path):
     assert ran.exit_code == 0, ran.output
     labels = np.array(Image.open(min((tmp_path / "labels").rglob("*.png"))))
     np.testing.assert_array_equal(labels, mh.segment(videos[1], **TOY).labels[0])
+
+
+@pytest.fixture(scope="module")
+def bars_vanish():
+    """A scene that moves left by 4 pixels per frame, and has bars only in the first."""
+    scene = texture(0, 100, 200) + np.uint8(100)
+    frames = np.stack([scene[:, 4 * number : 4 * number + 160] for number in range(5)])
+    frames[0, :, :40] = frames[0, :, -40:] = 0
+    return frames
+
+
+def test_point_on_a_former_bar_is_tracked(bars_vanish):
+    tracker = mh.PointTracker(FLOW["model"])
+    tracker.add((80, 50), id=5)
+    tracker.step(bars_vanish[0])
+    tracker.step(bars_vanish[1])
+    tracker.add([(30, 50), (90, 40)])
+    tracker.add((140, 60), id=0)
+    tracker.step(bars_vanish[2])
+    tracker.remove(5)
+    last = [tracker.step(frame) for frame in bars_vanish[3:]][-1]
+    assert last.visible.all()
+    np.testing.assert_allclose(last.tracks, [(132, 60), (22, 50), (82, 40)], atol=1.5)
+
+
+def test_grid_on_former_bars_is_hidden(bars_vanish):
+    first, *_, last = streamed(mh.track, bars_vanish, grid=6, **FLOW)
+    on_bars = np.abs(first.tracks[:, 0] - 80) > 40
+    assert on_bars.any()
+    assert first.visible.all()
+    assert not last.visible[on_bars].any()
+
+
+@pytest.mark.parametrize("blank", [0, 2])
+def test_streamed_motion_loses_four_bars(blank):
+    frames = disc_frames([{1: (30 + 14 * number, 40)} for number in range(6)])[0]
+    frames = np.pad(frames, [(0, 0), (20, 20), (24, 24), (0, 0)])
+    frames = np.concatenate([black(frames, blank), frames])
+    with open_clip(iter(frames), stream=True) as stream:
+        assert bars_of(without_bars(stream, ahead=24)) == (20, 20, 24, 24)
+    if not blank:
+        options = {"model": TOY["model"], "size": 64, "method": "features", "progress": False}
+        expected = mh.segment_motion(frames, **options).labels
+        assert expected.any()
+        assert ([each.labels for each in streamed(mh.segment_motion, frames, **options)] != expected).mean() < 0.001

@@ -130,7 +130,8 @@ def segment_motion(
     estimator, _ = get_estimator(flow, device, offline=offline, default=auxiliary_of(net).flow_model)
     with reporter(progress) as report:
         if isinstance(net, MidwayNetwork):
-            fitted: MotionSegmentation = SectionSegmentation(net, estimator, without_bars(clip), options, report)
+            picture = without_bars(clip, ahead=0 if clip.count else _section_length(clip.size, STREAM_SECTION))
+            fitted: MotionSegmentation = SectionSegmentation(net, estimator, picture, options, report)
         else:
             fitted = SegmenterClip(net, estimator, clip, options, report)
     results = reported(fitted.predict(name), clip, "segment_motion", progress)

@@ -16,7 +16,7 @@ from midway_hub.inference.core.models import Device, Dtype, Model, get_model, mo
 from midway_hub.inference.core.sizes import Size, short_side
 from midway_hub.inference.points.queries import query_points, spread_points
 from midway_hub.inference.points.result import TrackResult
-from midway_hub.media.bars import Bars, WithOpening, bars_of, uncropped, without_bars
+from midway_hub.media.bars import Bars, WithOpening, bars_of, has_bars, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, FrameSequence, Reading, VideoClip, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
@@ -233,6 +233,8 @@ def _predict(
         return _between_bars(follow, points, np.array(positions), bars, (height, width), backward=options.backward)
 
     steps: Iterator[tuple[Frame, TrackedFrame]] = batcher.run_on_clip(lambda frames: with_frames(frames, track), clip)
+    if (on_bars := ~bars_of(clip).contains(points, (height, width))).any():
+        steps = _hidden_without_bars(steps, on_bars)
     if asked.asks_for_patches:
         steps = warning_of_transitions(steps)
     elif tracker.method == "flow" and flow_network(net, tracker.keyframes).flow_head.pairs_are_independent():
@@ -282,6 +284,16 @@ def _between_bars(
         return replace(result, confidence=result.confidence * ~is_early, lost=result.lost | is_early)
 
     return map(with_bars, follow(points[inside] - bars.corner, query_frames=query_frames[inside]))
+
+
+def _hidden_without_bars(
+    steps: Iterable[tuple[Frame, TrackedFrame]], on_bars: np.ndarray
+) -> Iterator[tuple[Frame, TrackedFrame]]:
+    """Mark the points of a grid that rest on bars, (P,) bool, as lost in the frames that show something there."""
+    for picture, step in steps:
+        frame, bars = uncropped(picture)
+        is_hidden = on_bars & (not has_bars(frame.pixels, bars))
+        yield picture, replace(step, confidence=step.confidence * ~is_hidden, lost=step.lost | is_hidden)
 
 
 def _is_grid(options: TrackingOptions) -> bool:

@@ -1,6 +1,6 @@
 """The point tracker that a program drives frame by frame. Its algorithms are in `midway_hub.tracking.points`."""
 
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -13,21 +13,21 @@ from midway_hub.inference.core.inputs import read_frame
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for, prepared_for
 from midway_hub.inference.core.sizes import Size, check_size, short_side
 from midway_hub.inference.points.result import TrackResult
-from midway_hub.media.bars import NO_BARS, first_bars
+from midway_hub.media.bars import NO_BARS, Bars, first_bars
 from midway_hub.media.clip import Pixels, check_integer, size_of
 from midway_hub.media.transitions import TransitionWarning
 from midway_hub.models.layers.flow import resize_flow
 from midway_hub.registry import FLOW_MODEL
-from midway_hub.tracking.points.backend import check_count, checked_points, make_backend
+from midway_hub.tracking.points.backend import PointBackend, check_count, checked_points, make_backend
 from midway_hub.tracking.points.options import Method, TrackOptions, WhenLost
-from midway_hub.tracking.points.tracks import TrackedFrame, check_not_fractions, checked_inside
-from midway_hub.tracking.points.wrappers import with_points_on_bars
+from midway_hub.tracking.points.tracks import COLUMNS, TrackedFrame, check_not_fractions, checked_inside
 
 
 class PointTracker:
     """Tracks points through frames that arrive one by one, at constant memory. The arguments are those of `track`.
 
     Black bars on two sides are cropped if the frame of the first points has them, and none of these is on a bar.
+    Later points there are tracked in the whole frames, which takes a second pass.
 
     Examples:
         >>> tracker = mh.PointTracker()
@@ -59,6 +59,8 @@ class PointTracker:
         self._options = options.for_network(net)
         self._new_backend = partial(make_backend, net, options, short_side(size))
         self._backend = self._new_backend()
+        self._whole: PointBackend | None = None  # for the points on the bars, while there are any
+        self._pixels: Pixels | None = None  # of the last frame
         self._transitions = TransitionWarning() if options.asks_for_patches else None
         self._bars = NO_BARS
         self._bgr = bgr
@@ -66,7 +68,7 @@ class PointTracker:
         self._frame_size: tuple[int, int] | None = None
 
         self._tracked: list[int] = []  # the ids of the points that have started, in that order
-        self._queries = np.empty((0, 2))  # where they started; the backend has those that are not on a bar
+        self._queries = np.empty((0, 2))  # where they started; `_backend` has those that are not on a bar
         self._pending: dict[int, np.ndarray] = {}  # the points that have not started yet
         self._next_id = 0
 
@@ -115,7 +117,11 @@ class PointTracker:
         """
         if id in self._tracked:
             kept = np.array(self._tracked) != id
-            self._backend.keep(torch.from_numpy(kept[self._between_bars(self._queries)]))
+            inside = self._between_bars(self._queries)
+            self._backend.keep(torch.from_numpy(kept[inside]))
+            if self._whole is not None:
+                self._whole.keep(torch.from_numpy(kept[~inside]))
+                self._whole = self._whole if kept[~inside].any() else None
             self._queries = self._queries[kept]
             self._tracked.remove(id)
         elif self._pending.pop(id, None) is None:
@@ -151,8 +157,11 @@ class PointTracker:
             self._choose_bars(loaded.pixels, new_points)
         if self.ids and self._transitions is not None:
             self._transitions.check(loaded)
-        motion = {"flow": self._cropped_flow(flow, size), "cut": cut} if self._options.method == "flow" else {}
-        self._backend.step(self._bars.crop(loaded.pixels), **motion)
+        for backend, bars in ((self._backend, self._bars), (self._whole, NO_BARS)):
+            if backend is not None:
+                motion = {"flow": _cropped_flow(flow, bars, size), "cut": cut} if self._options.method == "flow" else {}
+                backend.step(bars.crop(loaded.pixels), **motion)
+        self._pixels = loaded.pixels
         self._number += 1
 
         tracked = self.report()
@@ -184,14 +193,30 @@ class PointTracker:
             raise ValueError("there is no frame yet; call step(frame) first")
         if self._pending:
             points = np.array([*self._pending.values()])
-            self._backend.join(points[self._between_bars(points)] - self._bars.corner)
+            self._join(points)
             self._queries = np.concatenate([self._queries, points])
             self._tracked += self._pending
             self._pending.clear()
 
-        tracked = with_points_on_bars(self._backend.report(), self._queries, self._bars, self._frame_size)
-        order = np.argsort(self._tracked)
-        return TrackedFrame(tracked.number, tracked.positions[order], tracked.confidence[order], tracked.lost[order])
+        # The backends have their points in the order in which they joined
+        picture = self._backend.report()
+        steps = [replace(picture, positions=picture.positions + self._bars.corner)]
+        steps += [] if self._whole is None else [self._whole.report()]
+        on_bars_last = np.argsort(~self._between_bars(self._queries), kind="stable")
+        order = np.argsort(np.array(self._tracked)[on_bars_last])
+        columns = {name: np.concatenate([getattr(step, name) for step in steps])[order] for name in COLUMNS}
+        return TrackedFrame(picture.number, **columns)
+
+    def _join(self, points: np.ndarray) -> None:
+        """Start points (P, 2) in the last frame. The bars may be gone by now, so those on them are tracked too."""
+        inside = self._between_bars(points)
+        self._backend.join(points[inside] - self._bars.corner)
+        if inside.all():
+            return
+        if self._whole is None:
+            self._whole = self._new_backend()
+            self._whole.step(self._pixels)
+        self._whole.join(points[~inside])
 
     def _check_motion(self, flow: np.ndarray | None, cut: bool) -> None:
         """Raise a ValueError unless the method can use what `step` was told about the motion."""
@@ -204,13 +229,6 @@ class PointTracker:
             raise ValueError(f"flow must be an array (h, w, 2), such as the `flow` of a FlowResult; got {got}")
         if not np.isfinite(flow).all():
             raise ValueError("flow must be finite, but it contains NaN or infinity; replace them with np.nan_to_num")
-
-    def _cropped_flow(self, flow: np.ndarray | None, size: tuple[int, int]) -> Tensor | None:
-        """Convert flow (h, w, 2) to (1, 2, h', w'), without the bars of frames of a height and width."""
-        if flow is None:
-            return None
-        maps = torch.from_numpy(flow.astype(np.float32)).movedim(-1, 0)[None]
-        return self._bars.crop(resize_flow(maps, size)[0])[None] if any(self._bars) else maps
 
     def _choose_bars(self, pixels: Pixels, points: np.ndarray) -> None:
         """Crop the bars of the frame in which the first points (P, 2) start, unless one of them is on a bar."""
@@ -225,3 +243,11 @@ class PointTracker:
         """Return which points (P, 2) are not on a bar, (P,) bool."""
         assert self._frame_size is not None
         return self._bars.contains(points, self._frame_size)
+
+
+def _cropped_flow(flow: np.ndarray | None, bars: Bars, size: tuple[int, int]) -> Tensor | None:
+    """Convert flow (h, w, 2) to (1, 2, h', w'), without the bars of frames of a height and width."""
+    if flow is None:
+        return None
+    maps = torch.from_numpy(flow.astype(np.float32)).movedim(-1, 0)[None]
+    return bars.crop(resize_flow(maps, size)[0])[None] if any(bars) else maps
