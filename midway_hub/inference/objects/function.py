@@ -124,7 +124,8 @@ class PropagateOptions:
         first, *others = self.all_prompts
         frame = self.query_frame if first.frame is None else first.frame
         if first.mask is not None and first.id is None and frame in (None, clip.numbers[0]) and not others:
-            return first.mask if self.protocol_options or _is_class_map(first.mask) else None
+            names = dict.fromkeys(first.mask.ids, first.name) if first.name else first.mask.names
+            return replace(first.mask, names=names) if self.protocol_options or _is_class_map(first.mask) else None
         if changed := self._changed_protocol_options:
             raise ValueError(
                 f"{changed[0]}={getattr(self, changed[0])!r} applies to the published protocols, which take only "
@@ -192,7 +193,7 @@ def propagate(
         box: x0, y0, x1, y1 in pixels around an object, or (N, 4) around several.
         points: x and y of a click on a further object, or (K, 2) of several clicks on it. Like `box` and `mask`, it
             also takes the command's text, such as `"2=120,80@30"`, or a list of such texts.
-        prompts: Further prompts, each with its own frame and id. A later one for the same id corrects that object.
+        prompts: Further prompts, each with its own frame, id and name. A later one for an id corrects that object.
         query_frame: The frame of the prompts that name none, numbered as in the whole video; default: `start`.
         backward: Also follow every object from its first prompt back to the first frame.
         model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
@@ -218,8 +219,8 @@ def propagate(
         ValueError: There is no prompt, or one is malformed or does not fit the clip; and as `flow`.
 
     Note:
-        A mask's pixel values are its object ids, and a black-and-white mask is object 1. A second such mask therefore
-        corrects object 1. To add a new object in frame 30, give it an id: `"2=cat.png@30"`.
+        The pixel values of a label map are its object ids. A black-and-white mask is a new object, as a box is, and so
+        is a colour or a labelme label that no earlier mask has. To correct object 1 in frame 30, pass `"1=dog.png@30"`.
 
         An array or tensor of shape (3, H, W) or (4, H, W) can be an image in colour, or a stack of masks. Booleans are
         always a stack. Other arrays are read as colours if they contain values other than 0 and 1, if their planes

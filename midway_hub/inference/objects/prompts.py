@@ -1,10 +1,9 @@
 """The prompts of `propagate`, from its arguments and from the text that its command takes."""
 
-import logging
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import count
 from typing import Any
 
@@ -12,13 +11,12 @@ import numpy as np
 
 from midway_hub.inference.masks.drawing import Objects
 from midway_hub.media.labels import IGNORE
+from midway_hub.segmentation.labels.class_files import Colour
 from midway_hub.segmentation.labels.prompts import ObjectMask, Planes
 from midway_hub.tracking.objects.prompts import Prompt, checked_mask
 
 PROMPT_TEXT = re.compile(r"\s*(?:(?P<id>\d+)\s*=)?(?P<value>.*?)(?:@\s*(?P<frame>\d+))?\s*", re.DOTALL)
 EXCLUDED = "not"  # before a click
-
-logger = logging.getLogger("midway_hub")
 
 Schedule = dict[int, dict[int, Prompt]]
 """Prompts by frame number and object id."""
@@ -44,7 +42,7 @@ def read_prompts(
 
 
 def schedule_prompts(prompts: Sequence[Prompt], default_frame: int) -> tuple[Schedule, Objects]:
-    """Give every prompt a frame and an object. A mask without an id keeps those of its pixels.
+    """Give every prompt a frame and an object. A label map without an id keeps those of its pixels.
 
     Returns:
         The prompts by frame number and object id, and the objects' names and colours.
@@ -52,46 +50,71 @@ def schedule_prompts(prompts: Sequence[Prompt], default_frame: int) -> tuple[Sch
     Raises:
         ValueError: Two prompts for one object and frame contradict each other.
     """
-    names: dict[int, str] = {}
-    colours: dict[int, tuple[int, int, int]] = {}
-    singles: list[Prompt] = []
-    for prompt in prompts:
-        if prompt.mask is not None and prompt.id is None:
-            names |= {key: name for key, name in prompt.mask.names.items() if key in prompt.mask.ids}
-            colours |= {key: colour for key, colour in prompt.mask.colours.items() if key in prompt.mask.ids}
-            singles += [replace(prompt, mask=_one_object(prompt.mask, key), id=key) for key in prompt.mask.ids]
-        else:
-            singles.append(prompt)
+    singles = _single_objects(prompts, default_frame)
 
     # New objects are numbered in order, so a later prompt can refer to them. Ids of earlier objects are taken.
-    frames = [default_frame if prompt.frame is None else prompt.frame for prompt in singles]
     schedule: Schedule = {}
-    assigned: set[int] = set()
-    for frame, prompt in zip(frames, singles, strict=True):
-        object_id = prompt.id
+    names: dict[int, str] = {}
+    colours: dict[int, Colour] = {}
+    assigned: dict[object, int] = {}
+    for single in singles:
+        prompt, frame = single.prompt, single.frame
+        object_id = prompt.id or assigned.get(single.identity)
         if object_id is None:
-            taken = assigned | {other.id for start, other in zip(frames, singles, strict=True) if start <= frame}
-            object_id = next(number for number in count(1) if number not in taken)
-            assigned.add(object_id)
+            taken = {*assigned.values(), *(other.prompt.id for other in singles if other.frame <= frame)}
+            object_id = next(number for number in count(single.first_id) if number not in taken)
+            assigned[single.identity] = object_id
         numbered = replace(prompt, id=object_id, frame=frame)
         in_frame = schedule.setdefault(frame, {})
         in_frame[object_id] = _merged(in_frame[object_id], numbered) if object_id in in_frame else numbered
+        if name := prompt.name or names.get(object_id) or single.name:
+            names[object_id] = name
+        if single.colour:
+            colours[object_id] = single.colour
+
     for in_frame in schedule.values():
         for prompt in in_frame.values():
             prompt.check_complete()
-
-    # A mask of one object has no id of its own, but its pixels are 1
-    for prompt in prompts:
-        frame = default_frame if prompt.frame is None else prompt.frame
-        is_plain_mask = prompt.mask is not None and prompt.id is None and prompt.mask.ids == [1]
-        if is_plain_mask and any(1 in schedule[earlier] for earlier in schedule if earlier < frame):
-            logger.warning(
-                "The mask in frame %d corrects object 1. Pass id=1 (1=FILE) to confirm that, or another id for a new "
-                "object.",
-                frame,
-            )
     ids = sorted({int(object_id) for in_frame in schedule.values() for object_id in in_frame})
     return schedule, Objects.of(ids, names, colours)
+
+
+@dataclass(frozen=True)
+class _SingleObject:
+    """The prompt for one object, with what its mask says about it."""
+
+    prompt: Prompt
+    frame: int
+    first_id: int = 1  # that it may get if it is new
+    name: str | None = None
+    colour: Colour | None = None
+
+    @property
+    def identity(self) -> object:
+        """What is the same for one object in all masks that have no ids."""
+        return self.name or self.colour or self.prompt
+
+
+def _single_objects(prompts: Sequence[Prompt], default_frame: int) -> list[_SingleObject]:
+    """Split masks into their objects. These come before all other prompts of their own or a later frame."""
+    singles: list[_SingleObject] = []
+    of_masks: list[_SingleObject] = []
+    has_label_maps = any(prompt.mask is not None and prompt.id is None and prompt.mask.has_ids for prompt in prompts)
+    for prompt in prompts:
+        frame = default_frame if prompt.frame is None else prompt.frame
+        mask = prompt.mask
+        if mask is None or prompt.id is not None:
+            singles.append(_SingleObject(prompt, frame))
+            continue
+        has_ids = has_label_maps if mask.has_ids is None else mask.has_ids
+        for key in mask.ids:
+            single = replace(prompt, mask=_one_object(mask, key), id=key if has_ids else None)
+            of_masks.append(_SingleObject(single, frame, key, mask.names.get(key), mask.colours.get(key)))
+
+    for single in reversed(of_masks):
+        later = (position for position, other in enumerate(singles) if other.frame >= single.frame)
+        singles.insert(next(later, len(singles)), single)
+    return singles
 
 
 def split_mask_path(path: str | os.PathLike[str]) -> tuple[str, dict[str, int]]:

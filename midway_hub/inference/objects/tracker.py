@@ -65,6 +65,7 @@ class ObjectTracker:
         self._bgr = bgr
         self._tracks: dict[int, ObjectTrack] = {}
         self._pending: dict[int, Prompt] = {}
+        self._names: dict[int, str] = {}
         self._last_id = 0
         self._number = 0
         self._frame_size: tuple[int, int] | None = None
@@ -75,7 +76,14 @@ class ObjectTracker:
         return sorted({*self._tracks, *self._pending})
 
     def add(
-        self, *, box: Any = None, points: Any = None, exclude: Any = None, mask: Any = None, id: int | None = None
+        self,
+        *,
+        box: Any = None,
+        points: Any = None,
+        exclude: Any = None,
+        mask: Any = None,
+        id: int | None = None,
+        name: str | None = None,
     ) -> int:
         """Add or correct one object, as it appears in the frame of the next `step`.
 
@@ -85,6 +93,7 @@ class ObjectTracker:
             exclude: The same for clicks on what does not belong to it.
             mask: Instead of these, any mask that `propagate` takes; all that it marks is one object.
             id: From 1 to 254; that of an existing object corrects it. Default: the next free one.
+            name: What the results call it; default: `object ID`.
 
         Returns:
             The id, which is the object's value in the results' `labels`.
@@ -93,7 +102,7 @@ class ObjectTracker:
             OSError: SAM 2.1, which turns boxes and clicks into masks, could not be loaded.
             ValueError: The prompt is malformed or outside the picture, or there are 254 objects already.
         """
-        prompt = Prompt(box=box, points=points, exclude=exclude, mask=mask, id=id)
+        prompt = Prompt(box=box, points=points, exclude=exclude, mask=mask, id=id, name=name)
         prompt.check_complete()
         if self._frame_size is not None:
             prompt.check_inside(self._frame_size)
@@ -103,6 +112,8 @@ class ObjectTracker:
             load_sam(self._net.device, self._offline)
         object_id = self._next_id() if id is None else int(id)
         self._pending[object_id] = prompt
+        if name is not None:
+            self._names[object_id] = name
         return object_id
 
     def remove(self, id: int) -> None:
@@ -118,6 +129,7 @@ class ObjectTracker:
             raise ValueError(f"there is no object {id!r}; the ids are {self.ids}")
         self._tracks.pop(id, None)
         self._pending.pop(id, None)
+        self._names.pop(id, None)
 
     def step(self, frame: Any) -> SegmentationResult:
         """Advance to the next frame: any image that `midway_hub.flow` takes.
@@ -143,7 +155,7 @@ class ObjectTracker:
             labels, uncertainty = map(self._bars.pad, self._label(Scene(picture, self._net, self._flow, side)))
         self._frame_size = size
         self._number += 1
-        objects = Objects.of(self.ids)
+        objects = Objects.of(self.ids, self._names)
         return SegmentationResult(
             labels=labels,
             model=self._model,

@@ -63,6 +63,8 @@ class ObjectMask:
         names: By id, where they are not `object ID`.
         doubt: If the mask could mean something else, what to do about it.
         source: Its file, for messages.
+        has_ids: The mask itself stores the ids. Otherwise they only count its objects, so other masks have them too.
+            None if its values are 0 and 1, which can be either.
     """
 
     labels: np.ndarray
@@ -71,6 +73,7 @@ class ObjectMask:
     names: Mapping[int, str] = field(default_factory=dict)
     doubt: str = ""
     source: str = "the mask"
+    has_ids: bool | None = False
 
     @property
     def foreground(self) -> np.ndarray:
@@ -138,7 +141,7 @@ def read_stored_ids(mask: Any) -> ObjectMask | None:
     with suppress(ValueError):
         if np.array_equal((objects := _read(mask, name, binary=False)).labels, labels):
             return replace(objects, source=name)
-    return ObjectMask(labels, "object ids", source=name)
+    return ObjectMask(labels, "object ids", source=name, has_ids=True)
 
 
 def foreground_mask(mask: Any) -> np.ndarray:
@@ -187,7 +190,8 @@ def _read(mask: Any, name: str, *, binary: bool, planes: Planes | None = None) -
         return _read(Image.fromarray(levels.clip(0, WHITE).astype(np.uint8)), name, binary=binary)
     if (values != np.rint(values)).any():
         return _threshold(values, "probabilities")
-    return _interpret(mask_of_array(values, name), name, binary=binary)
+    objects = _interpret(mask_of_array(values, name), name, binary=binary)
+    return replace(objects, has_ids=False) if values.dtype == bool else objects
 
 
 def _read_result(result: Any) -> ObjectMask:
@@ -200,7 +204,7 @@ def _read_result(result: Any) -> ObjectMask:
     names = {int(ids[label]): BACKGROUND if label == other else name for label, name in result.names.items()}
     colours = dict(zip(ids.tolist(), result.palette, strict=False))
     doubt = "" if is_background(names[0]) else f"Class 0, {names[0]}, is the background; use .mask(NAME)."
-    return ObjectMask(ids[result.labels], "the labels of a result", colours, names, doubt)
+    return ObjectMask(ids[result.labels], "the labels of a result", colours, names, doubt, has_ids=True)
 
 
 def _read_stack(stack: np.ndarray, name: str, *, binary: bool, planes: Planes | None) -> ObjectMask:
@@ -314,7 +318,7 @@ def _interpret(mask: Mask, name: str, *, binary: bool) -> ObjectMask:
             mask = shown
         elif shown.coloured and set(palette) != {0, IGNORE}:
             colours = {index: unpack(colour) for index, colour in palette.items() if index not in blank}
-            return ObjectMask(mask.values.astype(np.uint8), "palette indices", colours)
+            return ObjectMask(mask.values.astype(np.uint8), "palette indices", colours, has_ids=True)
 
     # A cut-out, or one colour on a transparent layer
     opaque = mask.values != TRANSPARENT
@@ -368,19 +372,22 @@ def _interpret_numbers(values: np.ndarray, name: str, *, binary: bool) -> Object
 
     labels = values.astype(np.uint8)
     if WHITE not in levels:
-        return ObjectMask(labels, "object ids")
+        return ObjectMask(labels, "object ids", has_ids=None if levels == [1] else True)
 
     # 255 is either white or "ignore"
     are_greys = levels[-2] > MAX_SMALL_ID and len(levels) <= MAX_GREY_LEVELS
     if are_greys and histogram.is_solid(WHITE):
         labels[labels == WHITE] = free = max(set(range(IGNORE)) - set(levels))
         doubt = f"If 255 marks pixels to ignore, number the objects from 1. For one object, use {BINARY_OPTION}."
-        return ObjectMask(labels, f"one object per grey; white is object {free}", doubt=doubt)
+        return ObjectMask(labels, f"one object per grey; white is object {free}", doubt=doubt, has_ids=True)
     is_mostly_white = 2 * histogram.pixels[WHITE] > np.count_nonzero(values)
     if binary and is_mostly_white:
         return _threshold(values, "white on black")
     doubt = "If white is an object, " + (f"use {BINARY_OPTION}." if is_mostly_white else "give it an id below 255.")
-    return ObjectMask(labels, "object ids, with 255 ignored", doubt=doubt if histogram.is_solid(WHITE) else "")
+    doubt = doubt if histogram.is_solid(WHITE) else ""
+    return ObjectMask(
+        labels, "object ids, with 255 ignored", doubt=doubt, has_ids=None if levels == [1, IGNORE] else True
+    )
 
 
 def _is_soft(mask: Mask) -> bool:

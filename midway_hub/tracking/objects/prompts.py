@@ -40,8 +40,9 @@ class Prompt:
         exclude: The same for clicks on what does not belong to it.
         mask: Any mask that `propagate` takes.
         frame: The frame's number in the whole video; default: `propagate`'s `query_frame`.
-        id: From 1 to 254. A later prompt with the same id corrects the object. Default: a new object; but a
-            mask keeps the ids of its pixels, which is 1 for a boolean one.
+        id: From 1 to 254. A later prompt with the same id corrects the object. Default: a new object; but a label map
+            keeps the ids of its pixels.
+        name: What legends and files call the object; default: `object ID`. Objects of one name share a COCO category.
 
     Raises:
         ValueError: A value is malformed, or the mask has no objects.
@@ -53,6 +54,7 @@ class Prompt:
     mask: Any = None
     frame: int | None = None
     id: int | None = None
+    name: str | None = None
 
     def __post_init__(self) -> None:
         given = [name for name in ("box", "points", "exclude", "mask") if getattr(self, name) is not None]
@@ -65,6 +67,8 @@ class Prompt:
             check_integer("id", self.id, minimum=1)
             if self.id > MAX_OBJECTS:
                 raise ValueError(f"object ids must be from 1 to {MAX_OBJECTS}, got {self.id}")
+        if self.name is not None and not (isinstance(self.name, str) and self.name.strip()):
+            raise ValueError(f"name must be text, such as 'dog', got {shown(self.name)}")
         for name in given:
             check: Any = {"box": _checked_box, "mask": checked_mask}.get(name, _checked_clicks)
             object.__setattr__(self, name, check(getattr(self, name)))

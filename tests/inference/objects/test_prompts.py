@@ -62,6 +62,49 @@ def test_malformed_prompts(prompts, value):
         schedule(**prompts)
 
 
+def square(column, value, dtype=np.uint8):
+    mask = np.zeros((40, 90, *np.shape(value)), dtype)
+    mask[10:30, 30 * column + 5 : 30 * column + 25] = value
+    return mask
+
+
+def later(*masks):
+    return [mh.Prompt(mask=mask, frame=frame) for frame, mask in enumerate(masks)]
+
+
+@pytest.mark.parametrize(("value", "dtype"), [(255, np.uint8), (1, np.uint8), (1, bool), (0.9, np.float32)])
+def test_later_binary_mask_is_new(value, dtype):
+    first, second = square(0, value, dtype), square(1, value, dtype)
+    assert ids(prompts=later(first, second)) == {0: [1], 1: [2]}
+    assert ids(prompts=later(first, second)[::-1], box="1,2,30,40@3") == {0: [1], 1: [2], 3: [3]}
+    assert ids(prompts=later(first, second)[1:], box="1,2,30,40") == {0: [1], 1: [2]}
+    assert ids(mask=first, prompts=mh.Prompt(mask=second, frame=1, id=1)) == {0: [1], 1: [1]}
+
+
+def test_later_label_map_keeps_its_ids():
+    both = square(0, 1) + square(1, 2)
+    assert ids(prompts=later(both, square(0, 1), square(2, 1, bool))) == {0: [1, 2], 1: [1], 2: [3]}
+
+
+def test_later_colour_finds_its_object():
+    red, green, blue = (square(column, colour) for column, colour in enumerate(255 * np.eye(3)))
+    planned, objects = schedule_prompts(later(red + green, red, blue), 0)
+    assert [[objects.palette[key] for key in planned[frame]] for frame in (1, 2)] == [[(255, 0, 0)], [(0, 0, 255)]]
+    assert objects.ids == [1, 2, 3]
+
+
+def test_prompts_name_their_objects():
+    prompts = [
+        mh.Prompt(points=(3, 4), name="dog"),
+        mh.Prompt(box=(1, 2, 30, 40)),
+        {"points": (5, 6), "id": 1, "frame": 4},
+    ]
+    names = schedule_prompts(read_prompts(None, None, None, prompts), 0)[1].names
+    assert names == {0: "background", 1: "dog", 2: "object 2"}
+    with pytest.raises(ValueError, match="17"):
+        mh.Prompt(points=(3, 4), name=17)
+
+
 def test_mask_excludes_a_box():
     with pytest.raises(ValueError, match="box and mask"):
         mh.Prompt(box=(1, 2, 3, 4), mask=np.eye(4))
