@@ -32,8 +32,11 @@ class MaskOptions:
 
     panel: ClassVar[str] = opt.OUTPUT_PANEL
     cutout: Annotated[
-        Path | None,
-        Option(help="Also write the objects on a transparent background: .webm, .mov, .png or a folder of PNGs."),
+        str | None,  # a Path would drop the slash that marks a folder
+        Option(
+            help="Also write the objects on a transparent background: .webm, .mov, .png or a folder of PNGs.",
+            metavar="PATH",
+        ),
     ] = None
     tracks: Annotated[
         list[Path] | None,
@@ -47,11 +50,16 @@ class MaskOptions:
         return MaskOutputs(self.cutout, self.tracks or (), self.images)
 
 
+def _file_or_folder(text: str, *, default: str | bool = True) -> Any:
+    """Return an --out option for text, since a Path would drop the slash that marks a folder."""
+    return Option("--out", "-o", help=text, show_default=default, metavar="PATH", rich_help_panel=opt.OUTPUT_PANEL)
+
+
 def segment(
     inputs: opt.Inputs,
     out: Annotated[
-        Path | None,
-        opt.out_option(
+        str | None,
+        _file_or_folder(
             "The overlay: an image (.png .jpg), a video (.mp4 .webm .gif), or a folder with one file per input.",
             default="segmentation.png, segmentation.mp4 or segmentation/",
         ),
@@ -155,12 +163,14 @@ def segment(
         opt.check_last_input(inputs)
     inputs = opt.fetched(inputs)
     sources = find_clips(inputs).items
+    files = [file for source in sources for file in source.paths]
     if out is None:
         suffix = "" if len(sources) != 1 or shard else ".png" if sources[0].kind == "image" else ".mp4"
-        out = Path(f"segmentation{suffix}")
+        out = f"segmentation{suffix}"
     to_folder = not output_suffix(out)
+    path = Path(out)
     frame_folder = len(inputs) == 1 and Path(inputs[0]).is_dir() and all(source.kind == "image" for source in sources)
-    if frame_folder and not to_folder and out.suffix.lower() in VIDEO_ENDINGS:
+    if frame_folder and not to_folder and path.suffix.lower() in VIDEO_ENDINGS:
         sources = (Source((Path(inputs[0]),), inputs[0], "video"),)
     if outputs and to_folder:
         raise ValueError(
@@ -168,14 +178,16 @@ def segment(
             "frames, use -o overlay.mp4"
         )
     if shard and not to_folder:
-        raise ValueError(f"-o {out} is one file, but --shard {shard} needs a folder: -o {out.stem}")
+        raise ValueError(f"-o {out} is one file, but --shard {shard} needs a folder: -o {path.stem}")
     if len(sources) != 1 and not to_folder:
-        raise ValueError(f"-o {out} is one file, but there are {len(sources)} inputs; use a folder: -o {out.stem}")
+        raise ValueError(f"-o {out} is one file, but there are {len(sources)} inputs; use a folder: -o {path.stem}")
+    if not to_folder:
+        outputs.check([*inputs, *files], [out, labels])
 
     # Load the model, and give it the user's classes.
     stored = None
     if model is None and to_folder and not overwrite:
-        stored = model_of_record(out / RECORD, has_other_head=bool(head or examples))
+        stored = model_of_record(path / RECORD, has_other_head=bool(head or examples))
     if model is None and stored is None:
         with console.download_lines():
             stored = model_of_head(head, offline=runtime.offline)
@@ -196,16 +208,14 @@ def segment(
         with console.job_bars() as progress:
             output |= opt.share_of(shard)
             result = run_segmentation_job(
-                net, sources, out, options, reading, overwrite=overwrite, progress=progress, **output
+                net, sources, path, options, reading, overwrite=overwrite, progress=progress, **output
             )
-        show_job(used, out, result, as_json=as_json)
+        show_job(used, path, result, as_json=as_json)
         return
 
     is_video = sources[0].kind == "video"
-    needs_confidence = bool(outputs) and not isinstance(options.classes, tuple)  # a list has its probabilities anyway
-    options = replace(options, confidence=needs_confidence, keyframes=keyframes if is_video else 1)
+    options = replace(options, keyframes=keyframes if is_video else 1)
     with open_source(sources[0], reading) as clip, console.step_bars(enabled=is_video) as bars:
-        outputs.check(clip.files, [out, labels])
         results = outputs.writing(midway_hub.segment(clip, model=net, progress=bars, **opt.keywords(options)), clip)
         if is_video:
             facts = write_label_video(results, clip, out, **output)
@@ -236,9 +246,9 @@ def propagate(
         int | None, Option(min=0, help="The frame of the prompts without @FRAME.", show_default="--start")
     ] = None,
     backward: Annotated[bool, Option("--backward", help="Also follow objects back from their first prompts.")] = False,
-    out: Annotated[Path, opt.out_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")] = Path(
-        "propagation.mp4"
-    ),
+    out: Annotated[
+        str, _file_or_folder("An .mp4 file, or a folder for overlay.mp4 and label maps.")
+    ] = "propagation.mp4",
     model: opt.DefaultEncoder = None,
     binary_masks: Annotated[
         bool, Option("--binary-masks", help="Read --mask as one object, white on black, with soft edges.")
@@ -327,7 +337,7 @@ def propagate(
         batch=batch,
     )
     outputs = masks.outputs()
-    existing = [path for path in (outputs.cutout, *outputs.tracks) if path and path.exists()]
+    existing = [path for path in (outputs.cutout, *outputs.tracks) if path and Path(path).exists()]
     check_places([Path(split_mask_path(each)[0]) for each in mask or ()], [out, *existing])
     options = replace(options, mask=None, box=None, points=None, prompts=options.all_prompts)  # read them only once
     descriptions = [prompt.mask.description for prompt in options.prompts if prompt.mask is not None]

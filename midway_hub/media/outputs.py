@@ -1,5 +1,6 @@
 """Output files and folders: the checks that come before any work, and writing images."""
 
+import errno
 import io
 import os
 from collections.abc import Iterable, Sequence
@@ -8,7 +9,8 @@ from typing import Any
 
 from PIL import Image
 
-from midway_hub._utils.files.atomic import need_folder, whole_file
+from midway_hub._utils.files.atomic import IS_WINDOWS, need_folder, whole_file
+from midway_hub._utils.files.scratch import scratch_folder
 from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import kind_of
 
@@ -16,11 +18,12 @@ PICTURE_SUFFIXES = (".png", ".jpg", ".jpeg", ".webp")
 
 
 def check_places(inputs: Iterable[str | Path], outputs: Iterable[str | Path | None]) -> None:
-    """Refuse to write over what is read, to one place twice, or into a folder that does not exist.
+    """Refuse to write over what is read, to one place twice, or where nothing can be written.
 
     Raises:
         ValueError: An output is an input, or another output.
         FileNotFoundError: An output's folder does not exist.
+        PermissionError: It is read-only.
     """
     paths = [Path(path) for path in outputs if path]
     read = {Path(path).resolve() for path in inputs} if any(map(Path.exists, paths)) else set()
@@ -32,6 +35,33 @@ def check_places(inputs: Iterable[str | Path], outputs: Iterable[str | Path | No
         if path.resolve() in written:
             raise ValueError(f"two outputs would be written to {path}; choose another name for one of them")
         written.add(path.resolve())
+    _check_writable(paths)
+
+
+def check_files(outputs: Iterable[str | Path | None]) -> None:
+    """Do as `check_places` for outputs that are files; an IsADirectoryError refuses a folder in the place of one."""
+    paths = [Path(path) for path in outputs if path]
+    check_places((), paths)
+    for path in paths:
+        if path.is_dir():
+            raise IsADirectoryError(f"output {path} must be a file, but it is a folder; choose another name")
+        if IS_WINDOWS and path.exists() and not os.access(path, os.W_OK):  # other systems can replace it
+            raise PermissionError(f"output {path} is read-only; choose another name or change its permissions")
+
+
+def _check_writable(outputs: Iterable[Path]) -> None:
+    """Take the first step of an atomic write in each folder, since permissions do not tell whether it works."""
+    for folder, path in {path if path.is_dir() else path.parent: path for path in outputs}.items():
+        try:
+            with scratch_folder(folder / path.name):
+                pass
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                continue  # the writer explains a full disk
+            raise PermissionError(
+                f"cannot write {path}: folder {folder} cannot be written to ({error.strerror}); choose another or "
+                "change its permissions"
+            ) from error
 
 
 def refuse_existing(paths: Iterable[Path]) -> None:

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.files.atomic import need_folder, write_text
+from midway_hub._utils.files.atomic import no_empty_folder, whole_file, write_text
 from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.files.json import read_json
 from midway_hub._utils.warnings import warn_user
 from midway_hub.inference.masks.soft_edges import mask_score
 from midway_hub.media.clip import Frame
-from midway_hub.media.outputs import save_picture
+from midway_hub.media.outputs import check_files
 from midway_hub.media.tables import write_csv
 from midway_hub.tracking.regions import box_extent, box_of
 
@@ -32,10 +35,10 @@ class ObjectFile:
     """Gathers objects frame by frame, and writes them in the format that the extension selects.
 
     Args:
-        has_images: The frames are saved as JPEG files in one folder, so COCO's JSON names those.
+        has_images: The frames are saved by `with_images`, so COCO's JSON names those files.
 
     Raises:
-        FileNotFoundError: The file's folder does not exist.
+        OSError: The file cannot be written; see `check_files`.
         ValueError: The extension is unsupported.
     """
 
@@ -45,10 +48,10 @@ class ObjectFile:
         self._suffix = self.path.suffix.lower()
         if self._suffix not in OBJECT_SUFFIXES:
             raise ValueError(f"unsupported extension of {path}; use .csv, .txt (MOT) or .json (COCO)")
-        need_folder(self.path)
+        check_files([self.path])
         self._records: list[Any] = []
         self._images: list[dict[str, Any]] = []
-        self._names: dict[int, str] = {}
+        self._categories: dict[str, int] = {}  # objects of one name share a category
         self._root: str | None = None
 
     def add(
@@ -65,8 +68,9 @@ class ObjectFile:
         height, width = labels.shape
         self._images.append({"id": origin.frame + 1, "file_name": name, "height": height, "width": width})
 
+        shift = int(0 in ids)  # other tools take the category 0 for no class
         for object_id in ids:
-            self._names[object_id] = names[object_id]
+            category = self._categories.setdefault(names[object_id], object_id + shift)
             mask = labels == object_id
             area = int(mask.sum())
             box = box_of(mask)
@@ -83,8 +87,9 @@ class ObjectFile:
                 annotation = {
                     "id": len(self._records) + 1,
                     "image_id": origin.frame + 1,
-                    "category_id": object_id,
+                    "category_id": category,
                     "track_id": object_id,
+                    "attributes": {"track_id": object_id},  # where Datumaro and CVAT look for it
                     "segmentation": {"size": [height, width], "counts": encode_coco(mask)},
                     "bbox": [int(value) for value in (*box[:2], *box_extent(box))],
                     "area": area,
@@ -96,7 +101,9 @@ class ObjectFile:
     def _file_name(self, frame: Frame) -> str:
         """Return an image's path from the folder that contains all images; for a video's frame, its number."""
         file = frame.origin.file
-        if self._has_images or file is None or not (frame.stem or len(frame.files) > 1):
+        if self._has_images:
+            return _image_name(frame)
+        if file is None or not (frame.stem or len(frame.files) > 1):
             return f"{frame.name()}.jpg"
         if self._root is None:
             try:
@@ -115,7 +122,7 @@ class ObjectFile:
             document = {
                 "info": {"description": "Model-labelled by midway_hub"},
                 "images": self._images,
-                "categories": [{"id": key, "name": name} for key, name in self._names.items()],
+                "categories": [{"id": key, "name": name} for name, key in self._categories.items()],
                 "annotations": self._records,
             }
             write_text(self.path, json.dumps(document))
@@ -132,17 +139,58 @@ def with_object_files(
                 "follow single objects, use propagate."
             )
         ids = [number for number in result.ids if number != result._head.other]
+        names = dict(enumerate(result._head.current_names))
         for file in files:
-            file.add(result._frame(0), np.asarray(result.labels), ids, result.names, result._frame_uncertainty)
+            file.add(result._frame(0), np.asarray(result.labels), ids, names, result._frame_uncertainty)
         yield result
     for file in files:
         file.write()
 
 
-def with_images(results: Iterable[SegmentationResult], files: Sequence[Path]) -> Iterator[SegmentationResult]:
-    """Pass results on, and write their frames as JPEG files. Other images of these names go to a backup."""
-    with Backup(files[0].parent) as backup:
+def with_images(
+    results: Iterable[SegmentationResult], frames: Sequence[Frame], folder: Path, documents: Iterable[Path]
+) -> Iterator[SegmentationResult]:
+    """Pass results on, and write their frames as JPEG files to a folder that other exports may share.
+
+    Args:
+        frames: Those of the results.
+        documents: The JSON files that are being written. Images that their earlier versions name go to a backup.
+
+    Raises:
+        FileExistsError: Before the first result, if any other image would change.
+    """
+    files = [folder / _image_name(frame) for frame in frames]
+    own = {name for path in documents for name in _named_images(path)}
+    for file, frame in zip(files, frames, strict=True):
+        if file.name not in own and file.exists() and file.read_bytes() != _as_jpeg(frame.rgb):
+            raise FileExistsError(
+                f"{file} shows another image, which another dataset may need; choose another folder for the images, "
+                "or rename the input"
+            )
+
+    with no_empty_folder(folder), Backup(folder) as backup:
+        folder.mkdir(exist_ok=True)
         for result, file in zip(results, files, strict=True):
             backup.move(file)
-            save_picture(Image.fromarray(result.frame), file, quality=JPEG_QUALITY)
+            with whole_file(file) as partial:
+                partial.write_bytes(_as_jpeg(result.frame))
             yield result
+
+
+def _image_name(frame: Frame) -> str:
+    """Name a frame after its image, or after its video and number: `clip_00012.jpg`."""
+    file = frame.origin.file
+    return f"{frame.name()}.jpg" if frame.stem or file is None else f"{file.stem}_{frame.name()}.jpg"
+
+
+def _named_images(document: Path) -> set[str]:
+    """Return the file names in COCO's JSON; none if the file is missing or something else."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        return {image["file_name"] for image in read_json(document)["images"]}
+    return set()
+
+
+def _as_jpeg(pixels: np.ndarray) -> bytes:
+    buffer = io.BytesIO()
+    Image.fromarray(pixels).save(buffer, "JPEG", quality=JPEG_QUALITY)
+    return buffer.getvalue()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import ClassVar, Self
 
 import numpy as np
@@ -41,9 +42,19 @@ class Classes:
     names_regions: ClassVar[bool] = True  # whether names are also written on large regions
 
     @property
+    def labels(self) -> Sequence[int]:
+        """The labels that can occur."""
+        return range(len(self.classes))
+
+    @cached_property
     def names(self) -> dict[int, str]:
-        """The name of every label that can occur."""
-        return dict(enumerate(self.classes))
+        """The name of each of the `labels`. Users may change them."""
+        return {label: self.classes[label] for label in self.labels}
+
+    @property
+    def current_names(self) -> tuple[str, ...]:
+        """The `classes` with any changes to `names`, as they are drawn and saved."""
+        return tuple(str(self.names.get(label, name)) for label, name in enumerate(self.classes))
 
     @property
     def background(self) -> int | None:
@@ -53,7 +64,7 @@ class Classes:
 
     def labels_of(self, name: str | int) -> list[int]:
         """Return the labels of a class, given by name or number; a ValueError if there is none."""
-        labels = [label for label, each in enumerate(self.classes) if name in (each, label)]
+        labels = [label for label, each in enumerate(self.current_names) if name in (each, label)]
         if not labels:
             advice = f". To segment a class by itself, pass classes=[{name!r}]" if self.is_semantic else ""
             raise ValueError(f"there is no class {name!r}; choose from: {', '.join(self.names.values())}{advice}")
@@ -94,8 +105,8 @@ class Objects(Classes):
         return cls(tuple(classes), tuple(palette), ids)
 
     @property
-    def names(self) -> dict[int, str]:
-        return {label: self.classes[label] for label in (0, *self.ids)} if self.ids else super().names
+    def labels(self) -> Sequence[int]:
+        return (0, *self.ids) if self.ids else super().labels
 
     def overlay(self, frame: np.ndarray, labels: np.ndarray, opacity: float) -> Image.Image:
         return super().overlay(frame, np.where(labels == 0, IGNORE, labels), opacity)
@@ -180,7 +191,7 @@ class LabelPainter:
         if not listed or not self._look.legend:
             return self._look.compose(frame, overlay, None)
 
-        key = tuple(classes.classes)
+        key = classes.current_names
         if key not in self._names:
             self._names[key] = drawable_names(key)
         legend = class_legend(self._names[key], classes.palette, listed, font_size=font_size)

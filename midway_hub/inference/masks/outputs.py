@@ -12,7 +12,7 @@ from midway_hub.inference.masks.boxes import ObjectFile, with_images, with_objec
 from midway_hub.inference.masks.cutouts import Results, cutout_suffix, with_cutouts
 from midway_hub.inference.masks.drawing import Objects
 from midway_hub.media.clip import Clip
-from midway_hub.media.outputs import check_places, numbered_files
+from midway_hub.media.outputs import check_files, check_places, numbered_files
 
 
 @dataclass(frozen=True)
@@ -20,12 +20,12 @@ class MaskOutputs:
     """What a command writes besides its overlay.
 
     Attributes:
-        cutout: As `path` of `with_cutouts`.
+        cutout: A file or a folder, as it was typed: a slash at its end makes it a folder.
         tracks: Each an `ObjectFile`.
         images: A folder for the frames that COCO's JSON names.
     """
 
-    cutout: Path | None = None
+    cutout: str | None = None
     tracks: Sequence[Path] = ()
     images: Path | None = None
 
@@ -38,33 +38,32 @@ class MaskOutputs:
     def __bool__(self) -> bool:
         return bool(self.cutout or self.tracks)
 
-    def check(self, inputs: Iterable[Path], others: Iterable[str | Path | None]) -> None:
+    def check(self, inputs: Iterable[str | Path], others: Iterable[str | Path | None]) -> None:
         """Raise the errors of `check_places`, given the other outputs of the command."""
         check_places(inputs, [*others, self.cutout, *self.tracks, self.images])
+        check_files(self.tracks)
 
     def writing(self, results: Results, clip: Clip) -> Results:
         """Pass on the results of a clip, and write the outputs. Their paths are checked before the first result."""
         files = [ObjectFile(path, has_images=self.images is not None) for path in self.tracks]
-        results = _with_frames(results, clip, self.images) if self.images else results
+        if self.images:
+            frames = [*map(clip.frame, range(len(clip.numbers)))]
+            results = with_images(results, frames, self.images, self.tracks)
         results = with_object_files(results, files) if files else results
         return _with_cutout_of_clip(results, clip, self.cutout) if self.cutout else results
 
     def facts(self) -> dict[str, Any]:
         """Return what to tell the user."""
-        paths = {"cutout": self.cutout and str(self.cutout), "images": self.images and str(self.images)}
+        paths = {"cutout": self.cutout and str(Path(self.cutout)), "images": self.images and str(self.images)}
         return {name: value for name, value in {**paths, "tracks": [*map(str, self.tracks)]}.items() if value}
 
 
 NO_OUTPUTS = MaskOutputs()
 
 
-def _with_frames(results: Results, clip: Clip, folder: Path) -> Results:
-    with no_empty_folder(folder):
-        yield from with_images(results, numbered_files(folder, clip.names(Objects.digits), ".jpg", clip.files))
-
-
-def _with_cutout_of_clip(results: Results, clip: Clip, path: Path) -> Results:
-    if cutout_suffix(path):
+def _with_cutout_of_clip(results: Results, clip: Clip, name: str) -> Results:
+    path = Path(name)
+    if cutout_suffix(name):
         yield from with_cutouts(results, clip, [path])
         return
     with no_empty_folder(path):

@@ -46,7 +46,7 @@ class SegmentationResult(Result):
 
     @property
     def names(self) -> dict[int, str]:
-        """The name of every class, by its number."""
+        """The name of every class, by its number. `names[1] = "dog"` renames one, also in this result's frames."""
         return self._head.names
 
     @property
@@ -57,7 +57,7 @@ class SegmentationResult(Result):
     @property
     def ids(self) -> list[int]:
         """The numbers of the N objects or classes, in the order of `boxes`, `areas` and `visible`."""
-        return [number for number in self.names if number or not isinstance(self._head, Objects)]
+        return [number for number in self._head.labels if number or not isinstance(self._head, Objects)]
 
     @property
     def boxes(self) -> np.ndarray:
@@ -110,20 +110,20 @@ class SegmentationResult(Result):
             path: The file, or a folder: a path that has no extension or ends with a slash.
             cutout: Write the objects on a transparent background: as .webm, as .mov (ProRes 4444), the first frame as
                 .png, or every frame to a folder. True is all but the background; or give names or numbers.
-            images: For COCO's .json, a folder for the frames that it names.
+            images: For COCO's .json, a folder for the frames that it names. Several videos can share it.
             **style: The drawing options.
 
         Returns:
             The path.
 
         Raises:
+            FileExistsError: `images` has other images with the names of these frames.
             FileNotFoundError: Its folder does not exist.
             ValueError: The extension is unsupported, the path is that of an input, or there is no such class.
 
         Note:
             Edges and COCO's scores follow the probabilities of the masks. The frame of a prompt and label propagation
-            have none, and `segment` keeps them only with a list of `classes` or `confidence=True`. Without them, the
-            outline is only smoothed, and the score is 1.
+            have none, so their outline is only smoothed, and the score is 1.
         """
         out = Path(path).expanduser()
         cutout = False if cutout is None else cutout
@@ -140,8 +140,9 @@ class SegmentationResult(Result):
         if images is not None:
             if out.suffix.lower() != ".json" or cutout is not False or isinstance(images, bool):
                 raise ValueError(f"images= names a folder for the frames of COCO's .json; got {images!r} for {out}")
-            files = self._files(Path(images).expanduser(), ".jpg", Objects.digits)
-            self._save_objects(with_images(rows, files), ObjectFile(out, has_images=True))
+            check_places(self._source.files, [out, folder])
+            frames = [*map(self._frame, range(len(self)))]
+            self._save_objects(with_images(rows, frames, folder, [out]), ObjectFile(out, has_images=True))
             return out
 
         chosen_labels(self._head, cutout)
@@ -172,7 +173,7 @@ class SegmentationResult(Result):
         if suffix in OBJECT_SUFFIXES:
             self._save_objects(self, ObjectFile(out))
         elif suffix:
-            self._save_npz(out, names=np.array(self._head.classes))
+            self._save_npz(out, names=np.array(self._head.current_names))
         else:
             deque(with_label_maps(self, self._files(out, ".png", self._head.digits)), maxlen=0)
 

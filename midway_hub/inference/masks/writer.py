@@ -179,7 +179,7 @@ def write_objects(
     """Write propagated objects as an .mp4, or to a folder as overlay.mp4 and labels/; see `write_label_video`."""
     video = Path(out)
     maps = None
-    if video.suffix.lower() != ".mp4":
+    if output_suffix(out) != ".mp4":
         if output_suffix(out):
             raise ValueError(f"-o must be an .mp4, or a folder for {OVERLAY} and {OBJECT_MAPS}/, got {out}")
         maps = video / OBJECT_MAPS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -49,12 +49,13 @@ class MotionSegmentation(ABC):
 
     def predict(self, model: str = "") -> Iterator[SegmentationResult]:
         """Yield the moving pixels of every frame; `model` is the name that the results get."""
+        classes = replace(MOVING)  # with `names` of its own
         for frame, probability in self.probabilities():
             labels = (probability > 0.5).astype(np.uint8)
             yield SegmentationResult(
                 labels=labels,
                 model=model,
-                _head=MOVING,
+                _head=classes,
                 _uncertainty=object_uncertainty(quantised(probability)),
                 _explained=self.explained(frame.origin.frame),
                 _source=frame,

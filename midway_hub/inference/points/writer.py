@@ -12,9 +12,7 @@ from PIL import Image
 from midway_hub.inference.core.writer import Facts, StrPath, joined_notes, optional_path
 from midway_hub.inference.points.drawing import TrackStyle
 from midway_hub.media.clip import Clip
-from midway_hub.media.outputs import (
-    check_places,
-)
+from midway_hub.media.outputs import check_files, check_places
 from midway_hub.tracking.points.tracks import TrackedFrame, Tracks, checked_tracks_file
 
 if TYPE_CHECKING:
@@ -35,6 +33,7 @@ def write_tracks(
     if tracks_out is not None:
         checked_tracks_file(tracks_out)
     check_places(clip.files, (out, tracks_out))
+    check_files((out, tracks_out))
     rows: list[TrackedFrame] = []
     times: list[float] = []
     about: Facts = {}

@@ -80,8 +80,7 @@ def segment(
         keyframes: Run the encoder on every N-th frame and at cuts, and carry its scores to the other frames by optical
             flow; 1 runs it on every frame. Default: automatic for a video, and 1 for separate images.
         slide: Side and stride of a sliding window in pixels, as for `MidwayNetwork.segment`.
-        confidence: Also return the probability of each pixel's class. With it, or with a list of `classes`, the edges
-            of cut-outs and COCO's scores follow the probabilities.
+        confidence: Also return the probability of each pixel's class.
 
     Returns:
         A result whose `labels` are (H, W) for an image and (T, H, W) for a clip, with `names` by class number.
@@ -102,7 +101,7 @@ def segment(
 
         Plurals, common synonyms and the names in COCO's files work too, such as `people`, `sidewalk` and
         `sky-other-merged`. The labels follow the order of the list, and keep its spelling. A listed class gets the
-        pixels that it has with `"all"`.
+        pixels that it has with `"all"`, and `person` also those of `tie`, unless that or `accessory` is listed.
 
         An object that appears only between two keyframes is missed. Black bars are cropped in a clip, but in a single
         image only for a head that finds moving objects.
@@ -135,7 +134,8 @@ def _predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterato
     options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
     clip = picture_to_segment(net, clip, options)
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
-    segmenter = Segmenter(net, options, batcher)
+    is_list = isinstance(options.classes, tuple)  # which has probabilities anyway, as cut-outs and scores need them
+    segmenter = Segmenter(net, replace(options, confidence=options.confidence or not is_list), batcher)
     labellings = batcher.map_clip(segmenter, segmenter.checked(clip))
     return _results(segmenter.classes, options, model_name(net), with_workers(labellings, clip, net.device, [net]))
 

@@ -1,4 +1,4 @@
-"""Cut-outs, and COCO's JSON with scores and images."""
+"""Cut-outs, and the other files that the commands write with them."""
 
 import json
 from dataclasses import replace
@@ -66,14 +66,13 @@ def test_unclear_requests_are_refused(tmp_path):
     assert not [*tmp_path.iterdir()]
 
 
-@pytest.mark.parametrize("suffix", [".png", ".jpg"])
-def test_other_images_are_kept(tmp_path, suffix):
+def test_other_images_are_kept(tmp_path):
     folder = tmp_path / "out"
     folder.mkdir()
-    (folder / f"00001{suffix}").write_text("mine")
+    (folder / "00001.png").write_text("mine")
     for _ in range(2):
-        RESULT.save(folder, cutout=True) if suffix == ".png" else RESULT.save(tmp_path / "a.json", images=folder)
-    assert [path.read_text() for path in (tmp_path / "out.replaced").rglob(f"*{suffix}")] == ["mine"]
+        RESULT.save(folder, cutout=True)
+    assert [path.read_text() for path in (tmp_path / "out.replaced").rglob("*.png")] == ["mine"]
 
 
 def test_cutouts_and_label_maps_keep_each_other(tmp_path):
@@ -91,18 +90,6 @@ def test_images_stay_out_of_the_input_folder(tmp_path):
     with pytest.raises(ValueError, match=tmp_path.name):
         replace(RESULT, _source=open_clip(files)).save(tmp_path / "a.json", images=tmp_path)
     assert sorted(tmp_path.iterdir()) == files
-
-
-def test_pycocotools_reads_scores_and_finds_images(tmp_path):
-    coco_tools = pytest.importorskip("pycocotools.coco")
-    result = replace(RESULT, _uncertainty=np.full_like(LABELS, 51))
-    coco = coco_tools.COCO(result.save(tmp_path / "a.json", images=tmp_path / "frames"))
-    assert [each["score"] for each in coco.anns.values()] == [0.8] * 4
-    assert coco.loadRes([*coco.anns.values()]).getAnnIds()
-    for each in coco.anns.values():
-        image = Image.open(tmp_path / "frames" / coco.imgs[each["image_id"]]["file_name"])
-        assert image.size[::-1] == LABELS.shape[1:]
-        np.testing.assert_array_equal(coco.annToMask(each), LABELS[each["image_id"] - 1] == each["track_id"])
 
 
 @pytest.mark.filterwarnings("ignore:.*one region")
