@@ -3,7 +3,10 @@
 import os
 import zipfile
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -11,46 +14,49 @@ import numpy as np
 
 from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub._utils.files.json import load_json
-from midway_hub.inference.core.array_result import ArrayResult
-from midway_hub.inference.core.inputs import open_clip
-from midway_hub.inference.core.result import HEADER, Result
-from midway_hub.inference.features.result import FeatureResult
+from midway_hub.inference.core.array_result import ArrayResult, LatentLayout
+from midway_hub.inference.core.result import Result
+from midway_hub.inference.core.saved_frames import HEADER, sampled_positions
+from midway_hub.inference.correspondence.result import CorrespondenceResult, restore_queries
+from midway_hub.inference.features.result import FeatureResult, SharedColours
 from midway_hub.inference.flow.result import FlowResult
-from midway_hub.inference.masks.drawing import MOVING, Classes, Objects
+from midway_hub.inference.masks.drawing import Classes, MovingObjects, Objects
 from midway_hub.inference.masks.result import SegmentationResult
 from midway_hub.inference.points.result import TrackResult
-from midway_hub.media.clip import Clip, FrameOrigin, Pixels
-from midway_hub.media.video.images import FOLDER_FPS
+from midway_hub.inference.saved_extractions import as_saved_result
+from midway_hub.inference.saved_sources import frames_of
+from midway_hub.media.clip import Clip, FrameOrigin
 from midway_hub.migrations.pickles import upgrade_converted
+from midway_hub.migrations.saved_results import upgrade_result_header
 from midway_hub.tracking.objects.protocols import object_palette
 from midway_hub.tracking.points.tracks import Tracks
 
-Arrays = Mapping[str, np.ndarray]
-Header = Mapping[str, Any]
+Arrays = dict[str, np.ndarray]
+Header = dict[str, Any]
 
-FRAME_DIMENSIONS = {
-    "flow": 3,
-    "labels": 2,
-    "features": 3,
-    "positions": 2,
-    "tracks": 2,
-}  # of each kind's main array, for one frame
+# The main array of each kind of result, with its dimensions for one frame
+MAIN_ARRAYS = {"flow": 3, "labels": 2, "tracks": 2, "peaks": 2, "features": 3, "embeddings": 1, "latents": 2}
 
 
 def load_result(path: str | os.PathLike[str], source: Any = None) -> Any:
-    """Read flow, a segmentation, tracks, features or embeddings that `result.save` wrote as .npz.
+    """Read an .npz that `result.save` or a command wrote.
 
     Args:
         path: The file.
-        source: The image or the whole clip that the result was computed from. The file has no frames, so only drawing
-            and cut-outs need it.
+        source: What the result was computed from: the image, the whole clip or the folder; for `perturb` of two images,
+            a list of both. It is read as it was then. The file has no frames, so only drawing and cut-outs need it.
 
     Returns:
         A result of the class that was saved.
 
     Raises:
         FileNotFoundError: There is no such file.
-        ValueError: It is not such a file, or `source` lacks its frames.
+        ValueError: It is not such a file, or `source` has other frames.
+
+    Note:
+        A file of the command `features` gives its patch features, or the CLS tokens if it has none. Latents are those
+        of the finest level; `load_features` and `load_motion` read the rest. The command `flow` does not store
+        `reliable`, which is then True.
 
     Examples:
         >>> mh.load_result("dog.npz", "clip.mp4").save("dog.webm", cutout=True)
@@ -58,121 +64,153 @@ def load_result(path: str | os.PathLike[str], source: Any = None) -> Any:
     file = Path(path).expanduser()
     refuse_irregular(file)
     try:
-        with file.open("rb") as opened, np.lib.npyio.NpzFile(opened) as stored:
-            arrays = dict(stored)
-        arrays = upgrade_converted(arrays)
-        if "sources" in arrays:
-            return _embeddings(arrays)
-        kind, fields, header = _read_fields(file, arrays)
-    except (ValueError, KeyError, TypeError, EOFError, zipfile.BadZipFile, zlib.error) as error:
-        raise ValueError(f"{file} is not an .npz of flow, labels, tracks, features or embeddings: {error}") from error
-
-    clip = _frames(header, source, is_flow=kind is FlowResult)
-    has_time_axis = header["has_time_axis"]
-    return kind(
-        **fields,
-        model=header.get("model", ""),
-        _source=clip if has_time_axis else clip.frame(0),
-        _has_time_axis=has_time_axis,
-    )
+        name, arrays, header = _read(file)
+        with_source = _BUILDERS[name](arrays, header)
+    except (ValueError, LookupError, TypeError, EOFError, zipfile.BadZipFile, zlib.error) as error:
+        raise ValueError(f"{file} is not an .npz of a result: {error}") from error
+    return with_source(source)
 
 
-def _read_fields(file: Path, arrays: Arrays) -> tuple[type[Result], dict[str, Any], Header]:
-    """Return the class of a file's result, its own fields, and the header with what the arrays imply."""
-    name = next((name for name in FRAME_DIMENSIONS if name in arrays), None)
+def _read(file: Path) -> tuple[str, Arrays, Header]:
+    """Return the name of a file's main array, its arrays and its header. Other layouts become that of `result.save`."""
+    with file.open("rb") as opened, np.lib.npyio.NpzFile(opened) as stored:
+        arrays = upgrade_converted(dict(stored))
+    header = load_json(arrays[HEADER].tobytes().decode()) if HEADER in arrays else {}
+
+    if "metadata" in arrays:
+        arrays, header = as_saved_result(arrays)
+    elif "sources" in arrays:  # a table
+        columns = {"files": "sources", "frames": "frames", "times": "timestamps"}
+        header |= {key: arrays[name].tolist() for key, name in columns.items()}
+        if "features" in arrays:
+            rows = arrays.pop("features")
+            arrays["embeddings"] = rows if header.get("has_time_axis", True) else rows[0]
+    elif "positions" in arrays:
+        tracks = Tracks.load(file)
+        about = tracks.about
+        recorded = {"frames": tracks.frames.tolist(), "times": about.get("seconds"), "model": about.get("model", "")}
+        header = {**recorded, **header, "about": about}
+        arrays = {"tracks": tracks.positions, "visible": ~tracks.lost, "confidence": tracks.confidence}
+        arrays = arrays if header.get("has_time_axis", True) else {name: each[0] for name, each in arrays.items()}
+    elif arrays.keys() == {"u", "v"}:
+        arrays = {"flow": np.stack([arrays["u"], arrays["v"]], axis=-1), "reliable": np.array(True)}
+
+    name = next((name for name in MAIN_ARRAYS if name in arrays), None)
     if name is None:
         raise ValueError(f"its arrays are {', '.join(arrays) or 'none'}")
-    has_time_axis = arrays[name].ndim > FRAME_DIMENSIONS[name]
-    header: dict[str, Any] = {"has_time_axis": has_time_axis, "count": len(arrays[name]) if has_time_axis else 1}
-    header["model"] = str(arrays.get("model", ""))
-    header |= load_json(arrays[HEADER].tobytes().decode()) if HEADER in arrays else {}
-
-    if name == "flow":
-        fields = {key: arrays.get(key) for key in FlowResult._ARRAYS} | {"reliable": arrays["reliable"]}
-        return FlowResult, {**fields, "max_displacement": header.get("max_displacement")}, header
-    if name == "labels":
-        fields = {key: arrays.get(key.lstrip("_")) for key in SegmentationResult._ARRAYS}
-        return SegmentationResult, {**fields, "_head": _classes(arrays, header)}, header
-    if name == "features":
-        return FeatureResult, _feature_fields(arrays, header), header
-    if name == "tracks":
-        return TrackResult, {key: arrays[key] for key in TrackResult._ARRAYS}, header
-    tracks = Tracks.load(file)
-    header |= {"frames": tracks.frames.tolist(), "times": tracks.about.get("seconds")}
-    header["model"] = tracks.about.get("model", "")
-    columns = {"tracks": tracks.positions, "visible": ~tracks.lost, "confidence": tracks.confidence}
-    return TrackResult, {**columns, "_about": tracks.about}, header
+    header = upgrade_result_header(header, arrays)
+    header["has_time_axis"] = arrays[name].ndim > MAIN_ARRAYS[name]
+    if "frames" not in header:
+        count = len(arrays[name]) if header["has_time_axis"] else 1
+        header |= {"frames": range(count), "source_length": count + (name == "flow")}
+    return name, arrays, header
 
 
-def _classes(arrays: Arrays, header: Header) -> Classes:
+# Each of these checks a file's contents, and returns a function from the source to the result.
+
+
+def _flow(arrays: Arrays, header: Header) -> Callable[[Any], Result]:
+    fields = {key: arrays.get(key) for key in FlowResult._ARRAYS} | {"reliable": arrays["reliable"]}
+    build = partial(FlowResult, **fields, max_displacement=header.get("max_displacement"))  # type: ignore[arg-type]
+    return partial(_with_frames, build, _with_size(header, arrays["flow"].shape[-3:-1]))
+
+
+def _segmentation(arrays: Arrays, header: Header) -> Callable[[Any], Result]:
     names = tuple(arrays["names"].tolist())
-    colours = header.get("palette") or np.asarray(arrays.get("palette", object_palette())).tolist()
-    palette = tuple((red, green, blue) for red, green, blue in colours)
-    if names == MOVING.classes:
-        return MOVING
-    ids = header.get("ids", range(1, len(names)) if names[:2] == ("background", "object 1") else None)
-    if ids is not None:
-        return Objects(names, palette, [*ids])
-    other = header.get("other", len(names) - 1 if names[-1] == "other" else None)
-    return Classes(names, palette, other=other, is_semantic=True)
+    palette = tuple((red, green, blue) for red, green, blue in header["palette"] or object_palette())
+    if header["ids"] is None:
+        classes = Classes(names, palette, other=header["other"], is_semantic=True)
+    else:
+        classes = (Objects if header["ids"] or len(names) == 1 else MovingObjects)(names, palette, header["ids"])
+    fields: dict[str, Any] = {key: arrays.get(key.lstrip("_")) for key in SegmentationResult._ARRAYS}
+    build = partial(SegmentationResult, **fields, _head=classes)
+    return partial(_with_frames, build, _with_size(header, arrays["labels"].shape[-2:]), collection=classes.is_semantic)
 
 
-def _feature_fields(arrays: Arrays, header: Header) -> dict[str, Any]:
-    fit, size = header.get("fit") or ("resize", arrays["features"].shape[-2:])
-    has_latents = header.get("has_latents")
-    return {
-        "features": arrays["features"],
-        "layers": arrays.get("layers"),
-        "latents": ArrayResult.of(arrays["latents"], (), header.get("model", "")) if "latents" in arrays else None,
-        "_has_latents": None if has_latents is None else np.array(has_latents),
-        "_patch_size": header.get("patch_size", 1),
-        "_fit": (fit, size and tuple(size)),
-    }
+def _tracks(arrays: Arrays, header: Header) -> Callable[[Any], Result]:
+    about = header.get("about", {})
+    fields: dict[str, Any] = {key: arrays[key] for key in TrackResult._ARRAYS}
+    header = _with_size(header, (about["height"], about["width"])) if "height" in about else header
+    return partial(_with_frames, partial(TrackResult, **fields, _about=about), header)
 
 
-def _embeddings(arrays: Arrays) -> ArrayResult:
-    rows = zip(*(arrays[name].tolist() for name in ("sources", "frames", "timestamps")), strict=True)
-    origins = [FrameOrigin(Path(name) if name else None, frame, time) for name, frame, time in rows]
-    return ArrayResult.of(arrays["features"], origins, str(arrays.get("model", "")))
+def _correspondence(arrays: Arrays, header: Header) -> Callable[[Any], Result]:
+    fields: dict[str, Any] = {key: arrays[key] for key in CorrespondenceResult._ARRAYS}
+    fields["_queries"] = restore_queries(header.get("queries", ()), arrays)
+    fields |= {f"_{key}": tuple(header[key]) for key in ("names", "method") if key in header}
+
+    def with_source(source: Any) -> Result:
+        if source is not None and "target" not in header:
+            raise ValueError("the file does not record its second frame; load it without a source, or perturb again")
+        target = frames_of(header.get("target", {"frames": [1]}), source).frame(0)
+        return _with_frames(partial(CorrespondenceResult, **fields, _target=target), header, source)
+
+    return with_source
 
 
-def _frames(header: Header, source: Any, *, is_flow: bool) -> Clip:
-    """Return the frames of a result. One that does not record their numbers must be of the whole source."""
-    numbers = header.get("frames") or range(header["count"])
-    if source is None:
-        return _MissingFrames(numbers, header.get("times"), header.get("images"))
+def _features(arrays: Arrays, header: Header) -> Callable[[Any], Result]:
+    fit, size = header["fit"]
+    has_latents = header.get("has_latents") if header["has_time_axis"] else None
+    build = partial(
+        FeatureResult,
+        features=arrays["features"],
+        layers=arrays.get("layers"),
+        _has_latents=None if has_latents is None else np.array(has_latents),
+        _patch_size=header["patch_size"],
+        _fit=(fit, size and tuple(size)),
+        _inherited_colours=SharedColours.restore(header["colours"]) if header.get("colours") else None,
+    )
 
-    with open_clip(source, collection=True) as clip:
-        count = len(clip.numbers)
-        if count == 1 == len(numbers):
-            return clip
-        if numbers[-1] >= count or ("frames" not in header and len(numbers) + is_flow != count):
-            raise ValueError(f"the result has frames {numbers[0]} to {numbers[-1]}, but the source has {count} frames")
-        step = max(1, numbers[1] - numbers[0]) if len(numbers) > 1 else 1
-        part = clip.part(slice(numbers[0], numbers[-1] + 1, step))
-        return part if [*part.numbers] == [*numbers] else clip.at(numbers)
+    def with_source(source: Any) -> Result:
+        result = _with_frames(build, header, source, collection="latents" not in arrays)
+        if "latents" not in arrays:
+            return result
+        origins = [result._frame(position).origin for position in range(len(result))]
+        origins = [*compress(origins, has_latents or [not header["has_time_axis"]])]
+        return replace(result, latents=ArrayResult.of(arrays["latents"], origins, result.model, _layout(header)))
+
+    return with_source
 
 
-class _MissingFrames(Clip):
-    """The numbers, times and names of frames whose pixels are not at hand. It counts them from 0."""
+def _rows(arrays: Arrays, header: Header) -> Callable[[Any], ArrayResult]:
+    """Embeddings or latents. Only latents can be drawn, so only they look at the source."""
+    layout = _layout(header)
+    rows = arrays["embeddings" if "embeddings" in arrays else "latents"]
 
-    every = 1
-    fps = FOLDER_FPS
+    def with_source(source: Any) -> ArrayResult:
+        frames = frames_of(header, None if "embeddings" in arrays else source)
+        return ArrayResult.of(rows, _origins(frames), header["model"], None if "embeddings" in arrays else layout)
 
-    def __init__(
-        self, frames: Sequence[int], times: Sequence[float] | None, images: Sequence[str | None] | None
-    ) -> None:
-        self.numbers = range(len(frames))
-        self._frames = frames
-        self._times = times or [frame / FOLDER_FPS for frame in frames]
-        self._files = [Path(name) if name else None for name in images or [None] * len(frames)]
+    return with_source
 
-    def read(self, numbers: Sequence[int]) -> Sequence[Pixels]:
-        raise ValueError("a saved result has no frames; pass its image or video too: load_result(PATH, SOURCE)")
 
-    def origin(self, number: int) -> FrameOrigin:
-        return FrameOrigin(self._files[number], self._frames[number], self._times[number])
+_BUILDERS: Mapping[str, Callable[[Arrays, Header], Callable[[Any], Any]]] = {
+    "flow": _flow,
+    "labels": _segmentation,
+    "tracks": _tracks,
+    "peaks": _correspondence,
+    "features": _features,
+    "embeddings": _rows,
+    "latents": _rows,
+}
 
-    def stem(self, number: int) -> str | None:
-        file = self._files[number]
-        return file.stem if file else None
+
+def _with_frames(build: Callable[..., Any], header: Header, source: Any, *, collection: bool = False) -> Any:
+    """Complete a result with its model and its frames."""
+    clip = frames_of(header, source, collection=collection)
+    has_time_axis = header["has_time_axis"]
+    return build(model=header["model"], _source=clip if has_time_axis else clip.frame(0), _has_time_axis=has_time_axis)
+
+
+def _with_size(header: Header, size: tuple[int, ...]) -> Header:
+    """Where a header has no samples of its frames, add some that have only their height and width."""
+    positions = sampled_positions(header.get("files") or [None] * len(header["frames"]))
+    return {**header, "samples": header.get("samples") or [(position, size, None) for position in positions]}
+
+
+def _layout(header: Header) -> LatentLayout | None:
+    return LatentLayout(**header["layout"]) if header.get("layout") else None
+
+
+def _origins(clip: Clip) -> list[FrameOrigin]:
+    return [*map(clip.origin, clip.numbers)]

@@ -178,7 +178,7 @@ class _Wrapper(Clip):
 
     def __init__(self, clip: Clip) -> None:
         self._clip = clip
-        for name in ("numbers", "every", "fps", "files", "note", "reader", "start_time", "pixel_aspect"):
+        for name in ("numbers", "every", "fps", "files", "note", "reader", "start_time", "pixel_aspect", "_reading"):
             setattr(self, name, getattr(clip, name))
 
     @property

@@ -6,7 +6,7 @@ import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Integral
 from pathlib import Path
@@ -110,6 +110,7 @@ class Frame:
         stem: The name of its image file without the extension, if that is unique in the clip.
         files: The files of the whole clip, which no output may replace.
         crop: Set if it is only the picture between the bars of a frame.
+        reading: How its clip was read.
     """
 
     origin: FrameOrigin
@@ -117,6 +118,7 @@ class Frame:
     stem: str | None = None
     files: Sequence[Path] = ()
     crop: Crop | None = None
+    reading: Reading = ALL_FRAMES
 
     @property
     def pixels(self) -> Pixels:
@@ -164,6 +166,7 @@ class Clip(ABC):
     reader = ImageReader.name
     start_time = 0.0
     pixel_aspect = SQUARE
+    _reading = ALL_FRAMES
 
     @abstractmethod
     def read(self, numbers: Sequence[int]) -> Sequence[Pixels] | np.ndarray:
@@ -248,7 +251,7 @@ class Clip(ABC):
         return self.read([number])[0]
 
     def _frame(self, number: int, content: Pixels | Callable[[], Pixels]) -> Frame:
-        return Frame(self.origin(number), content, self.stem(number), self.files)
+        return Frame(self.origin(number), content, self.stem(number), self.files, reading=self._reading)
 
 
 class _Decoder:
@@ -293,6 +296,7 @@ class VideoClip(Clip):
     ) -> None:
         self._decoder = _Decoder(reopen, video)
         self._borrowed = borrowed
+        self._reading = replace(reading, stretch=video.stretch)
         try:
             self.numbers = reading.select(len(video), video.path)
         except ValueError:

@@ -20,6 +20,7 @@ from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.files.scratch import remove_leftovers as remove_leftovers
 from midway_hub._utils.files.scratch import scratch_folder
 from midway_hub._utils.messages import some_of
+from midway_hub.inference.core.saved_frames import HEADER
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum
 from midway_hub.media.sources import StrPath
 from midway_hub.media.tables import write_csv
@@ -317,7 +318,7 @@ def check_own_columns(path: Path) -> None:
             columns = [name.strip('"') for name in re.split("[,;\t]", file.readline().strip())]
     elif path.suffix == ".npz" and zipfile.is_zipfile(path):
         with np.load(path) as archive:
-            columns = archive.files
+            columns = [name for name in archive.files if name != HEADER]
     added = [name for name in columns if name and not _OWN_COLUMN.fullmatch(name)]
     if added and any(map(_OWN_COLUMN.fullmatch, columns)):
         raise FileExistsError(

@@ -4,7 +4,7 @@ import copyreg
 import os
 import pkgutil
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from types import EllipsisType
 from typing import Any, Self
@@ -13,11 +13,13 @@ import numpy as np
 import torch
 from PIL import Image
 
-from midway_hub._utils.files.arrays import save_npy
+from midway_hub._utils.files.arrays import save_npy, save_npz
 from midway_hub._utils.files.atomic import need_folder
 from midway_hub.inference.core.array_files import TABLES, FeatureTable
 from midway_hub.inference.core.inputs import SingleImage, open_clip
+from midway_hub.inference.core.saved_frames import header_array, relative_names
 from midway_hub.media.clip import FrameOrigin, Reading
+from midway_hub.media.identity import InputFiles
 
 
 class _ArrayResultType(type):
@@ -100,39 +102,62 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
             return plot_latent_path(latents, self.origins, layout.level)
 
         origin = self.origins[frame]
-        if image is None and origin.file is None:
-            raise ValueError(f"frame {origin.frame} did not come from a file, and was not kept; pass it as image=")
+        if image is None and not (origin.file and origin.file.is_absolute()):  # a saved result has only the names
+            raise ValueError(
+                f"frame {origin.frame} was not kept; pass it as image=, or its files to load_result(PATH, SOURCE)"
+            )
         with open_clip(origin.file if image is None else image, Reading(stretch=layout.stretch)) as clip:
             source = Image.fromarray(clip.frame(0 if isinstance(clip, SingleImage) else origin.frame).rgb)
         return draw_latent_grids([source], torch.tensor(latents[[frame]]), layout.patch_share)[0]
 
     def save(self, path: str | os.PathLike[str]) -> Path:
-        """Write the array as .npy; or embeddings as .npz or .csv, with the file, frame and time of every row.
+        """Write the array as .npy; or with the file, frame and time of every row, as .npz or, for embeddings, .csv.
 
         Raises:
             FileNotFoundError: Its folder does not exist.
             ValueError: The extension is unsupported.
         """
         out = Path(path).expanduser()
-        is_table = self.ndim in (1, 2) and len(np.atleast_2d(self)) == len(self.origins)
-        self.check_path(out, table=is_table)
+        has_time_axis = self.ndim > (1 if self._layout is None else 2)
+        has_origins = (len(self) if has_time_axis else 1) == len(self.origins)
+        is_table = has_origins and self._layout is None and self.ndim in (1, 2)
+        self.check_path(out, TABLES if is_table else (".npz",) if has_origins else ())
         if out.suffix == ".npy":
             save_npy(out, np.asarray(self))
             return out
 
-        files = [origin.file for origin in self.origins if origin.file]
-        root = os.path.commonpath([file.parent for file in files]) if files else ""
-        return FeatureTable(
-            sources=tuple(each.file.relative_to(root).as_posix() if each.file else "" for each in self.origins),
+        table = FeatureTable(
+            sources=tuple(name or "" for name in relative_names([origin.file for origin in self.origins])),
             frames=np.array([origin.frame for origin in self.origins], dtype=np.int64),
             timestamps=np.array([origin.time for origin in self.origins]),
             features=np.atleast_2d(np.asarray(self)),
-        ).save(out)
+        )
+        if out.suffix == ".csv":
+            return table.save(out)
+        arrays = {**vars(table), "sources": np.array(table.sources)}
+        if not is_table:
+            del arrays["features"]
+            arrays["latents"] = np.asarray(self)
+        save_npz(out, **arrays, **header_array(self.model, has_time_axis=has_time_axis, **self._header()))
+        return out
+
+    def _header(self) -> dict[str, Any]:
+        """Return what an .npz records so that latents are drawn on their own frames."""
+        if self._layout is None:
+            return {}
+        files = [origin.file for origin in self.origins]
+        has_files = all(file and file.is_absolute() for file in files)
+        return {
+            "layout": asdict(self._layout),
+            "reading": {"stretch": bool(self._layout.stretch)},
+            "stems": [file and file.stem for file in files],
+            "checksum": InputFiles(filter(None, dict.fromkeys(files))).checksum if has_files else None,
+        }
 
     @staticmethod
-    def check_path(path: Path, *, table: bool = True) -> None:
-        """Raise the errors of `save`; `table` says whether the rows are embeddings."""
-        formats = (".npy", *(TABLES if table else ()))
+    def check_path(path: Path, others: Sequence[str] = TABLES) -> None:
+        """Raise the errors of `save`, given the extensions that it takes besides .npy."""
+        formats = (".npy", *others)
         if path.suffix not in formats:
             raise ValueError(f"cannot save this result as {path}; use {' '.join(formats)}")
         need_folder(path)

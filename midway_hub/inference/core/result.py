@@ -2,7 +2,6 @@
 
 import inspect
 import io
-import json
 import operator
 import os
 from abc import ABC, abstractmethod
@@ -17,12 +16,11 @@ from PIL import Image
 
 from midway_hub._utils.files.arrays import save_npy, save_npz
 from midway_hub._utils.files.atomic import need_folder
-from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub.inference.core.saved_frames import describe_frames, header_array
 from midway_hub.media.clip import Clip, Frame, FrameOrigin
 from midway_hub.media.outputs import PICTURE_SUFFIXES, check_places, folder_of_one_run, output_suffix, save_picture
 from midway_hub.media.video.writer import VIDEO_ENDINGS
 
-HEADER = "result"  # the array of an .npz with what `load_result` needs besides the arrays: the bytes of JSON
 NOTEBOOK_SIDE = 1280  # pixels that the image in a notebook is reduced to
 
 
@@ -175,17 +173,10 @@ class Result(ABC):
         self._save_npz(out)
 
     def _save_npz(self, out: Path, **further: np.ndarray) -> None:
-        frames = [*map(self._frame, range(len(self)))]
-        header = {
-            "format": 1,
-            "model": without_folders(self.model),
-            "frames": [int(frame.origin.frame) for frame in frames],
-            "times": [frame.origin.time for frame in frames],
-            "images": [frame.origin.file.name if frame.stem and frame.origin.file else None for frame in frames],
-            **self._header(),
-        }
         arrays = {name.lstrip("_"): array for name, array in self._stacked().items()}
-        save_npz(out, **arrays, **further, **{HEADER: np.frombuffer(json.dumps(header).encode(), np.uint8)})
+        save_npz(
+            out, **arrays, **further, **header_array(self.model, **describe_frames(self._source), **self._header())
+        )
 
     def _header(self) -> dict[str, Any]:
         """Return what an .npz records of this kind of result, as JSON values."""

@@ -84,7 +84,7 @@ def perturb(
         heatmaps=np.stack([each.heatmap for each in responses]),
         model=name,
         _source=first,
-        _target=second.rgb,
+        _target=second,
         _queries=tuple(answered),
         _names=(_caption(first, is_of_clip=target is None), _caption(second, is_of_clip=target is None)),
         _method=_method(net, draws, exact=exact),

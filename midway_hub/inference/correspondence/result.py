@@ -1,12 +1,17 @@
 """The result of `perturb`."""
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 from PIL import Image, ImageDraw
 
 from midway_hub.inference.core.result import Result
-from midway_hub.inference.correspondence.queries import Query, perturbation_picture
+from midway_hub.inference.core.saved_frames import describe_frames
+from midway_hub.inference.correspondence.queries import Query, Response, perturbation_picture
+from midway_hub.media.clip import Frame
 from midway_hub.media.drawing import MARK, mark_box, mark_ring
 
 
@@ -31,7 +36,7 @@ class CorrespondenceResult(Result):
     displacement: np.ndarray
     confidence: np.ndarray
     heatmaps: np.ndarray
-    _target: np.ndarray  # (H, W, 3) uint8
+    _target: Frame
     _queries: tuple[Query, ...]
     _names: tuple[str, str] = ("source", "target")  # of the frames, for captions
     _method: tuple[str, str] = ("", "perturbation")  # what a response is, and how it was measured
@@ -42,9 +47,25 @@ class CorrespondenceResult(Result):
     def _look(*, heatmaps: bool = False) -> bool:
         return heatmaps
 
+    def _save_arrays(self, out: Path, suffix: str, look: bool) -> None:
+        coarser = np.array([[answer.heatmap for answer in query.answers[:-1]] for query in self._queries])
+        self._save_npz(out, **({"coarser_heatmaps": coarser} if coarser.size else {}))
+
+    def _header(self) -> dict[str, Any]:
+        queries = [
+            {**vars(query), "answers": [{**vars(answer), "heatmap": None} for answer in query.answers]}
+            for query in self._queries
+        ]
+        return {
+            "queries": queries,
+            "target": describe_frames(self._target),
+            "names": self._names,
+            "method": self._method,
+        }
+
     def _draw(self, position: int, look: bool) -> Image.Image:
         source = Image.fromarray(self.frame)
-        target = Image.fromarray(self._target)
+        target = Image.fromarray(self._target.rgb)
         if look:
             method = ", ".join(filter(None, self._method))
             return perturbation_picture([source, target], self._queries, names=self._names, how=method)
@@ -56,3 +77,14 @@ class CorrespondenceResult(Result):
             ImageDraw.Draw(image).line([centre, (x, y)], fill=MARK, width=max(2, image.width // 400))
             image = mark_ring(mark_box(image, query.box), (x, y), (right - left) / 2)
         return image
+
+
+def restore_queries(saved: Iterable[Mapping[str, Any]], arrays: Mapping[str, np.ndarray]) -> tuple[Query, ...]:
+    """Return the queries in the header of an .npz, with their heatmaps from its arrays."""
+    queries = []
+    for index, query in enumerate(saved):
+        coarser = arrays["coarser_heatmaps"][index] if "coarser_heatmaps" in arrays else ()
+        levels = zip(query["answers"], [*coarser, arrays["heatmaps"][index]], strict=True)
+        answers = tuple(Response(**{**answer, "heatmap": heatmap}) for answer, heatmap in levels)
+        queries.append(Query(at=tuple(query["at"]), box=tuple(query["box"]), answers=answers))
+    return tuple(queries)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Self
@@ -41,6 +41,13 @@ class SharedColours:
         with suppress(OSError, ValueError, VideoError):  # a result can be pickled after its video is gone
             positions = without_blank(self._frames)
         return PcaBasis.fit(map(torch.tensor, [self._samples[position] for position in positions] or self._samples))
+
+    @classmethod
+    def restore(cls, state: dict[str, Any]) -> Self:
+        """Return the colours of a basis whose arrays were saved as lists."""
+        colours = cls(())
+        colours.__setstate__(state)
+        return colours
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave the other frames' features out of the pickle of one frame."""
@@ -100,7 +107,15 @@ class FeatureResult(Result):
 
     def _header(self) -> dict[str, Any]:
         has_latents = None if self._has_latents is None else self._has_latents.tolist()
-        return {"patch_size": self._patch_size, "fit": self._fit, "has_latents": has_latents}
+        layout = None if self.latents is None else self.latents._layout
+        basis = self._inherited_colours.__getstate__() if self._inherited_colours else {}
+        return {
+            "patch_size": self._patch_size,
+            "fit": self._fit,
+            "has_latents": has_latents,
+            "layout": layout and asdict(layout),
+            "colours": {name: values.tolist() for name, values in basis.items()},
+        }
 
     @staticmethod
     def _look(*, side_by_side: bool = False) -> bool:

@@ -31,6 +31,7 @@ class JoinedClips(Clip):
         self.numbers = range(len(self._frames))
         self.every = 1
         self.fps = clips[0].fps
+        self._reading = clips[0]._reading
         self.files = tuple(file for clip in clips for file in clip.files)
 
     def read(self, numbers: Sequence[int]) -> list[Pixels]:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -10,7 +11,7 @@ from PIL import Image
 
 from midway_hub.inference.core.result import Result
 from midway_hub.inference.points.drawing import TrackStyle
-from midway_hub.inference.points.writer import draw_tracks, tracked_frame, write_tracks
+from midway_hub.inference.points.writer import draw_tracks, tracked_frame, tracks_header, write_tracks
 from midway_hub.media.clip import Clip
 from midway_hub.tracking.points.tracks import Tracks
 
@@ -51,4 +52,6 @@ class TrackResult(Result):
 
     def _save_arrays(self, out: Path, suffix: str, look: TrackStyle) -> None:
         about = {**self._about, "model": self.model, "seconds": [origin.time for origin in self.origins]}
-        Tracks.collect(map(tracked_frame, self), about=about).save(out)
+        Tracks.collect(map(tracked_frame, self), about=about).save(
+            out, partial(tracks_header, self._source, self.model)
+        )

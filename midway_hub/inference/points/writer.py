@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 from PIL import Image
 
+from midway_hub.inference.core.saved_frames import describe_frames, header_array
 from midway_hub.inference.core.writer import Facts, StrPath, joined_notes, optional_path
 from midway_hub.inference.points.drawing import TrackStyle
-from midway_hub.media.clip import Clip
+from midway_hub.media.clip import Clip, Frame
 from midway_hub.media.outputs import check_files, check_places
 from midway_hub.tracking.points.tracks import TrackedFrame, Tracks, checked_tracks_file
 
@@ -52,7 +54,7 @@ def write_tracks(
 
     tracks = Tracks.collect(rows, about={**about, "seconds": times})
     if tracks_out is not None:
-        tracks.save(tracks_out)
+        tracks.save(tracks_out, partial(tracks_header, clip, about.get("model", "")))
     return {
         "out": optional_path(out),
         "tracks": optional_path(tracks_out),
@@ -63,6 +65,11 @@ def write_tracks(
         "fps": round(clip.fps, 3),
         **joined_notes(clip.note),
     }
+
+
+def tracks_header(source: Clip | Frame, model: str) -> dict[str, np.ndarray]:
+    """Return what an .npz of tracks records about their frames."""
+    return header_array(model, has_time_axis=isinstance(source, Clip), **describe_frames(source))
 
 
 def tracked_frame(result: TrackResult) -> TrackedFrame:

@@ -1,7 +1,7 @@
 """Point tracks of a single frame and of a whole video, and their file formats."""
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -79,11 +79,12 @@ class Tracks:
             about=dict(about or {}),
         )
 
-    def save(self, path: str | Path) -> None:
+    def save(self, path: str | Path, further: Callable[[], Mapping[str, np.ndarray]] = dict) -> None:
         """Write the tracks as .npz (one array per attribute), .json (one entry per point) or .csv.
 
         A CSV file has one row per frame and point: frame (from 0), time (seconds; empty if unknown), point (from 1, as
-        in the drawn video), x, y, visible (1 or 0) and confidence. It does not contain `about`.
+        in the drawn video), x, y, visible (1 or 0) and confidence. It does not contain `about`. An .npz also gets the
+        arrays that `further` returns.
 
         Raises:
             ValueError: The extension is unsupported, or positions or confidences are not finite.
@@ -103,7 +104,7 @@ class Tracks:
             write_text(path, json.dumps({**header, "frames": self.frames.tolist(), "points": points}, allow_nan=False))
         else:
             arrays = {name: getattr(self, name) for name in (*COLUMNS, "frames")}
-            save_npz(path, header=np.array(json.dumps(header)), **arrays)
+            save_npz(path, header=np.array(json.dumps(header)), **arrays, **further())
 
     def _rows(self) -> Iterator[tuple[object, ...]]:
         """Yield the rows of the CSV file."""

@@ -177,7 +177,9 @@ def test_class_map_names_its_algorithm(caplog):
         PropagateOptions(LABELS[0], tracker=True, keyframes=1)
 
 
-@pytest.mark.parametrize(("later", "object_id", "warns"), [(2, None, True), (2, 2, False), (1, 2, True)])
+@pytest.mark.parametrize(
+    ("later", "object_id", "warns"), [(2, None, False), (1, None, True), (1, 1, False), (1, 2, True)]
+)
 def test_taking_over_an_object_warns(later, object_id, warns, caplog):
     prompt = mh.Prompt(mask=LABELS[1] == later, frame=1, id=object_id)
     mh.propagate(DISCS[:2], LABELS[0] == 1, prompts=[prompt], **QUICK)
