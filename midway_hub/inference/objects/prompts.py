@@ -108,8 +108,8 @@ def _single_objects(prompts: Sequence[Prompt], default_frame: int) -> list[_Sing
             continue
         has_ids = has_label_maps if mask.has_ids is None else mask.has_ids
         for key in mask.ids:
-            single = replace(prompt, mask=_one_object(mask, key), id=key if has_ids else None)
-            of_masks.append(_SingleObject(single, frame, key, mask.names.get(key), mask.colours.get(key)))
+            part = replace(prompt, mask=_one_object(mask, key), id=key if has_ids else None)
+            of_masks.append(_SingleObject(part, frame, key, mask.names.get(key), mask.colours.get(key)))
 
     for single in reversed(of_masks):
         later = (position for position, other in enumerate(singles) if other.frame >= single.frame)
@@ -117,13 +117,13 @@ def _single_objects(prompts: Sequence[Prompt], default_frame: int) -> list[_Sing
     return singles
 
 
-def split_mask_path(path: str | os.PathLike[str]) -> tuple[str, dict[str, int]]:
+def split_mask_path(path: str | os.PathLike[str]) -> tuple[str, dict[str, Any]]:
     """Split `[ID=]FILE[@FRAME]` into the file and the rest, unless a file has that very name."""
     text = os.fspath(path)
     return (text, {}) if os.path.lexists(os.path.expanduser(text)) else _split(text)  # noqa: PTH111
 
 
-def _split(text: str) -> tuple[str, dict[str, int]]:
+def _split(text: str) -> tuple[str, dict[str, Any]]:
     match = PROMPT_TEXT.fullmatch(text)
     assert match is not None
     return match["value"], {name: int(match[name]) for name in ("id", "frame") if match[name]}
