@@ -236,7 +236,7 @@ def _rows_not_rebuilt(table: Path, job: ArrayJob) -> list[str]:
             continue
         start, end = source.seconds or (-np.inf, np.inf)
         stored = times[name].values.to_numpy()
-        count = np.count_nonzero((start <= stored) & (stored < end))
+        count = int(np.count_nonzero((start <= stored) & (stored < end)))
         if has_one_row or source.seconds or source.kind == "image":  # its other rows are other parts, or repetitions
             count = min(count, 1)
         part = job.output_of(source)
