@@ -2,7 +2,7 @@
 
 import re
 import sys
-from typing import IO
+from typing import IO, Any
 
 import numpy as np
 from PIL import Image
@@ -50,9 +50,9 @@ def decode_deep_colour(image: Image.Image) -> list[Image.Image]:
 def _decode_with_ffmpeg(image: Image.Image) -> list[Image.Image]:
     import av
 
-    decoder = av.CodecContext.create(_DECODERS[str(image.format)], "r")
+    decoder: Any = av.CodecContext.create(_DECODERS[str(image.format)], "r")
     decoder.thread_count = 1
-    (frame,) = [*decoder.decode(av.Packet(_contents(image))), *decoder.decode(None)]  # type: ignore[attr-defined]
+    (frame,) = [*decoder.decode(av.Packet(_contents(image))), *decoder.decode(None)]
     pixels = frame.to_ndarray(format="rgb48le" if image.mode == "RGB" else "rgba64le")
     halves = [Image.fromarray(half.astype(np.uint8)) for half in (pixels >> 8, pixels & 255)]
     for half in halves:
@@ -70,9 +70,9 @@ def _select_bytes(image: Image.Image, *, high: bool) -> Image.Image:
     copy = Image.open(_file(image))
     copy.seek(image.tell())
     for position, tile in enumerate(copy.tile):
-        is_plain = isinstance(tile.args, str)
-        mode = _DEEP_RAW_MODE.sub(reordered, tile.args if is_plain else tile.args[0])  # type: ignore
-        copy.tile[position] = tile._replace(args=mode if is_plain else (mode, *tile.args[1:]))  # type: ignore
+        mode, *others = tile.args if isinstance(tile.args, tuple) else [tile.args]
+        mode = _DEEP_RAW_MODE.sub(reordered, str(mode))
+        copy.tile[position] = tile._replace(args=(mode, *others) if others else mode)
     return copy
 
 

@@ -91,7 +91,7 @@ def whole_range(sampled: Range, frames: Iterable[np.ndarray]) -> Range:
         if frame.dtype == np.uint8:
             continue
         extremes = as_float(np.array([frame.min(), frame.max()]))  # much quicker than quantiles
-        if not outgrows(*extremes, frame.dtype):
+        if not outgrows(extremes[0], extremes[1], frame.dtype):
             continue
         darkest, brightest = value_range([frame])
         if outgrows(darkest, brightest, frame.dtype):
