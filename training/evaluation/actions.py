@@ -19,12 +19,13 @@ from midway_hub import MidwayNetwork
 from midway_hub._utils.files.hashes import fingerprint_files
 from midway_hub._utils.files.reuse import cached
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.inference.actions.descriptor import DESCRIPTOR, GRID, WEIGHTS, flow_statistics
+from midway_hub.inference.actions.descriptor import DESCRIPTOR
 from midway_hub.inference.actions.embedding import ClipEncoder, open_video_clip, sample_frames, square_processor
 from midway_hub.inference.actions.examples import find_examples
 from midway_hub.inference.actions.ridge import fit_ridge
 from midway_hub.media.clip import ALL_FRAMES, Clip
 from midway_hub.media.identity import files_identity
+from midway_hub.models.layers.clip_pooling import GRID, WEIGHTS, flow_statistics
 from midway_hub.models.running.flow_baselines import FlowPeer, is_peer, make_peer
 from midway_hub.models.storage.identity import network_identity, network_request
 
