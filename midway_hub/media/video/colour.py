@@ -43,6 +43,7 @@ NARROW_GAMUTS = (1, 5, 6, 7)  # primaries of BT.709, and of BT.601, which are ne
 
 # Matrices that the filter `scale` refuses, by their numbers in ITU-T H.273, and the nearest that it takes
 _SUBSTITUTES = {3: "unknown", 10: "bt2020nc"}
+_EXACT_ALPHA = ("bgra", "rgba", "argb", "yuva420p", "yuva444p")  # `alphaextract` garbles some other formats
 _FROM_YCGCO = "iall=bt709:ispace=ycgco:all=bt709"
 
 
@@ -79,11 +80,15 @@ def rgb_graph(
         return FilterGraph.chain(frame, Fraction(1), *filters, ("format", pixel_format))
 
 
-def alpha_graph(frame: VideoFrame, size: tuple[int, int], pixel_format: str) -> FilterGraph:
-    """Build the filters that extract the alpha channel of frames like this one, in a grey pixel format."""
-    untagged = "color_primaries=unknown:color_trc=unknown:colorspace=unknown:range=full"
-    filters = [("alphaextract", ""), ("setparams", untagged), ("scale", f"{size[0]}:{size[1]}")]
-    return FilterGraph.chain(frame, Fraction(1), *filters, ("format", pixel_format))
+def alpha_graph(frame: VideoFrame, size: tuple[int, int]) -> FilterGraph:
+    """Build the filters that extract the alpha channel of frames like this one, in 8 or 16 bits."""
+    filters = [
+        ("setparams", "color_primaries=unknown:color_trc=unknown:colorspace=unknown"),
+        ("scale", f"{size[0]}:{size[1]}"),
+        ("format", frame.format.name if frame.format.name in _EXACT_ALPHA else "rgba64le"),
+        ("alphaextract", ""),
+    ]
+    return FilterGraph.chain(frame, Fraction(1), *filters)
 
 
 def convert_gamut(signal: np.ndarray, transfer: int, primaries: int) -> np.ndarray:

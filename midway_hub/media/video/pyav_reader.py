@@ -193,7 +193,9 @@ class RGBConverter:
 
     def _with_alpha(self, colours: np.ndarray, alpha: np.ndarray) -> np.ndarray:
         """Composite 8-bit colours over mid-grey, or append the alpha to 16-bit ones, whose scale is not known yet."""
-        if alpha.min() == np.iinfo(alpha.dtype).max:
+        if alpha.dtype == np.uint16:  # FFmpeg widens some formats by a shift, so that opaque is 65280
+            alpha = (alpha >> 8).astype(np.uint8)
+        if alpha.min() == 255:
             return colours
 
         # The fourth channel of RGB may be padding or a measurement, as in images
@@ -201,7 +203,7 @@ class RGBConverter:
         if not (is_declared or is_alpha(as_float(alpha)) or not (alpha.any() or colours.any())):
             return colours
         if colours.dtype == np.uint16:
-            return np.dstack([colours, alpha])
+            return np.dstack([colours, alpha * np.uint16(257)])
         return as_uint8(composite(as_float(colours), as_float(alpha)))
 
     def _graph(self, frame: VideoFrame) -> FilterGraph:
@@ -221,9 +223,7 @@ class RGBConverter:
                 )
             graph = rgb_graph(frame, self._index.transfer, stored, self._pixel_format, self._index.primaries)
             self._graphs = {key: graph}
-            self._alpha_graph = None
-            if frame.format.name.startswith(ALPHA_FORMATS):
-                self._alpha_graph = alpha_graph(frame, stored, "gray" if self._pixel_format == "rgb24" else "gray16le")
+            self._alpha_graph = alpha_graph(frame, stored) if frame.format.name.startswith(ALPHA_FORMATS) else None
         return self._graphs[key]
 
 

@@ -348,7 +348,7 @@ DCI_P3 = 11  # primaries
 DISPLAY_P3 = 12  # primaries
 WIDE_GAMUTS = (BT2020, DCI_P3, DISPLAY_P3)
 
-ALPHA_FORMATS = ("yuva", "ayuv", "vuya", "ya", "gbrap", "rgba", "bgra", "argb", "abgr", "pal8")  # how their names begin
+ALPHA_FORMATS = ("yuva", "ya", "gbrap", "rgba", "bgra", "argb", "abgr")  # how their names begin
 
 DEEP_IMAGE_MODES = ("I", "F")  # how Pillow's modes of more than 8 bits begin
 

@@ -50,6 +50,24 @@ def test_transparent_frame_is_grey(tmp_path):
     assert (read_picture(tmp_path / "a.png") == 128).all()
 
 
+def test_video_with_a_palette(tmp_path):
+    indices = (ALPHA // 255).astype(np.uint8)
+    palette = np.zeros((256, 4), np.uint8)
+    palette[:2] = [[255, 0, 0, 0], [255, *COLOUR]]
+    with av.open(str(tmp_path / "a.mov"), "w") as container:
+        stream = container.add_stream("png", rate=5, width=48, height=16, pix_fmt="pal8")
+        container.mux([*stream.encode(av.VideoFrame.from_ndarray((indices, palette), "pal8")), *stream.encode()])
+    with open_video(tmp_path / "a.mov") as video:
+        np.testing.assert_array_equal(video.get_frames([0])[0], indices[..., None] * COLOUR)
+
+
+@pytest.mark.parametrize("pixel_format", ["ya8", "yuva422p", "gbrap10le", "yuva444p16le"])
+def test_opaque_alpha_changes_nothing(tmp_path, pixel_format):
+    path = write(tmp_path / "a.mkv", "ffv1", pixel_format, [0 * ALPHA + 255])
+    with open_video(path) as video:
+        assert np.ptp(video.get_frames([0])[0], axis=(0, 1)).max() <= 1
+
+
 def test_padding_is_not_alpha(tmp_path):
     with open_video(write(tmp_path / "screen.mkv", "ffv1", "bgra", [0 * ALPHA])) as video:
         assert (video.get_frames([0]) == COLOUR).all()
