@@ -73,6 +73,7 @@ def fetch_registered_file(entry: RegistryEntry, repository: Repository) -> Path:
             f"{entry.filename} of {entry.repo_id!r} was downloaded intact but differs from the file that the registry "
             f"pins: sha256 {actual}, expected {entry.sha256}. Update midway_hub, or choose a revision with revision=."
         )
+    repository.advance_to(path)
     return path
 
 

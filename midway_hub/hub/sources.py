@@ -289,6 +289,7 @@ def fetch_checkpoint(repository: Repository, subfolder: str = "", variant: str |
         if pickled := [name for name in names if is_pickle(str(registry.get_entry(name).filename))]:
             raise type(error)(f"{error} Load its weights by registry name: {', '.join(map(repr, pickled))}.") from error
         raise
+    repository.advance_to(folder)
     return folder
 
 

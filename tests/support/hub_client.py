@@ -132,6 +132,13 @@ def never_wait() -> None:
     time.sleep = impatient  # type: ignore[assignment]
 
 
+def skip_waits() -> None:
+    """Let this process retry without waiting."""
+    import time
+
+    time.sleep = lambda seconds: None
+
+
 def small_network(**changes: Any) -> Any:
     """Build a very small network that has nothing but an encoder."""
     from midway_hub.models.config import MidwayConfig

@@ -27,6 +27,10 @@ class Faults:
     flip: set[str] = field(default_factory=set)  # bodies whose last byte is inverted
     status: dict[str, tuple[int, dict[str, str]]] = field(default_factory=dict)  # repo id -> HTTP status and headers
     xet: bool = False  # weights are offered through Xet, which then refuses them
+    etag: Callable[[bytes], str] | None = None  # a mirror's ETag of a body; it then sends no checksum
+    storage: str | None = None  # the address that weights are redirected to
+    transfers: dict[str, list[tuple[int, dict[str, str]]]] = field(default_factory=dict)  # answers to the next GETs
+    renamed: dict[str, str] = field(default_factory=dict)  # former repo id -> present one
 
 
 @dataclass
@@ -184,6 +188,8 @@ class _Handler(BaseHTTPRequestHandler):
             self._json(listed)
 
     def _file(self, repo: str, rev: str, name: str) -> None:
+        if repo in self.hub.faults.renamed:
+            return self._reply(307, b"", {"Location": self.path.replace(repo, self.hub.faults.renamed[repo])})
         found = self._snapshot(repo, rev)
         if found is None:
             return
@@ -192,14 +198,21 @@ class _Handler(BaseHTTPRequestHandler):
             return self._error(404, "EntryNotFound", {"X-Repo-Commit": sha})
         data, faults = held[name], self.hub.faults
         headers = {"X-Repo-Commit": sha, "ETag": f'"{_git_id(data)}"', "Accept-Ranges": "bytes"}
-        if name.endswith(LARGE):
+        if faults.etag is not None:
+            headers["ETag"] = f'"{faults.etag(data)}"'
+        elif name.endswith(LARGE):
             headers["X-Linked-Etag"] = f'"{hashlib.sha256(data).hexdigest()}"'
             headers["X-Linked-Size"] = str(len(data))
             if faults.xet:
                 headers["X-Xet-Hash"] = "ab" * 32
                 headers["X-Xet-Refresh-Route"] = f"{self.hub.url}/xet-read-token"
+            if faults.storage is not None and self.headers["Host"] not in faults.storage:
+                return self._reply(302, b"", {**headers, "Location": f"{faults.storage}{self.path}?signature=secret"})
         if self.command == "HEAD":
             return self._reply(200, b"", headers, length=len(data))
+        if faults.transfers.get(name):
+            status, headers = faults.transfers[name].pop(0)
+            return self._reply(status, b"", headers)
         if name in faults.flip:
             data = data[:-1] + bytes([data[-1] ^ 0xFF])
         if name in faults.cut:

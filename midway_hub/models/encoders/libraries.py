@@ -25,8 +25,8 @@ from torch import Tensor, nn
 import midway_hub
 from midway_hub.hub.cache import own_cache, read_note, write_note
 from midway_hub.hub.credits import origin_of_repository
-from midway_hub.hub.errors import NOT_DOWNLOADED, MissingFromRepositoryError, WeightsError
-from midway_hub.hub.repository import Repository, commit_of
+from midway_hub.hub.errors import NOT_DOWNLOADED, CorruptWeightsError, MissingFromRepositoryError, WeightsError
+from midway_hub.hub.repository import REMOVED, Repository, commit_of
 from midway_hub.hub.sources import missing_path
 from midway_hub.hub.weight_files import CONFIG, INDEX, PREPROCESSOR, WEIGHTS
 from midway_hub.models.auto.global_state import quiet_loading
@@ -42,6 +42,7 @@ WEIGHT_FILES = (WEIGHTS, INDEX, "pytorch_model.bin", "pytorch_model.bin.index.js
 PROCESSOR_FILES = (PREPROCESSOR, "video_preprocessor_config.json", "processor_config.json")
 SAFETENSORS_OF = {"pytorch_model.bin": WEIGHTS, "open_clip_pytorch_model.bin": "open_clip_model.safetensors"}
 """The files that timm takes in place of the pickles that its models name."""
+TIMM_REPOSITORY = ("hf-hub:", "hf_hub:")  # prefixes of timm's name for a Hub repository
 UNTRAINED_STD = 0.02
 VIDEO_GRID = 1024  # patches per side that V-JEPA 2's positions are numbered for; more than any frame has
 
@@ -65,10 +66,29 @@ def load_external(source: FrozenEncoderConfig | str, **access: Any) -> ExternalE
     load = {"timm": _of_timm, "transformers": _of_transformers, "midway": _of_midway}[config.library]
     with torch.device("cpu"), _naming_encoder(config):
         encoder = load(config, access)
+        if config.sha256 not in (None, encoder.config.sha256):
+            _remove_unverified(encoder.config, access)
     check_same_weights(config, encoder.config)
     if not config.trained:
         logger.warning("%s has random weights; use it for testing only", config)
     return encoder
+
+
+def _remove_unverified(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> None:
+    """Remove the download of an encoder with unexpected weights, unless a checksum shows that they were published so.
+
+    Raises:
+        CorruptWeightsError: It was removed.
+    """
+    if config.is_local or not config.trained or config.library == "midway":
+        return
+    cached = {**access, "local_files_only": True, "force_download": False}
+    download = _download_timm(config.name, cached) if config.library == "timm" else _fetch_transformers(config, cached)
+    if download is None:
+        return
+    repository, file = download
+    if ".index." not in file.name and repository.remove_if_unverified(file):
+        raise CorruptWeightsError(f"{file} does not have the weights that the checkpoint records. {REMOVED}")
 
 
 def _tell_licence(repository: Repository) -> None:
@@ -114,37 +134,47 @@ def load_timm(name: str, *, pretrained: bool = True, **access: Any) -> nn.Module
 
 
 def _fetch_timm(name: str, access: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Download a model of timm's if it is on the Hub; return the name and keywords with which timm reads its files."""
-    prefix, _, hub_id = name.partition(":")
-    is_repository = prefix in ("hf-hub", "hf_hub")
-    settings = None if hub_id else timm.get_pretrained_cfg(name)
-    hub_id = hub_id if is_repository else getattr(settings, "hf_hub_id", None) or ""
-    if not hub_id:
+    """Return the name and keywords with which timm reads a model's files, which are downloaded if need be."""
+    download = _download_timm(name, access)
+    if download is None:
         return name, {}
-
-    repo_id, _, revision = hub_id.partition("@")
-    repository = Repository(repo_id, revision or None, **access)
-    if is_repository:
-        repository = repository.pinned_to(repository.fetch(CONFIG))
-    filename = getattr(settings, "hf_hub_filename", None) or "pytorch_model.bin"
-    file = repository.fetch_first([SAFETENSORS_OF.get(filename, filename), filename])
-    _tell_licence(repository)
-    if is_repository:
+    _, file = download
+    if name.startswith(TIMM_REPOSITORY):
         return f"{FOLDER_OF_TIMMS}{file.parent}", {}
-    is_custom = getattr(settings, "custom_load", False) == "hf"  # True applies only to the file at its URL
+    is_custom = getattr(timm.get_pretrained_cfg(name), "custom_load", False) == "hf"  # True is for the file at its URL
     return name, {"pretrained_cfg_overlay": {"file": str(file), "custom_load": is_custom}}
 
 
-def _fetch_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> Path:
-    """Download a model of transformers' with its preprocessing settings, and return its folder."""
+def _download_timm(name: str, access: Mapping[str, Any]) -> tuple[Repository, Path] | None:
+    """Download a model of timm's, and return its repository and weight file; None if it is not on the Hub."""
+    hub_id = name.partition(":")[2]
+    is_repository = name.startswith(TIMM_REPOSITORY)
+    settings = None if hub_id else timm.get_pretrained_cfg(name)
+    hub_id = hub_id if is_repository else getattr(settings, "hf_hub_id", None) or ""
+    if not hub_id:
+        return None
+
+    repo_id, _, revision = hub_id.partition("@")
+    repository = Repository(repo_id, revision or None, **access)
+    pinned = repository.pinned_to(repository.fetch(CONFIG)) if is_repository else repository
+    filename = getattr(settings, "hf_hub_filename", None) or "pytorch_model.bin"
+    file = pinned.fetch_first([SAFETENSORS_OF.get(filename, filename), filename])
+    repository.advance_to(file)
+    _tell_licence(pinned)
+    return repository, file
+
+
+def _fetch_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> tuple[Repository, Path]:
+    """Download a model of transformers' with its preprocessing settings, and return its repository and weight file."""
     repository = Repository(config.name, config.revision, **access)
-    repository = repository.pinned_to(repository.fetch(CONFIG))
-    folder = repository.fetch_first(WEIGHT_FILES).parent
+    pinned = repository.pinned_to(repository.fetch(CONFIG))
+    file = pinned.fetch_first(WEIGHT_FILES)
     # A checkpoint, which pins a hash, has settings of its own. Otherwise it has to be known whether there are any.
     with suppress(*NOT_DOWNLOADED) if config.sha256 else suppress(MissingFromRepositoryError):
-        repository.fetch_first(PROCESSOR_FILES)
-    _tell_licence(repository)
-    return folder
+        pinned.fetch_first(PROCESSOR_FILES)
+    repository.advance_to(file)
+    _tell_licence(pinned)
+    return repository, file
 
 
 def _of_timm(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> ExternalEncoder:
@@ -171,7 +201,7 @@ def _of_timm(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> External
 def _of_transformers(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> ExternalEncoder:
     from transformers import AutoModel
 
-    folder = Path(config.name) if config.is_local else _fetch_transformers(config, access)
+    folder = Path(config.name) if config.is_local else _fetch_transformers(config, access)[1].parent
     if not folder.exists():
         raise missing_path(folder)
     commit = None if config.is_local else commit_of(folder)
