@@ -16,4 +16,5 @@ if __name__ == "__main__":
         ),
         host="0.0.0.0",
         port=int(os.environ.get("PORT", "7860")),
+        token=False,
     )

@@ -1,6 +1,7 @@
-"""Restrict a server on localhost to the user who started it.
+"""Restrict a server to those who have its token.
 
-Other users of the machine can connect to localhost, and so can a web site whose name resolves to it (DNS rebinding).
+Even on localhost, other users of the machine can connect, and so can a web site whose name resolves to it (DNS
+rebinding).
 """
 
 import secrets
@@ -17,15 +18,18 @@ STARTUP_PATH = "/gradio_api/startup-events"  # Gradio requests it while it start
 REFUSAL = "This page needs its token. Open the full address that midway-hub printed when it started."
 
 
-class LocalAccess:
+class Access:
     """The tokens of one server. A request needs one as `?token=`, or the cookie that such a request receives.
+
+    Args:
+        local_host: The address of a server that only this machine reaches; requests for other hosts are then refused.
 
     Attributes:
         token: Valid for as long as the server runs.
     """
 
-    def __init__(self, host: str) -> None:
-        self._host = f"[{host.strip('[]')}]" if ":" in host else host
+    def __init__(self, local_host: str | None) -> None:
+        self._local_host = local_host
         self.token = secrets.token_urlsafe()
         self._single_use: set[str] = set()
 
@@ -37,8 +41,10 @@ class LocalAccess:
 
     def middleware(self) -> list[Middleware]:
         """Return the checks of the `Host` header and the token."""
+        host = self._local_host
+        hosts = ["*"] if host is None else [*LOCAL_HOSTS, f"[{host.strip('[]')}]" if ":" in host else host]
         return [
-            Middleware(TrustedHostMiddleware, allowed_hosts=[*LOCAL_HOSTS, self._host]),
+            Middleware(TrustedHostMiddleware, allowed_hosts=hosts),
             Middleware(_TokenMiddleware, access=self),
         ]
 
@@ -51,7 +57,7 @@ class LocalAccess:
 
 
 class _TokenMiddleware:
-    def __init__(self, app: ASGIApp, access: LocalAccess) -> None:
+    def __init__(self, app: ASGIApp, access: Access) -> None:
         self._app = app
         self._access = access
 

@@ -22,7 +22,7 @@ from midway_hub.app.session import Models, PageOptions
 if TYPE_CHECKING:
     import gradio as gr
 
-    from midway_hub.app.access import LocalAccess
+    from midway_hub.app.access import Access
 
 
 MIN_GRADIO = "6.31"
@@ -50,6 +50,7 @@ def serve(
     host: str = "127.0.0.1",
     port: int = 7860,
     share: bool = False,
+    token: bool = True,
     open_browser: bool = False,
     ready: Callable[[str, str | None], None] = lambda address, public: None,
     loaded: Callable[[str], None] = lambda name: None,
@@ -57,9 +58,8 @@ def serve(
 ) -> None:
     """Serve the web app until SIGINT or SIGTERM, then delete all uploads.
 
-    On localhost, and without `share`, it answers only requests that have the token in its address.
-
     Args:
+        token: Answer only requests that have the token in the page's address. Otherwise everybody is admitted.
         ready: Called with the page's address, and the public one if any.
         loaded: Called with the name of the model that users start with.
         progress: Opens a display for the progress of the result that the page opens with.
@@ -73,7 +73,7 @@ def serve(
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="midway-hub-app-")))
         stack.enter_context(_environment(GRADIO_TEMP_DIR=str(folder / "transfers"), GRADIO_ANALYTICS_ENABLED="False"))
         stopped = stack.enter_context(stop_signals())
-        from midway_hub.app.access import LocalAccess
+        from midway_hub.app.access import Access
         from midway_hub.app.page import build_page
 
         for name in ("kept", "transfers"):
@@ -86,18 +86,19 @@ def serve(
         stack.callback(page.close, verbose=False)
         stack.callback(sessions.close_all)  # first, since the process waits for running computations
 
-        access = LocalAccess(host) if is_private(host, share=share) else None
+        access = Access(host if is_private(host, share=share) else None) if token else None
         _, address, public = launch(
             page, folder / "kept", host=host, port=port, share=share, limits=options.limits, access=access
         )
-        ready(f"{address}?token={access.token}" if access else address, public)
+        query = f"?token={access.token}" if access else ""
+        ready(address + query, f"{public.rstrip('/')}/{query}" if public else None)
         if open_browser:
             webbrowser.open(f"{address}?token={access.single_use_token()}" if access else address)
         stopped.wait()
 
 
 def launch(
-    page: gr.Blocks, folder: Path, *, host: str, port: int, share: bool, limits: Limits, access: LocalAccess | None
+    page: gr.Blocks, folder: Path, *, host: str, port: int, share: bool, limits: Limits, access: Access | None
 ) -> Any:
     """Start Gradio's server in the background, without telemetry and requests to other hosts."""
     import gradio as gr
@@ -117,7 +118,7 @@ def launch(
         mcp_server=False,
         ssr_mode=False,
         pwa=False,
-        max_file_size=int(limits.megabytes * 1e6),
+        max_file_size=int(limits.megabytes * 2**20),  # the unit of Gradio's message; `Uploads` has the exact limit
         allowed_paths=[str(folder)],
         app_kwargs={"middleware": access.middleware() if access else []},
     )

@@ -62,6 +62,9 @@ def app(
     host: Annotated[str, Option(help="Address to listen on; 0.0.0.0 allows other machines to connect.")] = "127.0.0.1",
     port: Port = 7860,
     share: Annotated[bool, Option("--share", help="Create a public link through Gradio's tunnel.")] = False,
+    token: Annotated[
+        bool, Option("--token/--no-token", help="Admit only those who have the token in the printed address.")
+    ] = True,
     max_mb: Annotated[float, Option(help="Maximum size of an upload in megabytes.")] = 100,
     max_seconds: Annotated[float, Option(help="Maximum length of a video in seconds.")] = 60,
     open_: OpenBrowser = True,
@@ -70,7 +73,7 @@ def app(
 ) -> None:
     """Start the web app, to try the models on your own videos.
 
-    By default only you can connect, at the address that is printed. Uploads are deleted after use.
+    The printed address has a token, which visitors need also with --host and --share. Uploads are deleted after use.
 
     Examples:
       midway-hub app
@@ -90,10 +93,10 @@ def app(
         model=model,
         device=choose_device(runtime.device),
         offline=runtime.offline,
-        any_model=is_private(host, share=share),
+        any_model=token and is_private(host, share=share),
         limits=Limits(max_mb, max_seconds),
     )
-    serve_app(options, host=host, port=port, share=share, open_browser=open_)
+    serve_app(options, host=host, port=port, share=share, token=token, open_browser=open_)
 
 
 def serve_app(options: PageOptions, **server_options: Any) -> None:

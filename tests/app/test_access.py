@@ -11,7 +11,7 @@ from midway_hub.app.server import launch
 
 gr = pytest.importorskip("gradio")
 
-from midway_hub.app.access import LocalAccess  # noqa: E402  # it needs Gradio's web framework
+from midway_hub.app.access import Access  # noqa: E402  # it needs Gradio's web framework
 
 
 @contextmanager
@@ -36,7 +36,7 @@ def no_proxy(monkeypatch):
 def test_localhost_needs_host_and_token(tmp_path):
     (tmp_path / "frame.txt").write_text("private")
     paths = ["", "config", f"gradio_api/file={tmp_path / 'frame.txt'}"]
-    access = LocalAccess("127.0.0.1")
+    access = Access("127.0.0.1")
     with served(tmp_path, access) as address, requests.Session() as owner:
         for path in paths:
             for token in (None, "wrong", "é"):
@@ -55,6 +55,16 @@ def test_localhost_needs_host_and_token(tmp_path):
         assert requests.get(address, params={"token": access.token}, headers={"Host": "localhost:1"}).ok
 
 
-def test_public_server_needs_no_token(tmp_path):
+def test_public_server_needs_the_token(tmp_path):
+    access = Access(None)
+    with served(tmp_path, access) as address:
+        proxied = {"url": f"{address}config", "headers": {"Host": "a.example"}}
+        assert requests.get(**proxied).status_code == 401
+        cookies = requests.get(**proxied, params={"token": access.token}).headers["Set-Cookie"]
+        proxied["headers"]["Cookie"] = cookies.partition(";")[0]
+        assert requests.get(**proxied).ok
+
+
+def test_token_can_be_turned_off(tmp_path):
     with served(tmp_path, None) as address:
         assert requests.get(f"{address}config", headers={"Host": "a.example"}).ok

@@ -1,7 +1,10 @@
 """Starting the web app, and what the command refuses."""
 
 import socket
+import threading
 import types
+from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 import requests
@@ -50,6 +53,7 @@ def test_limits_of_nothing_are_refused(wrong):
         (["--host", "::1"], True),
         (["--host", "0.0.0.0"], False),
         (["--share"], False),
+        (["--no-token"], False),
     ],
 )
 def test_only_users_of_this_machine_may_name_any_model(monkeypatch, arguments, alone):
@@ -59,6 +63,26 @@ def test_only_users_of_this_machine_may_name_any_model(monkeypatch, arguments, a
     assert result.exit_code == 0, result.output
     assert seen.options.any_model is alone
     assert seen.share is ("--share" in arguments)
+
+
+@pytest.mark.parametrize("exposed", [["--host", "0.0.0.0"], ["--share"]])
+@pytest.mark.parametrize("has_token", [True, False])
+def test_exposed_app_keeps_its_token(monkeypatch, exposed, has_token):
+    page = pytest.importorskip("midway_hub.app.page")
+    stopped = threading.Event()
+    stopped.set()
+    launch = Mock(return_value=(None, "http://localhost:7860/", "https://link.example"))  # so nothing listens
+    monkeypatch.setattr(server, "launch", launch)
+    monkeypatch.setattr(server, "_check_free", Mock())
+    monkeypatch.setattr(server, "Models", Mock())
+    monkeypatch.setattr(server, "stop_signals", lambda: nullcontext(stopped))
+    monkeypatch.setattr(page, "build_page", lambda *_: (Mock(), Mock()))
+
+    result = run_cli("app", "--no-open", *exposed, *([] if has_token else ["--no-token"]))
+    access = launch.call_args.kwargs["access"]
+    assert (access is not None) is has_token
+    query = f"?token={access.token}" if has_token else ""
+    assert {f"http://localhost:7860/{query}", f"https://link.example/{query}"} <= set(result.output.split())
 
 
 @pytest.mark.whole
