@@ -75,11 +75,15 @@ class Clip:
     def __len__(self) -> int:
         return len(self.times) - 1
 
-    def frames(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
+    def originals(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
+        """Return frames at their `own_size`."""
         raise NotImplementedError
 
-    def _reduced(self, frame: np.ndarray) -> Image.Image:
-        image = Image.fromarray(frame)
+    def frames(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
+        """Return frames at the reduced `size`."""
+        return map(self._reduced, self.originals(numbers))
+
+    def _reduced(self, image: Image.Image) -> Image.Image:
         return image if image.size == self.size else image.resize(self.size, Image.Resampling.BICUBIC, reducing_gap=3)
 
 
@@ -100,14 +104,14 @@ class VideoClip(Clip):
                 self.note = f"{name}: only the first {len(video)} frames can be read: {video.index.cut}."
         self.path = path
 
-    def frames(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
+    def originals(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
         with open_video(self.path, stretch=self.stretched) as video:
             if isinstance(numbers, range):
                 batches = (some for _, some in video.iterate(numbers.start, numbers.stop, numbers.step, batch=4))
             else:
                 batches = (video.get_frames([number]) for number in numbers)
             for frames in batches:
-                yield from map(self._reduced, frames)
+                yield from map(Image.fromarray, frames)
 
     def liveliest(self, length: int) -> int:
         """Return the start of a part of `length` frames with much motion, though not the most, and no cut inside."""
@@ -147,9 +151,9 @@ class FramePair(Clip):
         self.files = list(names)
         with open_images(paths) as pair:
             self.stretched = pair.stretch = pair.has_narrow_range()
-            self._images = [self._reduced(frame) for frame in pair.get_frames([0, 1])]
+            self._images = [Image.fromarray(frame) for frame in pair.get_frames([0, 1])]
 
-    def frames(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
+    def originals(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
         return (self._images[number] for number in numbers)
 
 
@@ -193,6 +197,7 @@ class Uploads:
         """Call the uploaded files in a message by the names that their user knows."""
         for path, name in [*self._names.items()]:
             message = name.join(re.split(re.escape(str(path)) + r"\.\w+", message))
+            message = message.replace(f"{name} ({name})", name)  # readers give an image's path after its name
         return message
 
     @contextmanager
@@ -221,7 +226,7 @@ class Uploads:
         size = sum(path.stat().st_size for path in paths) / 1e6
         if size > self.limits.megabytes:
             raise ValueError(
-                f"{', '.join(names)}: {size:.0f} MB is over the limit of {self.limits.megabytes:g} MB. "
+                f"{', '.join(names)}: {size:.1f} MB is over the limit of {self.limits.megabytes:g} MB. "
                 "Upload a shorter or smaller video."
             )
         pictures = [

@@ -61,10 +61,16 @@ class Settings:
         """Return the numbers of at most `length` frames."""
         return figures.film_numbers(self.clip, self.start, self.step, int(length) - 1)
 
-    def command(self, name: str, **options: Any) -> list[str]:
+    @property
+    def every(self) -> int:
+        """The step of the commands. It is that of the page's two frames if `step` would leave only one."""
+        return self.step if self.start % self.step + self.step < len(self.clip) else self.numbers(2).step
+
+    def command(self, name: str, *, cutout: bool = False, **options: Any) -> list[str]:
         """Return the line of a command with these settings; no line if it does not take this kind of clip.
 
         Args:
+            cutout: Also write a cut-out.
             **options: Those of a tab, by the names of the command's. True is a flag, a list repeats the option, and
                 None and False leave it out.
         """
@@ -89,11 +95,13 @@ class Settings:
 
         # Other settings get another output, which neither replaces this one nor collides with its record.
         digest = hashlib.sha256(repr(words).encode()).hexdigest()[:4]
+        if cutout:
+            words += ["--cutout", f"cutout_{digest}.webm"]
         return [shlex.join(["midway-hub", name, *words, "-o", f"{name}_{digest}{suffix}"])]
 
     def _frame_options(self, command: Command) -> dict[str, Any]:
         """Select the page's frames, and those at the same step before and after them."""
-        step = self.numbers(2).step
+        step = self.every
         options: dict[str, Any] = {}
         if command.frames and step > 1:
             options["every"] = step
@@ -118,12 +126,11 @@ def points_text(clip: Clip, points: Sequence[figures.Place]) -> str:
     return ";".join(_coordinates(figures.to_pixels(points, clip.own_size)))
 
 
-def clicks_text(clip: Clip, prompt: Prompt) -> str:
-    """Return the value of --points for one object, whose clicks are in pixels of `clip.size`."""
-    scale = np.divide(clip.own_size, clip.size)
-    clicks = _coordinates(np.asarray(prompt.points) * scale)
+def clicks_text(prompt: Prompt) -> str:
+    """Return the value of --points for one object."""
+    clicks = _coordinates(np.asarray(prompt.points))
     if prompt.exclude is not None:
-        clicks += [f"not {point}" for point in _coordinates(np.asarray(prompt.exclude) * scale)]
+        clicks += [f"not {point}" for point in _coordinates(np.asarray(prompt.exclude))]
     return ";".join(clicks)
 
 

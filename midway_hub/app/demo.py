@@ -267,7 +267,8 @@ class _Results:
             self._save(replace(result, _queries=(query,)).plot(heatmaps=True), f"correspondence_{number}.png")
 
     def _features(self, count: int) -> None:
-        rows = figures.features(self.net, self.clip, count, self.progress, source=self.clip.source, gap=self.clip.gap)
+        part = figures.film_numbers(self.clip, self.clip.source, self.clip.gap, max(figures.FILM_FRAMES, count - 1))
+        rows = figures.features(self.net, self.clip, part, count, self.progress)
         for number, panels in enumerate(rows):
             self._save(strip(panels), f"features_{number}.png")
 

@@ -41,7 +41,7 @@ INPUT_SIDE = 224  # short side in pixels of the network's input for corresponden
 DRAWS = 6  # random perturbations per patch
 COARSE_DRAWS = 4  # the same, when all patches are perturbed
 OCCLUSION_COLOUR = (255, 60, 60)
-GRID_CAPTION = "Each cell is one motion latent. Its arrow shows its motion, and similar latents have similar colours."
+GRID_CAPTION = "Each cell is one motion latent. Its arrow shows its motion, and similar latents have a similar tint."
 PATH_CAPTION = "Each dot is the motion between two frames. Dots that lie close together stand for similar motion."
 
 _default_configs: WeakKeyDictionary[MidwayNetwork, SegmentationHeadConfig | None] = WeakKeyDictionary()
@@ -114,11 +114,10 @@ def reduced(frame: Image.Image, side: int | None = None) -> Image.Image:
     return frame.resize((width, height))
 
 
-def excerpt(clip: Clip, numbers: Sequence[int], side: int | None = None) -> ImageClip:
-    """Return some frames as a source for the tasks. They are `reduced`, and keep their numbers and times."""
-    frames = {
-        number: np.asarray(reduced(frame, side)) for number, frame in zip(numbers, clip.frames(numbers), strict=True)
-    }
+def excerpt(clip: Clip, numbers: Sequence[int], side: int | None = None, *, reduce: bool = True) -> ImageClip:
+    """Return some frames as a source for the tasks, by default `reduced`. They keep their numbers and times."""
+    images = (reduced(frame, side) for frame in clip.frames(numbers)) if reduce else clip.originals(numbers)
+    frames = dict(zip(numbers, map(np.asarray, images), strict=True))
     timing = Timing(len(clip) / (clip.times[-1] - clip.times[0]), clip.times)
     return ImageClip(frames, Reading(every=numbers.step if isinstance(numbers, range) else 1), timing)
 
@@ -158,6 +157,12 @@ def film_numbers(clip: Clip, source: int, gap: int, length: int | None = None) -
     length = length or FILM_FRAMES
     gap = min(gap, len(clip) - 1 - source)
     return range(source, min(source + length * gap + 1, len(clip)), gap)
+
+
+def describe_frames(numbers: range) -> str:
+    """Return a sentence on which frames a result covers."""
+    step = f", in steps of {numbers.step}" if numbers.step > 1 else ""
+    return f"Frames {numbers[0]} to {numbers[-1]}{step}."
 
 
 def draw_flow(result: mh.FlowResult) -> tuple[list[np.ndarray], str]:
@@ -222,15 +227,12 @@ def flow_from_heatmaps(net: MidwayNetwork, pair: ImageClip, progress: Progress) 
     )
 
 
-def features(
-    net: MidwayNetwork, clip: Clip, count: int, progress: Progress = no_progress, *, source: int = 0, gap: int = 1
-) -> list[Panels]:
+def features(net: MidwayNetwork, clip: Clip, part: range, count: int, progress: Progress = no_progress) -> list[Panels]:
     """Show `count` frames beside their features: three principal components as red, green and blue.
 
-    The frames are spread over the part of the clip that the videos show. Across several shots, the components would
+    The frames are spread over the `part` of the clip that the videos show. Across several shots, the components would
     tell the shots apart instead of the objects in them.
     """
-    part = film_numbers(clip, source, gap, max(FILM_FRAMES, count - 1))
     numbers = [part[position] for position in evenly_spaced(len(part), count)]
     rows = []
     for row in mh.features(excerpt(clip, numbers), model=net, size=INPUT_SIDE, progress=progress):

@@ -42,12 +42,13 @@ def video(path: Path, label: str, *, plays: bool = False, seconds: float = 0) ->
     )
 
 
-def commands(lines: Sequence[str]) -> str:
-    """Return command lines that compute a result for the whole clip; empty if there are none."""
+def commands(lines: Sequence[str], step: int = 1) -> str:
+    """Return command lines that compute a result for the whole clip, at a frame step; empty if there are none."""
     if not lines:
         return ""
     text = escape("\n".join(lines))
-    return f'<p class="mw-soft">For the whole clip, run:</p><pre class="mw-command"><code>{text}</code></pre>'
+    frames = "the whole clip" if step == 1 else f"one in {step} frames of the clip (a “Frame step” of 1 gives all)"
+    return f'<p class="mw-soft">For {frames}, run:</p><pre class="mw-command"><code>{text}</code></pre>'
 
 
 def downloads(files: Mapping[str, Path]) -> str:
@@ -67,10 +68,16 @@ def _url(path: Path) -> str:
 def grid(panels: Iterable[tuple[str, Image.Image]]) -> str:
     """Return captioned pictures side by side, as many as fit."""
     figures = (
-        f'<figure>{image(picture, caption)}<figcaption class="mw-caption">{escape(caption)}</figcaption></figure>'
+        f"<figure {_aspect(picture)}>{image(picture, caption)}"
+        f'<figcaption class="mw-caption">{escape(caption)}</figcaption></figure>'
         for caption, picture in panels
     )
     return f'<div class="mw-grid">{"".join(figures)}</div>'
+
+
+def _aspect(picture: Image.Image) -> str:
+    """Return the attribute from which the style sheet limits the height of a portrait image."""
+    return f'style="--aspect: {picture.height / picture.width:.4f}"'
 
 
 def side_by_side(parts: Iterable[str]) -> str:
@@ -81,6 +88,11 @@ def side_by_side(parts: Iterable[str]) -> str:
 def note(text: str, kind: str = "hint") -> str:
     """Return a message of kind "hint", "warn" or "wrong"; screen readers read out the last one at once."""
     return f'<div class="mw-note mw-{kind}" role="{"alert" if kind == "wrong" else "note"}">{escape(text)}</div>'
+
+
+def computing() -> str:
+    """Return what stands in place of a result until it is there."""
+    return '<p class="mw-computing" role="status"><progress aria-hidden="true"></progress> Computing …</p>'
 
 
 def status(text: str) -> str:
@@ -104,7 +116,7 @@ def legend(colours: Mapping[str, tuple[int, int, int]]) -> str:
 def picker(picture: Image.Image, caption: str) -> str:
     """Return a frame to select points in; `picker.js` reports clicks, and Enter after the arrow keys."""
     label = f"{caption}. Click a point, or move the marker with the arrow keys and press Enter."
-    box = f'<div class="mw-picker" tabindex="0" role="application" aria-label="{escape(label)}">'
+    box = f'<div class="mw-picker" {_aspect(picture)} tabindex="0" role="application" aria-label="{escape(label)}">'
     return (
         f'{box}{image(picture, caption)}<div class="mw-aim"></div></div>'
         f'<span class="mw-caption">{escape(caption)}</span>'

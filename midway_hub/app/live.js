@@ -41,6 +41,7 @@ async function show(place, user, run) {
       });
     }
     await Promise.all(images.map(image => image.decode().catch(() => {})));
+    for (const image of images) image.parentNode.style.setProperty('--aspect', image.naturalHeight / image.naturalWidth);
     if (first) place.scrollIntoView({block: 'nearest', behavior: 'smooth'});
     first = false;
   }

@@ -136,9 +136,7 @@ def write_overview(predictions: Predictions, folder: Path, *, model: str) -> tup
 
 def describe(predictions: Predictions) -> str:
     """Return sentences on which frames are shown, which panels are missing, and flow that is unreliable."""
-    numbers = predictions.numbers
-    step = f", in steps of {numbers.step}" if numbers.step > 1 else ""
-    sentences = [f"Frames {numbers[0]} to {numbers[-1]}{step}."]
+    sentences = [figures.describe_frames(predictions.numbers)]
     if predictions.segmentation is None:
         sentences.append("This model has no segmentation head for real scenes.")
     if predictions.flow is None:

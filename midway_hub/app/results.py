@@ -12,7 +12,7 @@ from PIL import Image
 import midway_hub as mh
 from midway_hub._utils.progress import Progress
 from midway_hub.app import figures, html
-from midway_hub.app.clips import VideoClip
+from midway_hub.app.clips import SHORT_SIDE, Clip, VideoClip
 from midway_hub.app.commands import classes_text, clicks_text, points_text
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.session import Session
@@ -66,7 +66,7 @@ def overview(session: Session, progress: Progress, length: float = LENGTH) -> st
         lines += settings.command("flow")
     if predictions.tracks is not None:
         lines += settings.command("track")
-    return _result(model.name, describe(predictions), player, {"Video": video, "Animation": gif}, lines)
+    return _result(model.name, describe(predictions), player, {"Video": video, "Animation": gif}, lines, settings.every)
 
 
 def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, length: float = LENGTH) -> str:
@@ -85,6 +85,7 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
             used = model.net if estimator == HEAD else "dis"
             result = mh.flow(frames, model=used, bidirectional=occlusion, progress=progress)
         images, words = figures.draw_flow(result)
+        words = f"{figures.describe_frames(numbers)} {_reduction(clip, frames.size)}{words}"
 
         if len(images) == 1:
             image = Image.fromarray(images[0])
@@ -99,7 +100,7 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
     if estimator == COARSE:
         return _result(model.name, f"{words} No command computes this for a whole clip.", body, files, [])
     lines = replace(settings, model="dis" if estimator == DIS else model.name).command("flow", bidirectional=occlusion)
-    return _result(DIS if estimator == DIS else model.name, words, body, files, lines)
+    return _result(DIS if estimator == DIS else model.name, words, body, files, lines, settings.every)
 
 
 def tracks(session: Session, progress: Progress, method: str | None, length: float) -> str:
@@ -125,15 +126,16 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
         replace(result, tracks=(result.tracks + 0.5) * scale - 0.5).save(table)  # in pixels of the original clip
 
     used = TRACKED_BY[result._about["options"]["method"]]
-    words = f"Tracked by {used} over {len(result)} frames. "
-    words += f"Points visible at the end: {result.visible[-1].sum()} of {len(points)}."
+    words = f"Tracked by {used} over {len(result)} frames. {figures.describe_frames(numbers)} "
+    words += f"Points visible at the end: {result.visible[-1].sum()} of {len(points)}. "
+    words += f"{_reduction(clip, frames.size)}The coordinates are in pixels of the clip."
     lines = settings.command("track", points=points_text(clip, points) or None, method=chosen)
     files = {"Video": video, "Coordinates": table}
-    return _result(model.name, words, html.video(video, words, plays=True), files, lines)
+    return _result(model.name, words, html.video(video, words, plays=True), files, lines, settings.every)
 
 
 def objects(session: Session, progress: Progress, length: float) -> str:
-    """Follow the objects that the user selected. The files are in pixels and frame numbers of the original clip."""
+    """Follow the objects that the user selected. All files but the video have the clip's original size."""
     with session.lock:
         settings, model = session.snapshot()
         masks = list(session.selection.masks) if session.selection else []
@@ -151,17 +153,13 @@ def objects(session: Session, progress: Progress, length: float) -> str:
         writers = [*map(ObjectFile, files.values())]
 
         def images(add_cutout: Callable[[np.ndarray], None]) -> Iterator[np.ndarray]:
-            for done, (number, frame) in enumerate(zip(numbers, clip.frames(numbers), strict=True)):
+            for done, (number, frame) in enumerate(zip(numbers, clip.originals(numbers), strict=True)):
                 progress("objects", done, len(numbers))
                 result = tracker.step(frame)
                 add_cutout(cut_out(result.frame, np.not_equal(result.labels, 0), result._frame_uncertainty))
-                labels, uncertainty = (
-                    np.asarray(Image.fromarray(np.asarray(each)).resize(clip.own_size, Image.Resampling.NEAREST))
-                    for each in (result.labels, result._uncertainty)
-                )
                 original = Frame(FrameOrigin(None, number, round(clip.times[number], 6)), result.frame)
                 for writer in writers:
-                    writer.add(original, labels, result.ids, result.names, uncertainty)
+                    writer.add(original, np.asarray(result.labels), result.ids, result.names, result._frame_uncertainty)
                 yield np.asarray(figures.reduced(result.plot()))
 
         video = folder / "objects.mp4"
@@ -172,13 +170,12 @@ def objects(session: Session, progress: Progress, length: float) -> str:
             figures.write_film(video, images(add), clip, numbers)
         for writer in writers:
             writer.write()
-    words = f"Objects followed over {len(numbers)} frames: {len(masks)}. {figures.synthetic_note(model.name)}"
-    lines = settings.command(
-        "propagate", points=[clicks_text(clip, prompt) for prompt in prompts], cutout="cutout.webm"
-    )
-    return _result(
-        model.name, words, html.video(video, words, plays=True), {"Video": video, "Cut-out": cutout, **files}, lines
-    )
+    words = f"Objects followed over {len(numbers)} frames: {len(masks)}. {figures.describe_frames(numbers)} "
+    words += "The cut-out, boxes and masks have the clip's size, {}×{}. ".format(*clip.own_size)
+    words += figures.synthetic_note(model.name)
+    lines = settings.command("propagate", points=[*map(clicks_text, prompts)], cutout=True)
+    files = {"Video": video, "Cut-out": cutout, **files}
+    return _result(model.name, words, html.video(video, words, plays=True), files, lines, settings.every)
 
 
 def motion(session: Session, progress: Progress, length: float) -> str:
@@ -209,54 +206,68 @@ def motion(session: Session, progress: Progress, length: float) -> str:
         files[f"Latents {values.shape}"] = values.save(folder / "latents.npy")
 
     body = html.side_by_side(parts or [html.note("A plot of these latents needs at least three frames.")])
-    words = f"Frames {numbers[0]} to {numbers[-1]}. {figures.synthetic_note(model.name)}"
+    words = f"{figures.describe_frames(numbers)} {figures.synthetic_note(model.name)}"
     lines = [line for name in ("motion", "trajectories") for line in settings.command(name, size=figures.INPUT_SIDE)]
-    return _result(model.name, words, body, files, lines)
+    return _result(model.name, words, body, files, lines, settings.every)
 
 
 def correspondence(session: Session, progress: Progress) -> str:
-    """Show where the selected patch is in a later frame."""
+    """Show where the selected patch is in a later frame, in pixels of the original clip."""
     with session.lock:
         settings, model = session.snapshot()
         place = session.place
         target = session.target
 
     with session.uploads.result_folder("correspondence") as folder:
-        frames = figures.excerpt(settings.clip, [settings.start, target])
-        point = figures.to_pixels([place], frames.size[::-1]).round()
+        frames = figures.excerpt(settings.clip, [settings.start, target], reduce=False)
+        point = figures.to_pixels([place], settings.clip.own_size).round()
         options: dict[str, Any] = {"size": figures.INPUT_SIDE, "level": "all", "draws": figures.DRAWS}
         result = mh.perturb(
             frames, pair=(settings.start, target), at=point, model=model.net, progress=progress, **options
         )
-        files = {"Image": result.save(folder / "correspondence.png", heatmaps=True)}
+
+        # Displacements start at the centre of the patch, so that is the query.
+        x, y = (round(value) for value in (result.peaks[0] - result.displacement[0]).tolist())
+        query = replace(result._queries[0], at=(x, y))
+        files = {"Image": replace(result, _queries=(query,)).save(folder / "correspondence.png", heatmaps=True)}
+
+    captions = [f"Frame {settings.start}: the query at {x}, {y} is the centre of the patch that you clicked"]
+    for answer in query.answers:
+        right, down = map(round, answer.displacement)
+        captions.append(
+            f"Frame {target}, level {answer.level}: it moved {right:+d}, {down:+d} px, to {x + right}, {y + down} "
+            f"(ring); confidence {answer.confidence:.2f}"
+        )
 
     # The page has the plot's panels as separate images, so that they can wrap.
-    (query,) = result._queries
     top = max(answer.score for answer in query.answers)
-    panels = query_panels([Image.fromarray(frame.rgb) for frame in frames], query, source=result._names[0], top=top)
-    x, y = (result.peaks[0] + 0.5) * np.divide(settings.clip.own_size, frames.size[::-1]) - 0.5
-    words = f"From frame {settings.start} to frame {target}, the response has its peak at {x:.0f}, {y:.0f}. "
-    words += f"The brightest colour means {top:.2f}. "
+    drawn = query_panels([Image.fromarray(frame.rgb) for frame in frames], query, source="", top=top)
+    panels = [(caption, figures.reduced(image)) for caption, (_, image) in zip(captions, drawn, strict=True)]
+
+    quantity = result._method[0] or result._method[1]
+    words = f"From frame {settings.start} to frame {target}, the response has its peak at {x + right}, {y + down}. "
+    words += "Coordinates are x and y in the clip's {}×{} pixels, from the top left. ".format(*settings.clip.own_size)
+    words += f"The colour shows the response ({quantity}), from grey for 0 to the brightest for {top:.2f}. "
+    words += "The confidence is 1 if the peak leads back to your patch. "
     if len(model.net.config.levels) > 1:
         words += "The levels go from coarse to fine. "
     words += figures.synthetic_note(model.name)
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
-    lines = settings.command("perturb", pair=numbers, at=points_text(settings.clip, [place]), size=figures.INPUT_SIDE)
+    lines = settings.command("perturb", pair=numbers, at=f"{x},{y}", size=figures.INPUT_SIDE)
     return _result(model.name, words, html.grid(panels), files, lines)
 
 
-def features(session: Session, progress: Progress, count: float) -> str:
-    """Show evenly spaced frames beside the principal components of their features."""
+def features(session: Session, progress: Progress, count: float, length: float = LENGTH) -> str:
+    """Show `count` of `length` frames, evenly spaced, beside the principal components of their features."""
     settings, model = session.snapshot()
 
     with session.uploads.result_folder("features") as folder:
-        rows = figures.features(
-            model.net, settings.clip, int(count), progress, source=settings.start, gap=settings.step
-        )
+        rows = figures.features(model.net, settings.clip, settings.numbers(length), int(count), progress)
         image = _save(stacked([strip(row) for row in rows]), folder / "features.png")
     panels = [panel for row in rows for panel in row]
     lines = settings.command("pca", size=figures.INPUT_SIDE)
-    return _result(model.name, figures.synthetic_note(model.name), html.grid(panels), {"Image": image}, lines)
+    words = figures.synthetic_note(model.name)
+    return _result(model.name, words, html.grid(panels), {"Image": image}, lines, settings.every)
 
 
 def segmentation(
@@ -272,7 +283,7 @@ def segmentation(
     if not model.has_classes:
         advice = " or ".join(recommended_for("segmentation"))
         return html.note(f"{model.name} does not segment real images into classes. Choose {advice} below.")
-    frame = next(settings.clip.frames([settings.start]))
+    frame = next(settings.clip.originals([settings.start]))
     names = [name for name in names if name in model.class_names]  # the others are of the model before
     classes = names or (figures.finest_classes(model.net) if detail == ALL_CLASSES else None)
 
@@ -292,12 +303,21 @@ def segmentation(
             files["Cut-out"] = result.save(folder / "cutout.png", cutout=True)
     colours = {f"{result.names[label]} {_percent((labels == label).mean())}": result.palette[label] for label in shown}
     panels = [("Input", frame), ("Segmentation", overlay)]
+    panels = [(caption, figures.reduced(image, SHORT_SIDE)) for caption, image in panels]
     lines = settings.command("segment", classes=classes_text(classes), opacity=opacity, size=size)
-    return _result(model.name, f"Frame {settings.start}.", html.grid(panels) + html.legend(colours), files, lines)
+    words = f"Frame {settings.start}. The files have the clip's size, {frame.width}×{frame.height}."
+    return _result(model.name, words, html.grid(panels) + html.legend(colours), files, lines, settings.every)
 
 
-def _result(model: str, words: str, body: str, files: dict[str, Path], lines: Sequence[str]) -> str:
-    return body + html.status(f"Model: {model}. {words}".strip()) + html.downloads(files) + html.commands(lines)
+def _result(model: str, words: str, body: str, files: dict[str, Path], lines: Sequence[str], step: int = 1) -> str:
+    return body + html.status(f"Model: {model}. {words}".strip()) + html.downloads(files) + html.commands(lines, step)
+
+
+def _reduction(clip: Clip, size: tuple[int, int]) -> str:
+    """Return a sentence if a result was computed on frames of another height and width than the clip's."""
+    if size[::-1] == clip.own_size:
+        return ""
+    return "The frames were reduced from {}×{} to {}×{} for this preview. ".format(*clip.own_size, *size[::-1])
 
 
 def _save(image: Image.Image, path: Path) -> Path:

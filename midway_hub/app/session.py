@@ -266,7 +266,7 @@ class Session:
         place: Query point of the correspondence, as shares of the frame's width and height.
         points: Query points of the tracks.
         selection: The objects that were clicked in the source frame, if any.
-        shown: By kind, what the shown result was computed from.
+        shown: By kind, what the shown result was computed from; a marker while it is being computed.
     """
 
     source: int

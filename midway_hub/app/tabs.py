@@ -2,7 +2,7 @@
 
 import base64
 import importlib.util
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -92,36 +92,50 @@ class Context:
                 again = gr.Button("Run again", size="sm", elem_id=f"mw-{kind}-run")
                 cancel = gr.Button("Cancel", size="sm", elem_id=f"mw-{kind}-cancel", elem_classes="mw-cancel")
 
-        def answer(values: dict[Any, Any], request: gr.Request, progress: gr.Progress, force: bool) -> Any:
+        def answer(values: dict[Any, Any], request: gr.Request, progress: gr.Progress, force: bool) -> Iterator[Any]:
             session = self.sessions.find(str(request.session_hash))
             if session is None:
-                return html.note(EXPIRED, "wrong")
+                yield html.note(EXPIRED, "wrong")
+                return
             chosen = [values[option] for option in options]
             key = (*session.key, *(tuple(value) if isinstance(value, list) else value for value in chosen))
             if not force and (values[self.opened] != kind or session.shown.get(kind) == key):
-                return gr.skip()
+                yield gr.skip()
+                return
+
+            session.works.stop(kind)
             if (kind, *key) in self.sessions.ready:
                 session.shown[kind] = key
-                return self.sessions.ready[kind, *key]
+                yield self.sessions.ready[kind, *key]
+                return
+
+            # Gradio hides its progress bar when any of several events ends, which would uncover the old result.
+            marker = session.shown[kind] = object()
+            yield html.computing()
             try:
+                if session.shown.get(kind) is not marker:  # a newer event has overtaken this one
+                    raise StoppedError
                 with session.work(kind) as work:
-                    session.shown.pop(kind, None)
                     made = compute(session, work.watched(steps(progress)), *chosen)
-                session.shown[kind] = key
-                return made
+                if session.shown.get(kind) is marker:
+                    session.shown[kind] = key
             except StoppedError:
-                return gr.skip()
+                made = gr.skip()
             except html.FAILURES as error:
-                return session.error(error)
+                made = session.error(error)
+            yield made
 
         def update(values: dict[Any, Any], request: gr.Request, progress: gr.Progress = gr.Progress()) -> Any:  # noqa: B008
-            return answer(values, request, progress, False)
+            yield from answer(values, request, progress, False)
 
         def run(values: dict[Any, Any], request: gr.Request, progress: gr.Progress = gr.Progress()) -> Any:  # noqa: B008
-            return answer(values, request, progress, True)
+            yield from answer(values, request, progress, True)
 
-        def stop(request: gr.Request) -> Any:
-            return html.note(CANCELLED) if self.session(request).works.stop(kind) else gr.skip()
+        def stop(request: gr.Request) -> str:
+            session = self.session(request)
+            session.shown.pop(kind, None)
+            session.works.stop(kind)
+            return html.note(CANCELLED)
 
         inputs = {self.opened, *options}
         # Several at once: a newer one cancels the older ones, which it would otherwise wait for.
@@ -173,10 +187,10 @@ def build(context: Context, models: Models, start: Session, live: LiveOptions) -
         )
         with gr.Row():
             with gr.Column():
-                picker, clicked = _picker(context, start, "tracks", _query_points, _add_point)
-                clear = gr.Button("Clear points", size="sm", elem_id="mw-tracks-clear")
-                cleared = clear.click(clear_points, None, picker, show_progress="hidden")
                 method = gr.Radio([AUTOMATIC, *METHODS], value=AUTOMATIC, label="Tracking method")
+                clear = gr.Button("Clear points", size="sm", elem_id="mw-tracks-clear")
+                picker, clicked = _picker(context, start, "tracks", _query_points, _add_point)
+                cleared = clear.click(clear_points, None, picker, show_progress="hidden")
             with gr.Column():
                 context.result(tab, "tracks", results.tracks, [method, length], after=[clicked, cleared])
     with gr.Tab("Objects", id=OBJECTS) as tab:
@@ -186,8 +200,8 @@ def build(context: Context, models: Models, start: Session, live: LiveOptions) -
         context.result(tab, "latents", results.motion, [length])
     with gr.Tab("Correspondence", id="correspondence") as tab:
         gr.Markdown(
-            "**Click a patch of the start frame** to find it in a later frame. The heatmap shows how much the "
-            "prediction for each patch of that frame changes when the features of your patch are perturbed."
+            "**Click a point of the start frame** to find its patch in a later frame. The heatmap is bright where the "
+            "network's prediction of that frame depends on your patch."
         )
         with gr.Row():
             with gr.Column():
@@ -197,7 +211,7 @@ def build(context: Context, models: Models, start: Session, live: LiveOptions) -
     with gr.Tab("Features", id="features") as tab:
         gr.Markdown("**Patch features**, reduced to three colours by PCA. Similar colours mean similar features.")
         count = clamped(gr.Slider(2, 12, value=4, step=1, buttons=[], label="Frames to show"))
-        context.result(tab, "features", results.features, [count])
+        context.result(tab, "features", results.features, [count, length])
     with gr.Tab("Live", id=LIVE):
         _live(context, models, start.model, live)
 
@@ -219,8 +233,14 @@ def _segmentation(context: Context, tab: gr.Tab, first: Model) -> None:
             first.class_names, value=[], multiselect=True, label="Only these", elem_id="mw-classes", min_width=260
         )
         opacity = clamped(gr.Slider(0, 1, value=0.6, step=0.1, buttons=[], label="Overlay opacity", min_width=260))
-    context.result(tab, "segmentation", results.segmentation, [opacity, detail, names])
-    context.changed.change(adapt, names, [detail, names], show_progress="hidden")
+
+    # Gradio refuses a value that is not among the choices, as those of the previous model are for a moment.
+    chosen = gr.State([])
+    names.change(
+        lambda names: names, names, chosen, preprocess=False, show_progress="hidden", trigger_mode="always_last"
+    )
+    context.result(tab, "segmentation", results.segmentation, [opacity, detail, chosen])
+    context.changed.change(adapt, chosen, [detail, names], show_progress="hidden")
 
 
 def _picker(
@@ -238,7 +258,10 @@ def _picker(
 
     def select(request: gr.Request, event: gr.EventData) -> str:
         session = context.session(request)
-        put(session, (float(event._data["x"]), float(event._data["y"])))
+        try:
+            put(session, (float(event._data["x"]), float(event._data["y"])))
+        except ValueError as error:
+            return session.error(error) + draw(session)
         session.shown.pop(kind, None)
         return draw(session)
 
@@ -260,8 +283,9 @@ def _query_points(session: Session) -> str:
 
 
 def _add_point(session: Session, place: figures.Place) -> None:
-    if len(session.points) < MAX_POINTS:
-        session.points.append(place)
+    if len(session.points) >= MAX_POINTS:
+        raise ValueError(f"You can select up to {MAX_POINTS} points. Clear them to select others.")
+    session.points.append(place)
 
 
 # -- objects -----------------------------------------------------------------------------------------------------------
@@ -284,13 +308,13 @@ def _objects(context: Context, tab: gr.Tab, start: Session, *, offline: bool) ->
         session.works.stop(OBJECTS)
         with session.lock:
             if session.selection is None:
-                frame = next(session.clip.frames([session.source]))
+                frame = next(session.clip.originals([session.source]))
                 session.selection = Selection(frame, session.model.net.device, offline=offline)
             selection = session.selection
         try:
             selection.click((float(event._data["x"]), float(event._data["y"])), action)
         except html.FAILURES as error:
-            return draw(session) + session.error(error)
+            return session.error(error) + draw(session)
         session.shown.pop(OBJECTS, None)
         return draw(session)
 
@@ -306,9 +330,9 @@ def _objects(context: Context, tab: gr.Tab, start: Session, *, offline: bool) ->
     )
     with gr.Row():
         with gr.Column():
-            picker = gr.HTML(draw(start), elem_id="mw-objects-source", js_on_load=PICKER)
             action = gr.Radio([NEW_OBJECT, ADD_PART, REMOVE_PART], value=NEW_OBJECT, label="A click")
             button = gr.Button("Clear objects", size="sm", elem_id="mw-objects-clear")
+            picker = gr.HTML(draw(start), elem_id="mw-objects-source", js_on_load=PICKER)
         context.changed.change(show, None, picker, show_progress="hidden")
         clicked = picker.select(select, action, picker, trigger_mode="multiple", concurrency_limit=2)
         cleared = button.click(clear, None, picker, show_progress="hidden")

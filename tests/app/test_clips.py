@@ -81,7 +81,7 @@ def test_what_does_not_fit_is_refused_and_deleted(uploads, video, picture, make,
 def test_too_large_uploads_are_refused(uploads, tmp_path):
     large = tmp_path / "large.mp4"
     large.write_bytes(os.urandom(1_500_000))
-    with pytest.raises(ValueError, match=r"large\.mp4: 2 MB .* 1 MB"):
+    with pytest.raises(ValueError, match=r"large\.mp4: 1\.5 MB .* 1 MB"):
         uploads.take([large], no_progress)
 
 

@@ -83,9 +83,27 @@ def test_names_stay_text():
     assert "<b>" not in html.commands([line])
 
 
-def test_clicks_are_in_pixels_of_the_original(clip):
-    clip.own_size = (2 * clip.size[0], 2 * clip.size[1])
+def test_clicks_become_options(clip):
     prompts = [Prompt(points=np.array([[10, 20]]), exclude=np.array([[1, 2]])), Prompt(points=np.array([[3, 4]]))]
-    clicks = [commands.clicks_text(clip, prompt) for prompt in prompts]
+    clicks = [commands.clicks_text(prompt) for prompt in prompts]
     (line,) = Settings(clip, TOY_MODEL, start=3, step=2).command("propagate", points=clicks)
-    assert "--points '20,40;not 2,4' --points 6,8 --every 2 --start 1 --query-frame 3 --backward" in line
+    assert "--points '10,20;not 1,2' --points 3,4 --every 2 --start 1 --query-frame 3 --backward" in line
+
+
+def test_cutouts_have_different_names(video):
+    clips = [VideoClip(video(name), name) for name in ("a.mp4", "b.mp4")]
+    lines = [
+        shlex.split(*Settings(clip, TOY_MODEL).command("propagate", points=[point], cutout=True))
+        for clip in clips
+        for point in ("1,1", "2,2")
+    ]
+    assert len({line[line.index("--cutout") + 1] for line in lines}) == 4
+
+
+@pytest.mark.parametrize(
+    ("start", "step", "expected"),
+    [(8, 3, "--every 3 --start 2"), (7, 4, "--every 4 --start 3"), (5, 5, "--every 5"), (2, 9, "--every 7 --start 2")],
+)
+def test_step_holds_near_the_end(video, start, step, expected):
+    (line,) = Settings(VideoClip(video(), "clip.mp4"), TOY_MODEL, start, step).command("flow")
+    assert f"{expected} -o" in line

@@ -77,6 +77,11 @@ def test_broken_upload_is_named_and_keeps_the_clip(app, tmp_path):
     assert app.sessions.of(app.user).clip is app.sessions.bundled
 
 
+def test_broken_image_is_named_once(app, tmp_path, picture):
+    (tmp_path / "bad.png").write_bytes(b"not an image")
+    assert app.trigger("mw-upload", [picture("good.png"), tmp_path / "bad.png"])["mw-trouble"].count("bad.png") == 1
+
+
 def test_only_listed_models_are_loaded(app, minimal_net, tmp_path):
     minimal_net.save_pretrained(tmp_path / "unlisted")
     assert "unlisted" in app.trigger("mw-load", str(tmp_path / "unlisted"))["mw-about"]

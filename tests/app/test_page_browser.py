@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -15,7 +16,7 @@ from PIL import Image
 from served_page import CHROMIUM, FLAGS, serving
 from tiny_networks import make_minimal_net
 
-from midway_hub import MidwayNetwork
+from midway_hub import MidwayNetwork, open_video, sample_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.tracking.points.tracks import Tracks
 
@@ -231,7 +232,13 @@ def test_an_uploaded_video_is_shown_and_deleted_when_its_user_leaves(page, serve
 def test_an_upload_beyond_the_limit_shows_a_message(page, tmp_path):
     (tmp_path / "large.mp4").write_bytes(os.urandom(2_000_000))
     page.set_input_files("#mw-upload input[type=file]", str(tmp_path / "large.mp4"))
-    page.get_by_text(re.compile("maximum.* size", re.IGNORECASE)).first.wait_for()
+    page.get_by_text(re.compile(r"maximum.* size of 1\.0 M", re.IGNORECASE)).first.wait_for()
+
+
+def test_upload_just_beyond_the_limit(page, tmp_path):
+    (tmp_path / "large.mp4").write_bytes(os.urandom(1_010_000))
+    page.set_input_files("#mw-upload input[type=file]", str(tmp_path / "large.mp4"))
+    says(page, "#mw-trouble", "limit of 1 MB")
 
 
 def _uploaded(folder):
@@ -336,7 +343,7 @@ class RefusingHub(BaseHTTPRequestHandler):
     do_HEAD = do_GET  # noqa: N815
 
 
-def test_failed_download_and_restart_are_told(browser, tmp_path):
+def test_failed_download_and_restart_are_told(browser, portrait, tmp_path):
     context = browser.new_context(viewport={"width": 1280, "height": 900})
     context.set_default_timeout(PATIENCE)
     page = context.new_page()
@@ -344,15 +351,14 @@ def test_failed_download_and_restart_are_told(browser, tmp_path):
         threading.Thread(target=hub.serve_forever, daemon=True).start()
         with serving(tmp_path, hub=f"http://127.0.0.1:{hub.server_port}") as (address, _):
             page.goto(address)
-            write_video(tmp_path / "street.mp4", [np.full((64, 96, 3), 9 * n, np.uint8) for n in range(5)], fps=10)
-            page.set_input_files("#mw-upload input[type=file]", str(tmp_path / "street.mp4"))
-            says(page, "#mw-overview", "street.mp4")
+            upload(page, portrait)
             open_tab(page, "Objects")
             click_at(page, "objects", 0.5, 0.5)
             says(page, "#mw-objects-source [role=alert]", "facebook/sam2.1")
             page.get_by_label("Model (licence)").click()
             page.get_by_role("option", name="midway_dinov2_v3 (").click()
             says(page, "#mw-about [role=alert]", "facebook/dinov2-small")
+            says(page, "#mw-about [role=alert]", f"127.0.0.1:{hub.server_port} returned HTTP 403")
             assert page.get_by_label("Model (licence)").input_value().startswith("midway_pico_flow_v3")
             page.screenshot(path=tmp_path / "download.png", full_page=True)
         hub.shutdown()
@@ -373,6 +379,137 @@ def shorten(page, frames):
     length = page.get_by_label("number input for Number of frames").first
     length.fill(str(frames))
     length.press("Tab")
+
+
+# -- a portrait upload -------------------------------------------------------------------------------------------------
+
+PORTRAIT = (1080, 1920)
+
+
+@pytest.fixture(scope="module")
+def portrait(tmp_path_factory):
+    """Ten frames of the sample clip's cyclist, as a phone would record them."""
+    path = tmp_path_factory.mktemp("portrait") / "portrait.mp4"
+    with open_video(sample_clip()) as video:
+        frames = video.get_frames(range(30, 40))[:, :, 230:383]
+    write_video(path, [np.asarray(Image.fromarray(frame).resize(PORTRAIT)) for frame in frames], fps=25, crf=30)
+    return path
+
+
+def upload(page, path, *, start=0, step=1):
+    """Upload a video, and choose two of its frames. The Segmentation tab is open, which computes little."""
+    open_tab(page, "Segmentation")
+    page.set_input_files("#mw-upload input[type=file]", str(path))
+    says(page, "#mw-film", f"{path.name}: 10 frames")
+    shorten(page, 2)
+    for name, value in (("Frame step", step), ("Start frame", start)):
+        page.get_by_label(f"number input for {name}").first.fill(str(value))
+
+
+def words_of(page, kind):
+    return page.inner_text(f"#mw-{kind}")
+
+
+def fits_the_screen(page, *places):
+    boxes = [page.locator(place).first.bounding_box() for place in places]
+    return max(box["y"] + box["height"] for box in boxes) - min(box["y"] for box in boxes) < 0.8 * 900
+
+
+def test_portrait_correspondence_adds_up(page, portrait, tmp_path):
+    upload(page, portrait)
+    open_tab(page, "Correspondence")
+    says(page, "#mw-correspondence", "portrait.mp4")
+    click_at(page, "correspondence", 0.5, 0.2)
+    page.wait_for_function("/query at \\d+, [34]\\d\\d /.test(document.querySelector('#mw-correspondence').innerText)")
+    query, at, peak, moved = (
+        np.array(re.findall(rf"{words} ([+-]?\d+), ?([+-]?\d+)", words_of(page, "correspondence"))[-1], int)
+        for words in ("query at", "--at", "peak at", "moved")
+    )
+    assert query == pytest.approx((540, 384), abs=40)
+    assert (at.tolist(), peak.tolist()) == (query.tolist(), (query + moved).tolist())
+    assert fits_the_screen(page, "#mw-correspondence-source img", "#mw-correspondence figcaption")
+    page.screenshot(path=tmp_path / "correspondence.png", full_page=True)
+
+
+def test_portrait_objects_keep_their_size(cached_sam, page, portrait, tmp_path):
+    names = set()
+    for clip in (portrait, shutil.copy(portrait, tmp_path / "second.mp4")):
+        upload(page, clip, step=2)
+        open_tab(page, "Objects")
+        says(page, "#mw-objects", "Click an object")
+        click_at(page, "objects", 0.5, 0.6)
+        says(page, "#mw-objects", clip.name)
+        names |= {*re.findall(r"--cutout (\S+)", words_of(page, "objects"))}
+    assert len(names) == 2
+    assert "one in 2 frames" in words_of(page, "objects")
+    assert fits_the_screen(page, "#mw-objects-source img", "#mw-objects-clear")
+    page.screenshot(path=tmp_path / "objects.png", full_page=True)
+
+    download_all(page, "objects", tmp_path)
+    image = json.loads((tmp_path / "coco.json").read_text(encoding="utf-8"))["images"][0]
+    with open_video(tmp_path / "cutout.webm") as cutout:
+        assert (cutout.width, cutout.height) == (image["width"], image["height"]) == PORTRAIT
+
+
+def test_portrait_tracks_and_features(page, portrait, tmp_path):
+    upload(page, portrait, start=8, step=3)
+    open_tab(page, "Tracks")
+    says(page, "#mw-tracks", "--every 3 --start 2 --query-frame 8")
+    for number in range(1, 14):
+        click_at(page, "tracks", number / 15, 0.5)
+        says(page, "#mw-tracks-source", f"{number} selected" if number < 13 else "up to 12 points")
+    says(page, "#mw-tracks", "of 12.")
+    assert fits_the_screen(page, "#mw-tracks-source img", "#mw-tracks-clear")
+    page.screenshot(path=tmp_path / "tracks.png", full_page=True)
+
+    upload(page, portrait)
+    open_tab(page, "Features")
+    says(page, "#mw-features", "0.04 s, features")
+    assert page.locator("#mw-features img").count() == 4
+    shorten(page, 10)
+    says(page, "#mw-features", "0.36 s, features")
+    page.screenshot(path=tmp_path / "features.png", full_page=True)
+
+
+def test_portrait_classes_and_another_model(page, portrait, tmp_path):
+    classes = {"classes": ("road", "person"), "palette": ((128, 64, 128), (220, 20, 60))}
+    make_minimal_net(segmentation_head=classes).save_pretrained(tmp_path / "mine")
+    upload(page, portrait)
+    load(page, str(tmp_path / "mine"))
+    says(page, "#mw-segmentation", "--opacity")
+    page.get_by_label("Only these").click()
+    page.get_by_role("option", name="person").click()
+    says(page, "#mw-segmentation", "--classes person")
+    page.get_by_label("Only these").blur()
+    download_all(page, "segmentation", tmp_path)
+    assert {Image.open(tmp_path / name).size for name in ("labels.png", "cutout.png")} == {PORTRAIT}
+    page.screenshot(path=tmp_path / "segmentation.png", full_page=True)
+
+    load(page, "midway_pico_flow_v3")
+    says(page, "#mw-segmentation", "does not segment")
+    page.wait_for_timeout(1500)
+    assert not page.locator(".toast-body, .error").count()
+
+
+def test_portrait_old_result_never_looks_finished(page, portrait, slow, tmp_path):
+    upload(page, portrait)
+    open_tab(page, "Flow")
+    says(page, "#mw-flow", "portrait.mp4")
+    slow(0.2)
+    page.get_by_label("Show occlusions in red").check()
+    for frames in (3, 4, 3):
+        shorten(page, frames)
+        page.wait_for_timeout(300)
+    for _ in range(30):
+        assert "midway-hub" not in words_of(page, "flow")
+        assert page.locator("#mw-flow-cancel").is_visible()
+        page.wait_for_timeout(100)
+    page.screenshot(path=tmp_path / "computing.png", full_page=True)
+    slow(0)
+    says(page, "#mw-flow", "Frames 0 to 2.")
+    assert "--bidirectional" in words_of(page, "flow")
+    assert not page.locator("#mw-flow-cancel").is_visible()
+    page.screenshot(path=tmp_path / "flow.png", full_page=True)
 
 
 # -- long computations -------------------------------------------------------------------------------------------------

@@ -111,8 +111,39 @@ def test_correspondence_shows_every_level(session, levels):
     captions = re.findall(r"<figcaption[^>]*>([^<]*)", html)
     assert re.search(r"peak at \d+, \d+", html)
     assert ("coarse to fine" in html) == (len(levels) > 1)
-    assert [caption.partition(":")[0] for caption in captions[1:]] == [f"level {level}" for level in levels]
-    assert captions[0].startswith(f"frame {session.source}:")
+    assert [caption.partition(":")[0] for caption in captions[1:]] == [f"Frame 1, level {level}" for level in levels]
+    assert captions[0].startswith(f"Frame {session.source}:")
+
+
+def test_correspondence_uses_the_clips_pixels(session, monkeypatch):
+    monkeypatch.setattr(figures, "FILM_SIDE", 32)
+    session.put_place((0.9, 0.8))
+    html = results.correspondence(session, no_progress)
+    query, at, peak, moved = (
+        np.array(re.findall(rf"{words} ([+-]?\d+), ?([+-]?\d+)", html)[-1], int)
+        for words in ("query at", "--at", "peak at", "moved")
+    )
+    assert query == pytest.approx(np.multiply(SIZE, (0.9, 0.8)), abs=8)
+    assert (at.tolist(), peak.tolist()) == (query.tolist(), (query + moved).tolist())
+
+
+def test_features_cover_the_number_of_frames(with_heads):
+    html = results.features(with_heads, no_progress, 2, 4)
+    assert re.findall(r"<figcaption[^>]*>([\d.]+ s), features", html) == ["0.00 s", "0.30 s"]
+
+
+def test_labels_have_the_original_size(with_heads):
+    with_heads.clip.size = (48, 32)
+    files = downloads(results.segmentation(with_heads, no_progress, 0.6, names=["road"]))
+    assert {Image.open(files[name]).size for name in ("labels.png", "cutout.png")} == {SIZE}
+
+
+def test_page_says_what_was_reduced(with_heads, monkeypatch):
+    monkeypatch.setattr(figures, "FILM_SIDE", 32)
+    with_heads.choose_frames(0, 2)
+    html = results.flow(with_heads, no_progress, results.HEAD, False, 3)
+    assert all(fact in html for fact in ("96×64 to 48×32", "steps of 2", "one in 2 frames"))
+    assert "whole clip" not in html
 
 
 def test_features_of_every_frame_asked_for_are_shown_beside_it(with_heads):
@@ -273,7 +304,8 @@ def test_objects_follow_the_clicks_of_the_start_frame(with_heads, monkeypatch):
     monkeypatch.setattr(selection.PromptSegmenter, "_predict", squares_at_clicks)
     session = with_heads
     assert not downloads(results.objects(session, no_progress, 2))
-    frame = next(session.clip.frames([session.source]))
+    session.clip.size = (48, 32)
+    frame = next(session.clip.originals([session.source]))
     session.selection = selection.Selection(frame, torch.device("cpu"), offline=True)
     new, add, remove = selection.NEW_OBJECT, selection.ADD_PART, selection.REMOVE_PART
     for position, action in ((0.1, new), (0.3, add), (0.5, new), (0.7, add), (0.5, remove)):
@@ -283,6 +315,7 @@ def test_objects_follow_the_clicks_of_the_start_frame(with_heads, monkeypatch):
     rows = downloads(results.objects(session, no_progress, 2))["boxes.csv"].read_text(encoding="utf-8").splitlines()
     assert [row.split(",")[-1] for row in rows[:3]] == ["area", "128", "64"]
     assert films(session) == {"objects.mp4": 2}
-    assert len(VideoClip(*session.uploads.folder.rglob("cutout.webm"), "cut-out")) == 2
+    cutout = VideoClip(*session.uploads.folder.rglob("cutout.webm"), "cut-out")
+    assert (len(cutout), cutout.own_size) == (2, SIZE)
     session.choose_frames(session.source + 1, 1)
     assert session.selection is None
