@@ -52,7 +52,9 @@ def test_card_matches_the_registry(name: str) -> None:
 @pytest.mark.parametrize("name", list_models())
 def test_measured_numbers_name_their_command(name: str) -> None:
     if "Nothing yet." not in (card := cards.card_of(name)):
-        assert all(command.startswith("`python -m") for *_, command in rows_below(card, "## Measured by this project"))
+        assert all(
+            command.startswith("`midway-hub ") for *_, command in rows_below(card, "## Measured by this project")
+        )
 
 
 def test_missing_card_is_generated_from_entry(monkeypatch: pytest.MonkeyPatch) -> None:
