@@ -9,7 +9,7 @@ from typing import Any
 from midway_hub.hub.cache import derived_folder, digest, own_cache, read_note, write_note
 from midway_hub.hub.completed import own_repository
 from midway_hub.hub.errors import NOT_DOWNLOADED, CorruptWeightsError
-from midway_hub.hub.repository import Repository, commit_of
+from midway_hub.hub.repository import REMOVED, Repository, commit_of
 from midway_hub.hub.sources import Resolved, fetch_checkpoint, open_folder
 from midway_hub.hub.weight_files import CONVERSION, WEIGHTS, is_pickle
 from midway_hub.registry import COMPLETED, RegistryEntry
@@ -69,6 +69,8 @@ def fetch_registered_file(entry: RegistryEntry, repository: Repository) -> Path:
     """Fetch the file that an entry names, and compare it with the entry's checksum."""
     path = repository.fetch(str(entry.filename))
     if entry.sha256 is not None and (actual := digest(path, own_cache(repository.cache_dir))) != entry.sha256:
+        if repository.remove_if_unverified(path):
+            raise CorruptWeightsError(f"{path} has the sha256 {actual}, expected {entry.sha256}. {REMOVED}")
         raise CorruptWeightsError(
             f"{entry.filename} of {entry.repo_id!r} was downloaded intact but differs from the file that the registry "
             f"pins: sha256 {actual}, expected {entry.sha256}. Update midway_hub, or choose a revision with revision=."

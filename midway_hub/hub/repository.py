@@ -149,16 +149,28 @@ class Repository:
                 raise
             return cached
 
-        commit = headers.get(constants.HUGGINGFACE_HEADER_X_REPO_COMMIT)
+        commit = headers.get(constants.HUGGINGFACE_HEADER_X_REPO_COMMIT, "")
         if isinstance(cached, str) and commit_of(Path(cached)) == commit and not self.force_download:
             return cached
-        if _COMMIT.fullmatch(commit or ""):
-            # A plain ETag is opaque, whatever it looks like. Only the Hub's own header is a checksum.
-            checksum = _CHECKSUM.fullmatch(headers.get(constants.HUGGINGFACE_HEADER_X_LINKED_ETAG, "").strip('W/"'))
-            write_note(self._checksum_note(commit, filename), {"checksum": checksum and checksum[0]})
-            if not os.access(self._ref, os.F_OK):
-                self._write_ref(commit)
-        return policy.run(partial(self._transfer, filename, commit or self.revision))
+        if not _COMMIT.fullmatch(commit):  # huggingface_hub explains that this is no Hub
+            return policy.run(partial(self._transfer, filename, self.revision))
+        if not os.access(self._ref, os.F_OK):
+            self._write_ref(commit)
+
+        # Only the Hub's own header is a checksum. A plain ETag is opaque, whatever it looks like.
+        note = self._checksum_note(commit, filename)
+        checksum = _CHECKSUM.fullmatch(headers.get(constants.HUGGINGFACE_HEADER_X_LINKED_ETAG, "").strip('W/"'))
+        write_note(note, {"checksum": checksum and checksum[0]})
+        path = policy.run(partial(self._transfer, filename, commit))
+
+        # That of many mirrors is the sha256, though, so a file that differs from it gets a second transfer.
+        etag = headers.get("ETag", "").strip('W/"')
+        if checksum is None and _SHA256.fullmatch(etag):
+            if digest(Path(path), self._root) != etag:
+                path = policy.run(partial(replace(self, force_download=True)._transfer, filename, commit))
+            if digest(Path(path), self._root) == etag:
+                write_note(note, {"checksum": etag})
+        return path
 
     def _ask(self, filename: str) -> Mapping[str, str]:
         """Return the headers that give the current commit, and the file's checksum if the file exists.

@@ -107,6 +107,24 @@ def test_mirror_etag_is_no_checksum(hub: Hub, cache: Cache, etag: Callable[[byte
     assert weights_of(cache) == TINY[WEIGHTS]
 
 
+def test_damaged_transfer_from_mirror_is_repeated(hub: Hub, cache: Cache) -> None:
+    hub.put("org/tiny", TINY)
+    hub.faults.etag = lambda data: hashlib.sha256(data).hexdigest()
+    hub.faults.flip_once.add(WEIGHTS)
+    assert weights_of(cache) == TINY[WEIGHTS]
+    assert (hub.bodies(WEIGHTS), hub.bodies("config.json")) == (2, 1)
+
+
+def test_registry_checksum_verifies_a_mirror(hub: Hub, cache: Cache) -> None:
+    hub.put("org/tiny", TINY)
+    sha256 = hashlib.sha256(TINY[WEIGHTS]).hexdigest()
+    cache.process.call("register", name="tiny", repo_id="org/tiny", filename=WEIGHTS, sha256=sha256)
+    hub.faults.etag = lambda data: f"v1-{len(data)}"
+    hub.faults.flip_once.add(WEIGHTS)
+    assert "CorruptWeightsError" in cache.refused("tiny").kinds
+    assert cache.resolve("tiny")["sha256"] == {WEIGHTS: sha256}
+
+
 def test_renamed_repository_is_verified(hub: Hub, cache: Cache) -> None:
     hub.put("org/new", TINY)
     hub.faults.renamed["org/tiny"] = "org/new"

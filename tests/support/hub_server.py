@@ -25,6 +25,7 @@ class Faults:
     cut: dict[str, int] = field(default_factory=dict)  # bytes after which a body ends, its length announced as such
     drop_once: dict[str, int] = field(default_factory=dict)  # bytes after which the connection is dropped, one time
     flip: set[str] = field(default_factory=set)  # bodies whose last byte is inverted
+    flip_once: set[str] = field(default_factory=set)  # the same, one time
     status: dict[str, tuple[int, dict[str, str]]] = field(default_factory=dict)  # repo id -> HTTP status and headers
     xet: bool = False  # weights are offered through Xet, which then refuses them
     etag: Callable[[bytes], str] | None = None  # a mirror's ETag of a body; it then sends no checksum
@@ -213,7 +214,8 @@ class _Handler(BaseHTTPRequestHandler):
         if faults.transfers.get(name):
             status, headers = faults.transfers[name].pop(0)
             return self._reply(status, b"", headers)
-        if name in faults.flip:
+        if name in faults.flip | faults.flip_once:
+            faults.flip_once.discard(name)
             data = data[:-1] + bytes([data[-1] ^ 0xFF])
         if name in faults.cut:
             return self._reply(200, data[: faults.cut[name]], headers)
