@@ -144,11 +144,13 @@ draw_latents() {
 from PIL import Image
 
 import midway_hub as mh
+from midway_hub.app.figures import GRID_CAPTION
+from midway_hub.media.drawing import captioned_sheet
 
 net = mh.MidwayNetwork.from_pretrained("midway_dinov2_v3")
 with mh.open_video(mh.sample_clip()) as video:
     frames = [Image.fromarray(frame).resize((960, 408)) for frame in video.get_frames([30, 33])]
-mh.motion(frames, model=net).plot(image=frames[0]).save("latents.png")
+captioned_sheet(mh.motion(frames, model=net).plot(image=frames[0]), [GRID_CAPTION]).save("latents.png")
 PY
   keep latents.png
 }

@@ -15,6 +15,7 @@ CELLS_PER_FONT_SIZE = 3  # regions are found on a grid of this resolution
 MIN_DEPTH = 3.0  # cells from a name's centre to the border of its region
 NAMES_PER_CLASS = 2
 KEPT_DEPTH = 0.5  # share of a region's largest depth down to which a name stays where it was in the previous frame
+MIN_COVER = 0.85  # share of a new name's width that has to lie on its class
 TEXT_COLOUR = (255, 255, 255)
 STROKE_COLOUR = (0, 0, 0)
 
@@ -39,7 +40,7 @@ class RegionNamer:
     def draw(
         self, image: Image.Image, labels: np.ndarray, names: Sequence[str], *, font_size: int, avoid: Sequence[Box] = ()
     ) -> None:
-        """Write names into an image, the widest regions first, and leave out those that would overlap.
+        """Write names into an image, the widest regions first, and leave out those that overlap or stick out.
 
         Args:
             image: An overlay of W×H pixels, which is changed.
@@ -65,6 +66,9 @@ class RegionNamer:
             y = (anchor.row + 0.5) * cell
             box = (x - half_width, y - 0.6 * font_size, x + half_width, y + 0.6 * font_size)
             if box[0] < 0 or any(_overlap(box, other) for other in taken):
+                continue
+            below = labels[int(y), int(box[0]) : int(box[2])]
+            if anchor not in self._previous and np.mean(below == anchor.label) < MIN_COVER:
                 continue
             draw.text((x, y), name, TEXT_COLOUR, font, anchor="mm", stroke_width=stroke, stroke_fill=STROKE_COLOUR)
             taken.append(box)

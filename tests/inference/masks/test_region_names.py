@@ -45,6 +45,13 @@ def test_large_regions_get_their_names(written):
     assert written["legend"] == ["sky", "road", "dog", "cat"]
 
 
+@pytest.mark.parametrize(("name", "is_written"), [("dog", True), ("a very long class name", False)])
+def test_name_covers_no_other_class(written, name, is_written):
+    classes = Classes(("sky", "road", name, "cat"), CLASSES.palette)
+    LabelPainter(LabelStyle()).draw(FRAME, scene(), classes)
+    assert (name in written["regions"]) is is_written
+
+
 def test_name_stays_until_its_region_has_left(written):
     painter = LabelPainter(LabelStyle())
     positions = []
