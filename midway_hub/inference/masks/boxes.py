@@ -140,8 +140,9 @@ def with_object_files(
             )
         ids = [number for number in result.ids if number != result._head.other]
         names = dict(enumerate(result._head.current_names))
+        uncertainty = None if result._uncertainty is None else np.asarray(result._uncertainty)
         for file in files:
-            file.add(result._frame(0), np.asarray(result.labels), ids, names, result._frame_uncertainty)
+            file.add(result._frame(0), np.asarray(result.labels), ids, names, uncertainty)
         yield result
     for file in files:
         file.write()

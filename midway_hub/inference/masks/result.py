@@ -123,7 +123,8 @@ class SegmentationResult(Result):
 
         Note:
             Edges and COCO's scores follow the probabilities of the masks. The frame of a prompt and label propagation
-            have none, so their outline is only smoothed, and the score is 1.
+            have none, so their outline is only smoothed, and the score is 1. If no class is a background, as in the
+            27 groups, edges follow the probabilities only with `confidence=True`.
         """
         out = Path(path).expanduser()
         cutout = False if cutout is None else cutout
@@ -154,8 +155,12 @@ class SegmentationResult(Result):
 
     @property
     def _frame_uncertainty(self) -> np.ndarray | None:
-        """The uncertainty of the result of one frame, if its method has probabilities."""
-        return None if self._uncertainty is None else np.asarray(self._uncertainty)
+        """The uncertainty that the edges of one frame's cut-out follow, if its method has probabilities.
+
+        Without a background, doubt beside an outline is mostly between other classes, and would give it a halo.
+        """
+        is_used = self._head.background is not None or self.confidence is not None
+        return np.asarray(self._uncertainty) if self._uncertainty is not None and is_used else None
 
     @staticmethod
     def _look(*, opacity: float = LabelStyle.opacity, legend: bool = True, side_by_side: bool = False) -> LabelStyle:

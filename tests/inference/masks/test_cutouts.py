@@ -50,6 +50,12 @@ def test_edges_follow_the_probabilities(tmp_path):
     assert (soft[30, 30], soft[60, 100], soft[0, 0]) == (255, 0, 0)
 
 
+def test_doubt_among_classes_adds_no_halo(tmp_path):
+    sure = replace(RESULT, _head=Classes(("sky", "road", "car", "dog"), RESULT.palette))
+    unsure = replace(sure, _uncertainty=np.full_like(LABELS, 140))
+    np.testing.assert_array_equal(*(read_rgba(each.save(tmp_path / "a.png", cutout="dog")) for each in (sure, unsure)))
+
+
 def test_unclear_requests_are_refused(tmp_path):
     classes = replace(RESULT, _head=Classes(("sky", "road", "car", "dog"), RESULT.palette))
     for result, name, options, value in (
