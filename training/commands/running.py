@@ -235,7 +235,7 @@ def reproduce(
     from midway_hub.training.runs import chain as chains
 
     folder = out or Path("runs") / Path(name).stem
-    chain = chains.chain_for(chains.read_chain(name), folder, overrides or ())
+    chain = chains.read_chain(name)
     if chain.cost and scale is None:
         console.say(chain.cost)
 
@@ -511,7 +511,7 @@ def submit(
     name = kind_of(chains.recipe_name(recipe))
     wanted = [*(overrides or ()), f"engine.devices={processes}", f"engine.nodes={nodes}"]
     if name == "chain":
-        chains.configure(chains.chain_for(chains.read_chain(recipe), run_dir, wanted), run_dir, scale, wanted)
+        chains.configure(chains.read_chain(recipe), run_dir, scale, wanted)
     elif scale is not None:
         raise ValueError(f"--scale {scale} needs a chain, but {recipe} is a recipe of kind {name}; use steps=N")
     else:

@@ -1,5 +1,5 @@
 # What the command `complete` ran up to 0.2.0: a head for COCO-Stuff's 27 groups. It still runs for folders that were
-# started with it, and for commands that name its inputs.
+# started with it.
 kind: chain
 description: a pretrained network, unchanged, with heads for COCO-Stuff's 27 groups and for optical flow
 dtype: float32

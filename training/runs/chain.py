@@ -5,7 +5,6 @@ A chain is pretraining, then heads, each stage from the one before it.
 
 from __future__ import annotations
 
-import logging
 import shlex
 from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import pairwise
@@ -29,8 +28,9 @@ from midway_hub.training.configuration.text import ConfigError, overridden
 from midway_hub.training.data.manifests import list_manifests
 from midway_hub.training.data.mixed_clips import MixedClipsConfig
 from midway_hub.training.engine.processes import is_first_process, on_first_process, processes_wanted
-from midway_hub.training.engine.run_directory import CONFIG, RunDirectoryNotSharedError, checkpoint_steps, stored_config
+from midway_hub.training.engine.run_directory import RunDirectoryNotSharedError
 from midway_hub.training.engine.settings import ConfigurationChangedError
+from midway_hub.training.migrations import chain_as_begun
 from midway_hub.training.recipes import kind_of, list_recipes, read_recipe
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.card import ChainFacts, StageFacts
@@ -46,8 +46,6 @@ EXPORT_RECORD = "export.json"  # the settings that `export` was made with
 PREPARED_DATA = Path("data")  # the default output of `prepare-data`
 DATA_SECTIONS = ("data", "feature_cache", "frame_cache")  # of a pretraining recipe; its network needs none of them
 CLIPS = "clips"  # the kind of a stage that makes data
-
-logger = logging.getLogger("midway_hub")
 
 
 class InitConfig(Settings):
@@ -163,7 +161,7 @@ class Stage(Settings):
     """The chain's inputs and the earlier stages whose output it reads, each with the key that takes the path."""
 
     added: bool = False
-    """Whether an earlier release of the chain lacked this stage. Folders of that release continue without it."""
+    """Whether a folder that was started without this stage continues without it."""
 
     @field_validator("kind")
     @classmethod
@@ -213,7 +211,7 @@ class Chain(Settings):
     """Scales whose overrides replace the datasets by synthetic scenes, so that the inputs are not read."""
 
     replaces: str | None = None
-    """The chain that had this name in an earlier release; see `chain_for`."""
+    """Another chain; a folder that was started with it continues with it."""
 
     @model_validator(mode="after")
     def _check_stage_references(self) -> Chain:
@@ -252,22 +250,6 @@ class Chain(Settings):
             stages.append(stage.model_copy(update={"inputs": inputs}))
         return self.model_copy(update={"stages": tuple(stages), "inputs": {}})
 
-    def without_added_stages(self) -> Chain:
-        """Return the chain as the earlier release ran it: later stages read what the added ones would have read."""
-        added = {stage.name: stage for stage in self.stages if stage.added}
-        stages = []
-        for stage in self.stages:
-            if stage.added:
-                continue
-            start = None if stage.start in added else stage.start
-            inputs = {}
-            for name, key in stage.inputs.items():
-                reads_added_stage = name in added and name not in self.inputs
-                source = next(iter(added[name].inputs)) if reads_added_stage else name
-                inputs[source] = key
-            stages.append(stage.model_copy(update={"start": start, "inputs": inputs}))
-        return self.model_copy(update={"stages": tuple(stages)})
-
 
 def read_chain(name: str) -> Chain:
     """Read a chain by its name, or from a YAML file.
@@ -283,27 +265,6 @@ def recipe_name(name: str) -> str:
     if is_name(name) and not Path(name).is_file() and get_entry(name).torch_hub in list_recipes("chain"):
         return get_entry(name).torch_hub
     return name
-
-
-def chain_for(chain: Chain, out: Path, arguments: Sequence[str]) -> Chain:
-    """Return a chain, or the one that it replaces if a folder was started with that, or if the arguments are for it.
-
-    Arguments are for the earlier chain if they name its inputs, or set the keys that take them: such data have its
-    format.
-    """
-    if chain.replaces is None:
-        return chain
-    earlier = read_chain(chain.replaces)
-    first = earlier.stages[0]
-    if (out / first.name / CONFIG).is_file() or checkpoint_steps(out / first.name):
-        return earlier if stored_config(out / first.name).get("recipe") == first.recipe else chain
-
-    keys = {argument.partition("=")[0] for argument in arguments}
-    earlier_keys = {*earlier.inputs, *(key for stage in earlier.stages for key in stage.inputs.values())}
-    if given := sorted(keys & (earlier_keys - chain.inputs.keys())):
-        logger.info("%s= selects the chain %s: %s", given[0], earlier.recipe, earlier.description)
-        return earlier
-    return chain
 
 
 def command_line(recipe: str, scale: str | None, arguments: Sequence[str]) -> str:
@@ -420,14 +381,12 @@ def configure(
         raise ValueError(
             f"unknown scale {scale!r}; omit --scale, or choose from: {', '.join(chain.scales()) or 'none'}"
         )
+    chain = chain_as_begun(chain, out, read_chain)
     given = {argument: argument.partition("=") for argument in overrides if argument.partition("=")[0] in chain.inputs}
     if scale in chain.synthetic_scales:
         if given:
             raise ValueError(f"--scale {scale} trains on synthetic scenes, and reads no datasets; remove {min(given)}")
         chain = chain.without_inputs()
-    existing = [stage for stage in chain.stages if (out / stage.name).is_dir()]
-    if existing and not any(stage.added for stage in existing):
-        chain = chain.without_added_stages()
 
     paths = {name: folder for name, entry in chain.inputs.items() if (folder := entry.default_path()) is not None}
     paths |= {name: Path(path).expanduser() for name, _, path in given.values()}
@@ -558,7 +517,7 @@ def _check_export(chain: Chain, out: Path, folders: Mapping[str, StageFolder], r
     remedy = f"delete {out / FINAL} to export again, or choose another --out"
     if remaining:
         raise ConfigurationChangedError(f"{out / FINAL} is older than stage {remaining[0].name}; {remedy}")
-    if (out / EXPORT_RECORD).is_file():  # earlier releases wrote none
+    if (out / EXPORT_RECORD).is_file():
         claim(out / EXPORT_RECORD, _export_request(chain, folders), error=ConfigurationChangedError, advice=remedy)
 
 

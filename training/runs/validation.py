@@ -42,6 +42,7 @@ from midway_hub.training.evaluation.probes.scenes import (
 from midway_hub.training.evaluation.probes.tokens import normalisation_of
 from midway_hub.training.methods import Method
 from midway_hub.training.methods.latent_dynamics import FRAMES, WholeFrameViews
+from midway_hub.training.migrations import validates_still_pairs
 from midway_hub.training.report.learning import draw_learning
 from midway_hub.training.runs.pretraining_config import RunConfig
 from midway_hub.training.runs.scores import MIN_MIOU_GAIN, Score
@@ -125,7 +126,8 @@ class Validation:
     def review(self, step: int, metrics: Mapping[str, float]) -> Review:
         """Describe the metrics of a step, and warn of failures. Those of step 0 are saved for later comparisons."""
         if step == 0:
-            record = {"before": metrics.get(ERROR), "spread": metrics[SPREAD], "with_still": self._with_still()}
+            with_still = validates_still_pairs(self._read_record())
+            record = {"before": metrics.get(ERROR), "spread": metrics[SPREAD], "with_still": with_still}
             write_json(self._file, record | {"transfer": metrics.get(TRANSFER)})
 
         initial = self.initial_metrics() if step else {}
@@ -144,11 +146,6 @@ class Validation:
 
     def _read_record(self) -> dict[str, Any]:
         return read_json(self._file, keys=("before",)) if self._file.is_file() else {}
-
-    def _with_still(self) -> bool:
-        """Return whether still pairs count. Copying predicts them without error, but earlier releases measured them."""
-        record = self._read_record()
-        return bool(record) and record.get("with_still", True)
 
     @cached_property
     def _images(self) -> Tensor:
@@ -176,7 +173,9 @@ class Validation:
         count = self._num_pairs
 
         if self._footage is not None:
-            source = self._footage.source if self._with_still() else MovingPairs(self._footage.source)
+            source = self._footage.source
+            if not validates_still_pairs(self._read_record()):  # which copying predicts without error
+                source = MovingPairs(source)
             try:
                 batches = list(example_batches(source, needs, count if config.feature_cache is None else CACHED_PAIRS))
             except SampleError as error:

@@ -19,6 +19,7 @@ from video_clips import write_clip
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.training.engine.settings import ConfigurationChangedError
+from midway_hub.training.migrations import chain_as_begun
 from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.runs.chain import Chain, _stage_folders, configure, read_chain, reproduce
@@ -189,8 +190,9 @@ def test_a_stage_reads_the_output_of_another(tmp_path):
     assert (start.weights, start.head) == (str(tmp_path / "dynamics/export"), str(tmp_path / "large/export"))
 
 
-def test_earlier_release_reads_videos_directly():
-    stages = {stage.name: stage for stage in read_chain("midway_dinov2").without_added_stages().stages}
+def test_earlier_release_reads_videos_directly(tmp_path):
+    (tmp_path / "dynamics").mkdir()
+    stages = {stage.name: stage for stage in chain_as_begun(read_chain("midway_dinov2"), tmp_path, read_chain).stages}
     assert list(stages)[:3] == ["dynamics", "coarse", "fine"]
     assert stages["dynamics"].inputs == {"videos": "data.path"}
     assert stages["coarse"].start is None

@@ -20,7 +20,7 @@ from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.registry import get_entry
 from midway_hub.training.data import manifests
 from midway_hub.training.runs import completion
-from midway_hub.training.runs.chain import chain_for, read_chain
+from midway_hub.training.runs.chain import read_chain
 
 pytestmark = pytest.mark.whole
 
@@ -136,20 +136,6 @@ def test_data_of_an_earlier_release_serve_without_a_network(monkeypatch, closed)
     assert code == 0, err
     assert "27" in err
     assert mh.MidwayNetwork.from_pretrained("out/export").segmentation_head.config.fine_classes == ()
-
-
-@pytest.mark.parametrize(
-    ("argument", "recipe"),
-    [
-        ("stuff=mine", "complete_groups"),
-        ("held_out=mine", "complete_groups"),
-        ("data.root=mine", "complete_groups"),
-        ("labelled=mine", "complete"),
-        ("steps=2", "complete"),
-    ],
-)
-def test_earlier_inputs_select_the_earlier_chain(argument, recipe):
-    assert chain_for(read_chain("complete"), Path("out"), [argument]).recipe == recipe
 
 
 @pytest.mark.slow
