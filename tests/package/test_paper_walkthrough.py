@@ -1,53 +1,17 @@
 """The commands of docs/paper.md run in order on a few files in the real layouts, made small by overrides."""
 
-import json
-import math
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 from doc_pages import DOCS, blocks_of, commands_of
-from flow_trees import make_tree
-from PIL import Image
+from paper_chain import SMALL, SMALL_CHAIN, write_datasets
 from safetensors.torch import load_file
 from training_runs import command, without_plots
-from video_clips import write_clip
 
 from midway_hub import MidwayNetwork
+from midway_hub.training.report.results import Results
 from midway_hub.training.runs.chain import read_chain, reproduce
-
-RUN = "steps=2 epochs=null data.workers=0 engine.accelerator=cpu engine.devices=1 engine.precision=fp32"
-SMALL = {
-    "pack": "-s processes=1",
-    "pretrain": f"{RUN} data.visits_per_step=2 data.pairs_per_visit=1 model.embed_dim=48 model.depth=2 "
-    "model.levels=[0] model.motion_dim=24 model.midway_depth=1 model.predictor_depth=1 method.head.hidden=32 "
-    "method.head.prototypes=64 views.global_size=32 views.local_size=16 views.dense_size=32 "
-    "data.world.textures.tiles=4",
-    "segmentation": f"{RUN} data.batch_size=2 data.pipeline.scale=[64,32] data.pipeline.crop=[32,32]",
-    "evaluate segmentation": "--scale 64x32 --slide 32x16",
-    "flow": f"{RUN} data.batch_size=2 data.crop=[32,32] task.head.layer_dims=[4,4,4,4] task.head.feature_dim=4",
-}
-
-
-def write_datasets(root):
-    videos = root / "bdd100k/videos/train"
-    videos.mkdir(parents=True)
-    for name in ("0000f77c-6257be58", "0000f77c-62c2a288"):
-        write_clip(videos / f"{name}.mov", 40)
-
-    generator = np.random.default_rng(0)
-    for split in ("train", "val"):
-        images = root / "bdd100k/images/10k" / split
-        labels = root / "bdd100k/labels/sem_seg/masks" / split
-        for folder in (images, labels):
-            folder.mkdir(parents=True)
-        for name in ("0004a4c0-d4dff0ad", "00054602-3bf57337"):
-            Image.fromarray(generator.integers(0, 256, (36, 64, 3), np.uint8)).save(images / f"{name}.jpg")
-            Image.fromarray(generator.integers(0, 19, (36, 64), np.uint8)).save(labels / f"{name}.png")
-
-    for family in ("sintel", "things", "chairs", "tartanair"):
-        make_tree(family, root / family)
 
 
 @pytest.mark.whole
@@ -56,27 +20,20 @@ def test_walkthrough(tmp_path, monkeypatch, hub, process):
     write_datasets(Path("data"))
     blocks = blocks_of(DOCS / "paper.md")
     for words in [words for block in blocks if block.language == "bash" for words in commands_of(block.code)]:
-        if words[3] == "reproduce":  # tested below
-            continue
         assert words[:3] == ["python", "-m", "midway_hub.training"]
-        name = " ".join(words[3:5]) if words[3] == "evaluate" else words[3]
+        overrides = SMALL_CHAIN if words[3] == "reproduce" else SMALL.get(words[3], "").split()
         with without_plots():
-            code, _, err = command(*words[3:], *SMALL.get(name, "").split())
+            code, _, err = command(*words[3:], *overrides)
         assert code == 0, f"{words}\n{err}"
 
-    # Each step read the output of the one before
-    pretrained, segmentation = (load_file(f"runs/{run}/export/model.safetensors") for run in ("midway", "segmentation"))
-    assert segmentation["student.pos_embed"].equal(pretrained["teacher.pos_embed"])
-    assert json.loads(Path("results/bdd100k/results.json").read_text())["protocol"]["dataset"] == "bdd100k/val"
-    estimators = json.loads(Path("results/sintel/results.json").read_text())["estimators"]
-    assert len(estimators) == 2
-    assert all(math.isfinite(result["numbers"]["pooled"]["epe"]) for result in estimators.values())
+    assert "road" in assert_has_the_papers_heads(Path("runs/midway_vits")).segmentation_head.config.classes
+    assert Path("runs/midway/export").is_dir()
 
     (publishing,) = [block.code for block in blocks if block.language == "python"]
     process.call("run_code", publishing, str(tmp_path))
     files = hub.repos["you/midway_vits_flow"].files()
     assert b'from_pretrained("you/midway_vits_flow")' in files["README.md"]
-    assert files["model.safetensors"] == Path("runs/flow/export/model.safetensors").read_bytes()
+    assert files["model.safetensors"] == Path("runs/midway_vits/flow/export/model.safetensors").read_bytes()
 
 
 def test_reproduce_names_the_cost_and_every_missing_dataset(tmp_path, monkeypatch):
@@ -113,17 +70,11 @@ def assert_has_the_papers_heads(folder):
 def test_reproduce_at_smoke_scale(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with without_plots():
-        code, _, err = command("reproduce", "midway_vits", "--scale", "smoke")
+        code, out, err = command("reproduce", "midway_vits", "--scale", "smoke")
     assert code == 0, err
     assert_has_the_papers_heads(Path("runs/midway_vits"))
 
-
-@pytest.mark.slow
-def test_reproduce_reads_the_datasets(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    write_datasets(Path("data"))
-    chain = read_chain("midway_vits")
-    stages = tuple(stage.model_copy(update={"overrides": tuple(SMALL[stage.kind].split())}) for stage in chain.stages)
-    with without_plots():
-        reproduce(chain.model_copy(update={"stages": stages}), Path("out"))
-    assert "road" in assert_has_the_papers_heads(Path("out")).segmentation_head.config.classes
+    scores = Results.read(Path("runs/midway_vits")).scores
+    assert {(score.scored_on, score.comparable, score.value > 0) for score in scores} == {("world", False, True)}
+    for text in (out, *(Path("runs/midway_vits", file).read_text() for file in ("report.html", "export/README.md"))):
+        assert text.count("not comparable") == len(scores)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -17,7 +18,7 @@ from midway_hub.training.engine.requeue import EXIT_CODE, exit_on_signal
 if TYPE_CHECKING:
     from midway_hub.training.engine.loop import Outcome
     from midway_hub.training.engine.protocol import Plan
-    from midway_hub.training.runs.chain import Stage
+    from midway_hub.training.runs.chain import Chain, Stage
     from midway_hub.training.runs.run import TrainingRun
 
 app = typer.Typer()
@@ -216,17 +217,20 @@ def reproduce(
     overrides: Overrides = None,
     out: Annotated[Path | None, typer.Option("--out", "-o", help="Output folder. Default: runs/NAME.")] = None,
     scale: Scale = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Check the data and settings, and print steps, cores, memory and disk.")
+    ] = False,
 ) -> None:
     """Run the stages that made a released checkpoint: pretraining, then its heads.
 
-    The result is exported with a model card and verified. If interrupted, run the same command to resume; a folder
-    that was made with other settings or data is refused. An override applies to the stages that have its key, and
-    STAGE.key=value to one stage. NAME=PATH says where the data are: `recipes --show NAME` lists the stages and their
-    inputs, and `prepare-data NAME` gets the data.
+    The result is exported with a model card and verified; midway_vits ends with its scores beside the paper's. If
+    interrupted, run the same command to resume; a folder that was made with other settings or data is refused. An
+    override applies to the stages that have its key, and STAGE.key=value to one stage. NAME=PATH says where the data
+    are: `recipes --show NAME` lists the stages and their inputs, and `prepare-data NAME` gets the data.
 
     Examples: reproduce midway_vits --scale smoke
 
-    reproduce midway_vits videos=/data/bdd_pack pretrain.data.workers=4
+    reproduce midway_vits videos=/data/bdd_pack pretrain.data.workers=4 --dry-run
 
     reproduce midway_pico --scale cpu
 
@@ -238,12 +242,36 @@ def reproduce(
     chain = chains.read_chain(name)
     if chain.cost and scale is None:
         console.say(chain.cost)
+    if dry_run:
+        _show_forecast(chain, folder, scale, overrides or ())
+        return
 
     made = chains.reproduce(
         chain, folder, scale=scale, overrides=overrides or (), progress=partial(_report_stage, folder)
     )
-    if made is not None:
-        console.say(f"{made}: load it with MidwayNetwork.from_pretrained({str(made)!r})")
+    if made is None:  # not the first process
+        return
+    if any(stage.benchmarks for stage in chain.stages):
+        _show_results(folder)
+    console.say(f"{made}: load it with MidwayNetwork.from_pretrained({str(made)!r})")
+
+
+def _show_results(folder: Path) -> None:
+    from midway_hub.training.report.results import HEADER, RESULTS, Results
+
+    results = Results.read(folder)
+    console.table(f"Results of {results.chain}", HEADER, results.rows())
+    for line in (*results.warnings(), *results.notes(), f"{folder}: {RESULTS}, report.html"):
+        console.say(line)
+
+
+def _show_forecast(chain: Chain, folder: Path, scale: str | None, overrides: Sequence[str]) -> None:
+    from midway_hub.training.runs.chain_forecast import HEADER, forecast_chain
+
+    forecast = forecast_chain(chain, folder, scale, overrides)
+    console.table(f"Plan of {chain.recipe}", HEADER, forecast.rows())
+    for line in forecast.notes():
+        console.say(line)
 
 
 @command(app, panel="Train")
@@ -304,6 +332,12 @@ def complete(
 
 
 def _report_stage(folder: Path, stage: Stage, state: str) -> None:
+    if state == "scored":
+        from midway_hub.training.report.results import Results
+
+        for _, dataset, metric, value, *_ in Results.read(folder).of_stage(stage.name).rows():
+            console.say(f"{stage.name}: {dataset}, {metric}: {value}")
+        return
     console.say(f"{stage.name}: {state} ({stage.kind} {stage.recipe}, {folder / stage.name})")
     if state == "interrupted":  # only the first process is told; an error code of another would end it unsaved
         raise typer.Exit(EXIT_CODE)
@@ -483,20 +517,27 @@ def submit(
     nodes: Annotated[int, typer.Option(help="Number of nodes.")] = 1,
     processes: Annotated[int, typer.Option(help="Training processes per node, one GPU each.")] = 1,
     gpus: Annotated[bool, typer.Option(help="Request a GPU for each process.")] = True,
-    cpus: Annotated[int, typer.Option(help="CPU cores per process.")] = 8,
+    cpus: Annotated[
+        int | None, typer.Option(help="CPU cores per process. Default: enough for it and its data.workers.")
+    ] = None,
     hours: Annotated[
         float, typer.Option(help="Time limit per job. The run is saved and requeued before it expires.")
     ] = 24.0,
     partition: Annotated[str | None, typer.Option(help="Slurm partition.")] = None,
     account: Annotated[str | None, typer.Option(help="Slurm account.")] = None,
     qos: Annotated[str | None, typer.Option(help="Slurm quality of service.")] = None,
-    memory_gb: Annotated[float | None, typer.Option(help="Memory per node in GB; default: the cluster's.")] = None,
+    memory_gb: Annotated[
+        float | None, typer.Option(help="Memory per node in GB. Default: an estimate from the run's settings.")
+    ] = None,
     constraint: Annotated[str | None, typer.Option(help="Required node features, e.g. 'a100|h100'.")] = None,
     save_seconds: Annotated[int, typer.Option(help="Save a checkpoint this many seconds before the time limit.")] = 180,
     cluster: Annotated[str, typer.Option(help="slurm, or local to run on this machine.")] = "slurm",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only print the sbatch script.")] = False,
 ) -> None:
     """Submit a run, or the chain of `reproduce`, to Slurm. It is requeued and resumed until it has finished.
+
+    The settings are checked before the job is queued, but the data are not read: the --dry-run of the command that
+    trains checks them too.
 
     Examples: submit midway_vits videos=/data/bdd_pack --processes 2 -o runs/midway_vits
 
@@ -505,25 +546,34 @@ def submit(
     from midway_hub.training.recipes import command_of, kind_of
     from midway_hub.training.runs import chain as chains
     from midway_hub.training.runs import submit as jobs
+    from midway_hub.training.runs.chain_forecast import chain_needs
+    from midway_hub.training.runs.forecast import host_needs
     from midway_hub.training.runs.run import kind
+    from midway_hub.training.runs.stages import TrainingStage
 
     # Report errors now, and not after the wait in the queue.
     name = kind_of(chains.recipe_name(recipe))
     wanted = [*(overrides or ()), f"engine.devices={processes}", f"engine.nodes={nodes}"]
     if name == "chain":
-        chains.configure(chains.read_chain(recipe), run_dir, scale, wanted)
+        needs = chain_needs(chains.read_chain(recipe), run_dir, scale, wanted, gpus=gpus)
     elif scale is not None:
         raise ValueError(f"--scale {scale} needs a chain, but {recipe} is a recipe of kind {name}; use steps=N")
     else:
-        kind(name).load(recipe, wanted)
+        run = kind(name)(kind(name).load(recipe, wanted), run_dir)
+        needs = host_needs(run.config, gpus=gpus)
+        TrainingStage(run, follows=False).check(with_data=False)
 
+    if cpus is not None and 0 < cpus <= needs.workers:
+        console.warning(f"--cpus {cpus} is too few for data.workers={needs.workers}, so training may wait for data")
+    if memory_gb is not None and 0 < memory_gb < needs.memory_gb:
+        console.warning(f"--memory-gb {memory_gb:g} is less than the {needs.memory_gb} GB that the run may need")
     resources = jobs.Resources(
         nodes=nodes,
         processes=processes,
         gpus=gpus,
-        cpus=cpus,
+        cpus=needs.cores if cpus is None else cpus,
         hours=hours,
-        memory_gb=memory_gb,
+        memory_gb=needs.memory_gb if memory_gb is None else memory_gb,
         partition=partition,
         account=account,
         qos=qos,

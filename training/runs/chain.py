@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Container, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
@@ -36,7 +37,10 @@ from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.card import ChainFacts, StageFacts
 from midway_hub.training.report.export import join_heads
 from midway_hub.training.report.record import read_run
+from midway_hub.training.report.results import add_to_card
+from midway_hub.training.runs.benchmarks import METRICS, Benchmark
 from midway_hub.training.runs.chain_overrides import StageKeys, distribute
+from midway_hub.training.runs.chain_results import ChainResults
 from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.run import KINDS, kind, settings_of
 from midway_hub.training.runs.stages import ClipsStage, StageFolder, TrainingStage
@@ -160,6 +164,12 @@ class Stage(Settings):
     inputs: dict[str, str] = Field(default_factory=dict)
     """The chain's inputs and the earlier stages whose output it reads, each with the key that takes the path."""
 
+    samples: int | None = None
+    """The number of videos or examples that the paper trains on. With another, scores are not comparable."""
+
+    benchmarks: tuple[Benchmark, ...] = ()
+    """For `flow` and `segmentation`: the datasets that its export is scored on."""
+
     added: bool = False
     """Whether a folder that was started without this stage continues without it."""
 
@@ -169,6 +179,12 @@ class Stage(Settings):
         if value not in (*KINDS, CLIPS):
             raise ValueError(f"the kind of a stage must be one of {', '.join(KINDS)}, {CLIPS}; got {value!r}")
         return value
+
+    @model_validator(mode="after")
+    def _check_benchmarks(self) -> Stage:
+        if self.benchmarks and self.kind not in METRICS:
+            raise ValueError(f"benchmarks need a stage of kind {' or '.join(METRICS)}, got {self.kind}")
+        return self
 
 
 class Chain(Settings):
@@ -206,6 +222,9 @@ class Chain(Settings):
 
     cost: str = ""
     """The time and hardware that the full chain takes, which is said before it starts."""
+
+    paper: str = ""
+    """The source of the figures that the stages' `benchmarks` are compared with."""
 
     synthetic_scales: tuple[str, ...] = ()
     """Scales whose overrides replace the datasets by synthetic scenes, so that the inputs are not read."""
@@ -286,7 +305,7 @@ def reproduce(
     """Run a chain: what is finished is kept, what was interrupted resumes.
 
     Every stage is checked before the first step: its data, the packages that it needs, and, if its folder exists, that
-    this was made with the same settings and data.
+    this was made with the same settings and data. A stage with `benchmarks` is scored as soon as it has finished.
 
     Args:
         chain: The stages.
@@ -294,7 +313,8 @@ def reproduce(
         scale: Which of the chain's reductions to run; default: the full chain.
         overrides: `section.key=value` for the stages that have that key, such as `engine.devices=2`, or
             `STAGE.section.key=value` for one stage. `NAME=PATH` names an input.
-        progress: Called with a stage and `kept`, `started`, `finished` or `interrupted`, in the first process.
+        progress: Called with a stage and `kept`, `started`, `finished`, `scored` or `interrupted`, in the first
+            process.
         name: Title of the model card; default: the chain's name.
         command: The command on the model card; default: `reproduce` with these arguments.
 
@@ -309,41 +329,57 @@ def reproduce(
     """
     chain, folders, paths = configure(chain, out, scale, overrides)
     remaining = [stage for stage in chain.stages if not folders[stage.name].finished]
-    _check_on_first_process(chain, out, folders, remaining)
-    _check_export(chain, out, folders, remaining)
+    results = ChainResults(chain, out, folders, scale)
+    _check_on_first_process(chain, out, folders, remaining, results)
+    check_export(chain, out, folders, remaining)
 
-    # Run the stages that are not finished
+    # Run the stages that are not finished, and score them
     last = folders[chain.stages[-1].name]
     assert isinstance(last, TrainingStage)
     is_first = is_first_process(last.training.engine)
     report = progress if is_first else lambda stage, state: None
-    signalled = False
+    signalled = False  # too late to interrupt the previous stage
     for stage in chain.stages:
         folder = folders[stage.name]
         if stage not in remaining:
-            report(stage, "kept")
-            continue
-        if signalled:  # too late to interrupt the previous stage
-            report(stage, "interrupted")
-            return None
-
-        report(stage, "started")
-        if isinstance(folder, TrainingStage):
+            state = "kept"
+        elif signalled:
+            state = "interrupted"
+        elif isinstance(folder, TrainingStage):
+            report(stage, "started")
             state = folder.run()
             signalled = folder.training.signalled
         else:
+            report(stage, "started")
             on_first_process(last.training.engine, folder.run)
             state = "finished"
+
+        if stage.benchmarks and state != "interrupted":
+            report(stage, state)
+            state = "interrupted" if signalled else "scored"
+        if state == "scored":
+            on_first_process(last.training.engine, partial(results.score, stage.name))
         report(stage, state)
-        if state != "finished":
+        if state == "interrupted":
             return None
 
     if not is_first:
         return None
-    if (out / FINAL).exists():
-        return out / FINAL
+    if not (out / FINAL).exists():
+        command = command or command_line(without_folders(chain.recipe), scale, [*map(without_folders, overrides)])
+        _export(chain, out, folders, paths, name=name or Path(chain.recipe).stem, command=command)
+    if any(stage.benchmarks for stage in chain.stages):
+        add_to_card(out / FINAL, results.results())
+    return out / FINAL
 
-    # Export the last stage's network, with the heads of other stages
+
+def _export(
+    chain: Chain, out: Path, folders: Mapping[str, StageFolder], paths: Mapping[str, Path], *, name: str, command: str
+) -> None:
+    """Export the last stage's network, with the heads of other stages."""
+    last = folders[chain.stages[-1].name]
+    assert isinstance(last, TrainingStage)
+
     def with_joined_heads(network: MidwayNetwork) -> MidwayNetwork:
         if chain.attach_to_start:
             start = last.training.config.start
@@ -357,13 +393,13 @@ def reproduce(
         return network
 
     write_json(out / EXPORT_RECORD, _export_request(chain, folders))
-    return last.training.export(
+    last.training.export(
         last.folder,
         out / FINAL,
         dtype=chain.dtype,
         licence=chain.license,
-        name=name or Path(chain.recipe).stem,
-        command=command or command_line(without_folders(chain.recipe), scale, [*map(without_folders, overrides)]),
+        name=name,
+        command=command,
         finish=with_joined_heads,
         chain=_card_facts(chain, folders, paths),
     )
@@ -391,6 +427,7 @@ def configure(
     paths = {name: folder for name, entry in chain.inputs.items() if (folder := entry.default_path()) is not None}
     paths |= {name: Path(path).expanduser() for name, _, path in given.values()}
     settings = _stage_overrides(chain, [argument for argument in overrides if argument not in given])
+    paths |= _overridden_inputs(chain, paths, settings)
     folders = _stage_folders(chain, out, scale, paths, settings)
 
     remaining = [stage for stage in chain.stages if not folders[stage.name].finished]
@@ -413,6 +450,19 @@ def _stage_overrides(chain: Chain, overrides: Sequence[str]) -> dict[str, list[s
         for stage in chain.stages
     }
     return distribute(overrides, stages)
+
+
+def _overridden_inputs(
+    chain: Chain, paths: Mapping[str, Path], overrides: Mapping[str, Sequence[str]]
+) -> dict[str, Path]:
+    """Return the paths that overrides give a stage in place of missing inputs, which other stages then read too."""
+    overridden_paths = {}
+    for stage in chain.stages:
+        values = dict(override.partition("=")[::2] for override in overrides[stage.name])
+        for name, key in stage.inputs.items():
+            if name in paths and key in values and not chain.inputs[name].is_at(paths[name]):
+                overridden_paths[name] = Path(values[key]).expanduser()
+    return overridden_paths
 
 
 def _stage_folders(
@@ -479,7 +529,7 @@ def _check_processes(folders: Mapping[str, StageFolder]) -> None:
 
 
 def _check_on_first_process(
-    chain: Chain, out: Path, folders: Mapping[str, StageFolder], remaining: Sequence[Stage]
+    chain: Chain, out: Path, folders: Mapping[str, StageFolder], remaining: Sequence[Stage], results: ChainResults
 ) -> None:
     """Check the stages, which opens all their data, once for all processes. These must find the same stages to run."""
     names = [stage.name for stage in remaining]
@@ -487,7 +537,11 @@ def _check_on_first_process(
     engine = next(folder.training.engine for folder in candidates if isinstance(folder, TrainingStage))
 
     def check() -> list[str]:
-        _check_stages(chain, folders)
+        for name in names:
+            if isinstance(folder := folders[name], TrainingStage):
+                folder.check_machine()
+        check_stages(chain, folders)
+        results.check()
         return names
 
     if on_first_process(engine, check) not in (None, names):
@@ -496,7 +550,7 @@ def _check_on_first_process(
         )
 
 
-def _check_stages(chain: Chain, folders: Mapping[str, StageFolder]) -> None:
+def check_stages(chain: Chain, folders: Mapping[str, StageFolder], *, with_data: bool = True) -> None:
     """Check every stage, and refuse one that was made from the output of a stage that has to run again."""
     for stage in chain.stages:
         folder = folders[stage.name]
@@ -507,10 +561,10 @@ def _check_stages(chain: Chain, folders: Mapping[str, StageFolder]) -> None:
                 f"{folder.folder} was made from the output of stage {pending[0]}, which is no longer in "
                 f"{folders[pending[0]].folder}; restore that, or delete {folder.folder} too"
             )
-        folder.check(with_data=not set(data) & set(pending))
+        folder.check(with_data=with_data and not set(data) & set(pending))
 
 
-def _check_export(chain: Chain, out: Path, folders: Mapping[str, StageFolder], remaining: Sequence[Stage]) -> None:
+def check_export(chain: Chain, out: Path, folders: Mapping[str, StageFolder], remaining: Sequence[Stage]) -> None:
     """Refuse a checkpoint that other stages or other settings made."""
     if not (out / FINAL).exists():
         return

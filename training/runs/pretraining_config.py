@@ -78,8 +78,9 @@ class ValidationSettings(Settings):
     """
 
     labels: Path | None = None
-    """Folder of labelled images, as for `segment --examples`, in `train/` and `val/`. The linear probe of `compare`
-    scores the encoder on them before the first step, after the last, and up to four times in between.
+    """Folder of labelled images, as for `segment --examples`, in `train/` and `val/`, or that of BDD100K. The linear
+    probe of `compare` scores the encoder on them before the first step, after the last, and in between: up to four
+    times, or about every 5,000 steps of a longer run.
     """
 
 

@@ -56,7 +56,7 @@ class StageFolder(Protocol):
         Raises:
             ConfigurationChangedError: The folder was made with other settings or data.
             OSError: Data or weights are missing.
-            ValueError: The data, the devices or the installed packages do not suit the stage.
+            ValueError: The data or the installed packages do not suit the stage.
         """
 
     def run(self) -> str:
@@ -92,10 +92,14 @@ class TrainingStage:
         run = self.training
         changed = self._check_settings() if self.started else set()
         if not self.finished:
-            self._check_machine()
+            run.check_resumable()
+            check_writers(run.engine)
         if not with_data:
             return
 
+        if self.finished and run.kind == "pretrain":  # the images of its probe are no longer needed
+            validation = run.config.validation.model_copy(update={"labels": None})
+            run = type(run)(run.config.model_copy(update={"validation": validation}), self.folder)
         try:
             fingerprint = run.inspect_data()
         except FileNotFoundError:
@@ -107,6 +111,14 @@ class TrainingStage:
             stored = read_json(record, keys=("fingerprint",))["fingerprint"]
             changes = differences(run.comparable(stored), run.comparable(as_json(fingerprint)), "data")
             refuse_changes(changes, _SAMPLING_KEYS, what="dataset", where=self.folder, remedy=REMEDY)
+
+    def check_machine(self) -> None:
+        """Check that this machine has the stage's device, and fetch its initial weights."""
+        run = self.training
+        checked_device(choose_accelerator(run.engine))
+        start = run.config.start
+        if start.weights and not (self._follows or run.resumes or registry.is_encoder(start.weights)):
+            resolve(start.weights, revision=start.revision)
 
     def run(self) -> str:
         self.training.run()
@@ -123,14 +135,6 @@ class TrainingStage:
         changes = differences(stored, current)
         refuse_changes(changes, run.may_change, what="configuration", where=self.folder, remedy=REMEDY)
         return set(changes)
-
-    def _check_machine(self) -> None:
-        run = self.training
-        checked_device(choose_accelerator(run.engine))
-        check_writers(run.engine)
-        start = run.config.start
-        if start.weights and not (self._follows or run.resumes or registry.is_encoder(start.weights)):
-            resolve(start.weights, revision=start.revision)
 
 
 class ClipsStage:

@@ -38,7 +38,7 @@ class Resources:
         nodes: Number of machines.
         processes: Training processes per node.
         gpus: Whether each process gets its own GPU.
-        cpus: CPU cores per process: one for each data loader worker, plus one.
+        cpus: CPU cores per process.
         hours: Time limit of one submission; the run is saved and requeued before it expires.
         memory_gb: Memory per node; None: the cluster's default.
         partition, account, qos, constraint: The Slurm options of the same names.
@@ -52,7 +52,7 @@ class Resources:
     nodes: int = 1
     processes: int = 1
     gpus: bool = True
-    cpus: int = 8
+    cpus: int = 1
     hours: float = 24.0
     memory_gb: float | None = None
     partition: str | None = None
@@ -192,7 +192,8 @@ def executor_parameters(resources: Resources) -> dict[str, Any]:
         "local_tasks_per_node": 1,
         "local_setup": ["export SUBMITIT_PREEMPT_SIGNAL=USR1"],  # the default is USR2, 30 s before the time limit
     }
-    return {name: value for name, value in parameters.items() if value is not None}
+    given = {name: value for name, value in parameters.items() if value is not None}
+    return given | {"slurm_wckey": None}  # the default is `submitit`, which a cluster that enforces these keys refuses
 
 
 def _log_folder(run_dir: str | Path) -> str:

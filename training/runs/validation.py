@@ -58,7 +58,8 @@ DRAWN_PAIRS = 6
 MAX_DRAWN_PATCHES = 144  # per frame; the peaks cost a pass of the predictor for each
 CROP_AREA = (0.4, 1.0)  # of a frame; crops differ so that the features of a fixed camera have a spread too
 PROBE_STEPS = 500  # the shortest interval of the linear probe, unless the run validates more often
-MAX_PROBES = 5  # after the one before training
+NUM_PROBES = 5  # after the one before training; a long run has more
+MAX_PROBE_STEPS = 5000  # the longest interval of the linear probe; three hours of the paper's pretraining
 
 
 class HeldOutFootage(NamedTuple):
@@ -206,7 +207,7 @@ class LabelProbe:
 
     def __init__(self, labels: ProbeLabels, steps: int, every_steps: int) -> None:
         unit = every_steps or PROBE_STEPS
-        self.every = unit * math.ceil(steps / (unit * MAX_PROBES))
+        self.every = unit * math.ceil(min(steps / NUM_PROBES, MAX_PROBE_STEPS) / unit)
         self._probe = LinearProbe(labels)
 
     def __call__(self, trainable: Trainable) -> dict[str, float]:

@@ -101,6 +101,7 @@ def test_an_unknown_scale_names_those_there_are(chain, tmp_path):
     [
         ({"start": "later"}, "starts from 'later'"),
         ({"kind": "cook"}, "pretrain, flow, segmentation"),
+        ({"benchmarks": [{"dataset": "bdd100k/val", "samples": 1}]}, "got pretrain"),
         ({"name": "export"}, "called 'export'"),
         ({"recipes": "x"}, r"'stages.0.recipe'"),
     ],
@@ -171,6 +172,11 @@ def test_pack_is_recognised(tmp_path, arguments):
     configs = papers_configs(tmp_path, *(word.format(pack) for word in arguments.split()), without=["videos"])
     assert [config.data.source for config in configs.values()] == ["pack", "files", "files", "files"]
     assert configs["pretrain"].data.path == pack
+
+
+def test_probe_reads_an_overridden_root(tmp_path):
+    configs = papers_configs(tmp_path, f"data.root={tmp_path}", without=["bdd100k"])
+    assert configs["pretrain"].validation.labels == configs["segmentation"].data.root == tmp_path
 
 
 @pytest.mark.parametrize("name", ["midway_dinov2", "midway_pico_flow", "midway_pico_flow_v2"])

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from doc_pages import blocks_of
 from locations import ROOT
+from paper_chain import SMALL_CHAIN, STAGES, assert_scores_equal_evaluate, write_datasets
 from slurm import Job, Slurm
 from training_runs import finish
 from video_clips import write_clip
@@ -238,3 +239,43 @@ def test_chain_is_requeued_in_every_stage(slurm, tmp_path):
         assert [resume["step"] for resume in record(tmp_path / "run" / stage)["resumes"]] == [2]
     for folder in (*stages, "."):
         assert exported(tmp_path / "run" / folder) == exported(tmp_path / "whole" / folder)
+
+
+# Makes an evaluation wait for the test's signal, before it records its second pair
+PAUSE_IN_EVALUATION = """
+import os, pathlib, sys, time
+
+def pause(event, arguments):
+    if event == "open" and str(arguments[0]).endswith("sintel-subval-clean/per_pair.jsonl") and arguments[1] == "a":
+        if os.path.exists(arguments[0]) and os.path.getsize(arguments[0]) and not os.path.exists("signalled"):
+            pathlib.Path("paused").touch()
+            while not os.path.exists("signalled"):
+                time.sleep(0.05)
+
+if "SLURM_STEP_ID" in os.environ:
+    sys.addaudithook(pause)
+"""
+
+
+def test_chain_is_requeued_in_an_evaluation(slurm, tmp_path):
+    write_datasets(tmp_path / "data")
+    overrides = [override for override in SMALL_CHAIN if ".engine.devices=" not in override]
+    (tmp_path / "sitecustomize.py").write_text(PAUSE_IN_EVALUATION)
+    submit = ("env", f"PYTHONPATH={tmp_path}:{ROOT}", *TRAIN, "submit", "midway_vits", *overrides)
+    submitted = slurm.run(*submit, "--nodes=2", "--no-gpus", "-o", "run")
+    assert submitted.returncode == 0, submitted.stderr
+
+    job = Job(slurm, re.findall(r"job (\d+)", submitted.stdout)[0])
+    job.wait_until((tmp_path / "paused").exists)
+    lines = tmp_path / "run/flow/scores/sintel-subval-clean/per_pair.jsonl"
+    before = lines.read_text()
+    job.signal("USR1")
+    job.wait_until(lambda: job.field("Restarts") == "1")
+    (tmp_path / "signalled").touch()
+
+    assert (job.wait(), job.field("Restarts")) == ("COMPLETED", "1"), job.output
+    assert lines.read_text().startswith(before)  # with the seconds of each pair, so they were not scored again
+    assert all(record(tmp_path / "run" / stage)["resumes"] == [] for stage in STAGES)
+    printed = "".join(file.read_text() for file in tmp_path.glob("run/slurm/*/*_log.out"))
+    assert printed.count("Results of midway_vits") == 1
+    assert_scores_equal_evaluate(tmp_path / "run", tmp_path / "data", printed)

@@ -12,7 +12,10 @@ import pytest
 from processes import run_python
 from training_runs import command
 
+from midway_hub.training.configuration.text import dump_yaml
 from midway_hub.training.engine.cluster import LaunchError, check_launch
+from midway_hub.training.migrations import with_format
+from midway_hub.training.runs.pretraining_config import load_config
 from midway_hub.training.runs.submit import Resources, SubmitError, executor_parameters, sbatch_script, submit
 
 pytest.importorskip("submitit")
@@ -162,7 +165,44 @@ def test_invalid_resources_are_rejected(changes, message):
 
 
 def test_unset_parameters_are_omitted():
-    assert None not in executor_parameters(Resources()).values()
+    assert [name for name, value in executor_parameters(Resources()).items() if value is None] == ["slurm_wckey"]
+
+
+def test_script_names_no_workload_key(tmp_path):
+    assert "wckey" not in flags(sbatch_script(tmp_path, Resources()))
+
+
+def requested(*arguments):
+    code, script, errors = command("submit", *arguments, "--dry-run")
+    assert code == 0, errors
+    return int(flags(script)["cpus-per-task"]), int(flags(script)["mem"].removesuffix("GB")), errors
+
+
+def test_request_follows_the_settings(tmp_path):
+    paper = ("paper/bdd_vits", "data.path=not/on/this/node", "--processes", 2, "-o", tmp_path)
+    cores, memory, errors = requested(*paper)
+    prefetched = 2 * 21 * 100 * 2 * 1280 * 720 * 3 / 2**30  # processes, batches, pairs, frames
+    assert (cores, errors) == (11, "")
+    assert prefetched < memory < 4 * prefetched
+
+    cores, less_memory, _ = requested(*paper, "data.workers=3")
+    assert cores == 4
+    assert less_memory < memory / 2
+
+
+def test_smaller_request_is_kept_with_warnings(tmp_path):
+    *request, errors = requested("paper/bdd_vits", "data.path=x", "--cpus", 4, "--memory-gb", 16, "-o", tmp_path)
+    assert request == [4, 16]
+    assert "data.workers=10" in errors
+    assert "--memory-gb 16" in errors
+
+
+def test_changed_run_is_not_queued(tmp_path):
+    (tmp_path / "config.yaml").write_text(dump_yaml(with_format(load_config("smoke").to_dict())))
+    requested("smoke", "data.workers=3", "-o", tmp_path)
+    code, _, errors = command("submit", "smoke", "seed=5", "-o", tmp_path, "--dry-run")
+    assert code == 1
+    assert "seed: 0 -> 5" in errors
 
 
 def test_command_sets_memory_constraint_and_signal(tmp_path):
@@ -204,7 +244,18 @@ def test_chain_is_submitted_as_reproduce(tmp_path, monkeypatch, name):
 
 @pytest.mark.parametrize(
     ("arguments", "named"),
-    [("midway_vits", "tartanair="), ("midway_vits --scale smoke stpes=1", "stpes"), ("smoke --scale cpu", "--scale")],
+    [
+        ("midway_vits", "tartanair="),
+        ("midway_vits --scale smoke stpes=1", "stpes"),
+        ("smoke --scale cpu", "--scale"),
+        ("paper/bdd_vits data.path=videos --processes 3", "data.visits_per_step=40"),
+        ("paper/bdd_vits data.path=videos --no-gpus", "engine.accelerator=cuda"),
+        ("paper/flow_vits --nodes 2 --processes 8", "data.batch_size=8"),
+        ("paper/flow_vits engine.compile=reduce-overhead engine.accumulate=2", "engine.compile"),
+        ("paper/segmentation_bdd_upernet_vits data.batch_size=1", "BatchNorm"),
+        ("guess_what_moves data.path=videos --processes 3", "data.batch_size"),
+        ("midway_vits --scale smoke --processes 2 both_heads.data.batch_size=3", "stage both_heads"),
+    ],
 )
 def test_mistakes_are_reported_before_the_queue(tmp_path, monkeypatch, arguments, named):
     monkeypatch.chdir(tmp_path)

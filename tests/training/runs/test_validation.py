@@ -18,6 +18,7 @@ from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.pretraining import Pretraining, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
+from midway_hub.training.runs.validation import LabelProbe
 
 QUICK = ("data.workers=0", "data.world.size=[64,64]", "data.world.textures.tiles=4", "data.world.textures.tile_size=64")
 VIDEOS = ("data.source=videos", "data.path=videos", "data.gap.frames=[1,3]", "validation.held_out=0.25")
@@ -74,6 +75,11 @@ def test_validation_is_logged_and_changes_no_weight(caplog):
     finished(smoke(), "plain")
     weights = [load_file(f"{folder}/export/model.safetensors") for folder in ("run", "plain")]
     torch.testing.assert_close(*weights, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("steps", "unit", "every"), [(3, 2, 2), (2000, 100, 400), (105_000, 1000, 5000)])
+def test_long_run_is_probed_early(steps, unit, every):
+    assert LabelProbe(None, steps, unit).every == every
 
 
 def test_trial_on_synthetic_scenes_is_not_validated():

@@ -14,11 +14,17 @@ from midway_hub.media.labels import IGNORE
 from midway_hub.media.splits import SPLITS
 from midway_hub.segmentation.labels import open_label_folder
 from midway_hub.segmentation.labels.class_files import CLASS_FILE, UNLABELLED, VOID_NAMES, Colour
+from midway_hub.training.data.segmentation.datasets import (
+    SEGMENTATION_DATASETS,
+    SegmentationDataset,
+    build_segmentation_dataset,
+)
 
 MAX_IMAGES = 128  # per split, so that a large dataset costs no more time and memory
 MAX_SCORED_PIXELS = 25_000_000  # of all validation images
 MIN_SCORED_IMAGES = 8  # however large they are
 TRAIN_SHARE = 2 / 3  # of images that come without a split
+BDD100K = ("bdd100k/train", "bdd100k/val")
 
 _SPLIT_NAME = re.compile(rf"(?P<split>{'|'.join(SPLITS)})(?P<suffix>[\d_-].*)?")
 
@@ -41,7 +47,7 @@ class ProbeLabels:
 
 
 def open_probe_labels(root: Path) -> ProbeLabels:
-    """Open a folder in any format of `segment --examples`, and check every image that the probe will use.
+    """Open BDD100K, or a folder in any format of `segment --examples`, and check every image that the probe will use.
 
     Without `train/` and `val/`, the images are split by folder or by order. At most `MAX_IMAGES` of each split are
     used.
@@ -50,6 +56,9 @@ def open_probe_labels(root: Path) -> ProbeLabels:
         OSError: The folder, its labels or their images are missing.
         ValueError: A file is unreadable, or there are too few images or classes.
     """
+    if all((root / SEGMENTATION_DATASETS[name].labels).is_dir() for name in BDD100K):
+        return _open_bdd100k(root)
+
     folder = open_label_folder(root, warn_of_splits=False)
     if len(folder.samples) < 2:
         raise ValueError(f"{root} has one labelled image; a probe needs at least two, to fit and to score")
@@ -64,14 +73,9 @@ def open_probe_labels(root: Path) -> ProbeLabels:
     # Split the images, and thin out large splits
     parents = [sample.image.parent.relative_to(root) for sample in folder.samples]
     all_train, all_val, rule = _split_by_name(parents) or split_by_video([*map(str, parents)])
-    affordable = max(MIN_SCORED_IMAGES, MAX_SCORED_PIXELS // read(all_val[0])[1].size)
-    train = [partial(read, index) for index in evenly_spaced(all_train, MAX_IMAGES)]
-    val = [partial(read, index) for index in evenly_spaced(all_val, min(MAX_IMAGES, affordable))]
+    train, val, counts = _thin_out(*([partial(read, index) for index in split] for split in (all_train, all_val)))
 
-    description = (
-        f"{root}, split {rule}: fitted to {len(train)} of {len(all_train)} images, and scored on {len(val)} of "
-        f"{len(all_val)}"
-    )
+    description = f"{root}, split {rule}: {counts}"
     if left_out := len(parents) - len(all_train) - len(all_val):
         description += f"; {left_out} of all {len(parents)} images are in neither split"
     if folder.classes[:1] == ("class 0",):
@@ -87,6 +91,35 @@ def open_probe_labels(root: Path) -> ProbeLabels:
         description=description,
         checksum=check_examples(train, val, str(root)),
     )
+
+
+def _open_bdd100k(root: Path) -> ProbeLabels:
+    """Open BDD100K's masks for semantic segmentation, whatever other images, videos and labels its folder has."""
+
+    def read(dataset: SegmentationDataset, index: int) -> tuple[np.ndarray, np.ndarray]:
+        sample = dataset[index]
+        return sample.image, sample.labels
+
+    datasets = [build_segmentation_dataset(name, root) for name in BDD100K]
+    train, val, counts = _thin_out(*([partial(read, each, index) for index in range(len(each))] for each in datasets))
+    return ProbeLabels(
+        train=train,
+        val=val,
+        classes=datasets[0].classes,
+        palette=datasets[0].palette,
+        description=f"{root}, split into train and val: {counts}",
+        checksum=check_examples(train, val, str(root)),
+    )
+
+
+def _thin_out(
+    all_train: Sequence[ReadExample], all_val: Sequence[ReadExample]
+) -> tuple[list[ReadExample], list[ReadExample], str]:
+    """Return the examples of each split that the probe uses, and their numbers in words."""
+    affordable = max(MIN_SCORED_IMAGES, MAX_SCORED_PIXELS // all_val[0]()[1].size)
+    train = evenly_spaced(all_train, MAX_IMAGES)
+    val = evenly_spaced(all_val, min(MAX_IMAGES, affordable))
+    return train, val, f"fitted to {len(train)} of {len(all_train)} images, and scored on {len(val)} of {len(all_val)}"
 
 
 def check_examples(train: Sequence[ReadExample], val: Sequence[ReadExample], name: str) -> str:

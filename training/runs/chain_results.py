@@ -1,0 +1,143 @@
+"""The table of a chain: its stages' scores, and how their training and data differ from the paper's."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from midway_hub._utils.files.changes import differences
+from midway_hub._utils.files.shared_paths import without_folders
+from midway_hub._utils.messages import some_of
+from midway_hub.training.configuration.text import dump_inline_yaml
+from midway_hub.training.engine.settings import MAY_CHANGE
+from midway_hub.training.migrations import EarlierRun
+from midway_hub.training.report.record import read_run
+from midway_hub.training.report.results import Results, Score, add_to_card, write_results
+from midway_hub.training.runs.benchmarks import Evaluation
+from midway_hub.training.runs.stages import StageFolder, TrainingStage
+
+if TYPE_CHECKING:
+    from midway_hub.training.runs.chain import Chain, Stage
+
+MIN_DATA_SHARE = 0.99  # of the paper's training samples; a few of the published files may be unreadable
+NEUTRAL_KEYS = ("data.augment", "data.reader")  # of pretraining, besides those that a resumed run may change
+
+
+class ChainResults:
+    """Scores the stages of a chain, and writes its table.
+
+    Args:
+        chain: The chain, as it runs.
+        out: Its folder.
+        folders: Its stages, by name.
+        scale: The scale that it runs at; None for the full chain.
+    """
+
+    def __init__(self, chain: Chain, out: Path, folders: Mapping[str, StageFolder], scale: str | None) -> None:
+        self._chain = chain
+        self._out = out
+        self._scale = scale
+        self._folders = {name: folder for name, folder in folders.items() if isinstance(folder, TrainingStage)}
+        self._stages = {stage.name: stage for stage in chain.stages}
+        self.evaluations = {
+            stage.name: [
+                Evaluation(benchmark, self._folders[stage.name], synthetic=scale in chain.synthetic_scales)
+                for benchmark in stage.benchmarks
+            ]
+            for stage in chain.stages
+        }
+
+    def check(self) -> None:
+        """Check the datasets that the stages will be scored on."""
+        for evaluations in self.evaluations.values():
+            for evaluation in evaluations:
+                evaluation.check()
+
+    def score(self, name: str) -> None:
+        """Score a finished stage or resume that, and update its card, results.json and the report."""
+        for evaluation in self.evaluations[name]:
+            evaluation.run()
+        results = self.results()
+        add_to_card(self._folders[name].output, results.of_stage(name))
+        runs = {stage: read_run(folder.folder) for stage, folder in self._folders.items() if folder.finished}
+        write_results(self._out, results, runs)
+
+    def results(self) -> Results:
+        """Return the scores so far."""
+        scores = []
+        for name, evaluations in self.evaluations.items():
+            training = self._training_differences(self._stages[name]) if evaluations else []
+            for evaluation in evaluations:
+                benchmark = evaluation.benchmark
+                samples, values = evaluation.scores()
+                reasons = list(training)
+                if evaluation.dataset == benchmark.dataset and samples not in (0, benchmark.samples):
+                    reasons.append(f"{benchmark.dataset} has {samples:,} samples in place of {benchmark.samples:,}")
+                scores += [
+                    Score(
+                        stage=name,
+                        dataset=benchmark.dataset,
+                        metric=metric,
+                        value=value,
+                        paper=benchmark.paper.get(metric),
+                        comparable=value is not None and metric in benchmark.paper and not reasons,
+                        differences=reasons,
+                        scored_on=evaluation.dataset,
+                        samples=samples,
+                        evaluation=evaluation.folder.relative_to(self._out).as_posix(),
+                        note=benchmark.note if evaluation.dataset == benchmark.dataset else "",
+                    )
+                    for metric, value in values.items()
+                ]
+        return Results(without_folders(self._chain.recipe), self._chain.paper, scores)
+
+    def _training_differences(self, stage: Stage) -> list[str]:
+        """Describe how a stage, and those that it starts from, differ from the full chain."""
+        if self._scale in self._chain.synthetic_scales:
+            return [f"--scale {self._scale} trains and scores on synthetic scenes"]
+        if self._scale is not None:
+            return [f"--scale {self._scale} is not the full training"]
+
+        reasons = self._training_differences(self._stages[stage.start]) if stage.start else []
+        folder = self._folders[stage.name]
+        if changed := _changed_settings(stage, folder):
+            reasons.append(f"stage {stage.name} has {some_of(changed)}")
+        if _drew_other_samples(folder):
+            reasons.append(f"stage {stage.name} drew other samples than the authors' processes")
+        if folder.finished:
+            derived = {quantity["name"]: quantity["value"] for quantity in read_run(folder.folder).derived}
+            reasons += data_differences(stage, derived)
+        return reasons
+
+
+def data_differences(stage: Stage, derived: Mapping[str, Any]) -> list[str]:
+    """Say so if a stage has another number of training samples than the paper, given its plan's values by name."""
+    count = next((value for name, value in derived.items() if name.endswith(" in the data")), None)
+    if stage.samples is None or count is None or MIN_DATA_SHARE * stage.samples <= count <= stage.samples:
+        return []
+    return [f"the training data of stage {stage.name} have {count:,} samples in place of {stage.samples:,}"]
+
+
+def _drew_other_samples(folder: TrainingStage) -> bool:
+    """Return whether a stage could not be continued because of its samples; see `EarlierRun.check_samples`."""
+    run = folder.training
+    if run.kind == "pretrain" and run.config.compat.same_seed_on_every_rank:
+        try:
+            EarlierRun(folder.folder, run.steps_done, longer=True).check_samples(run.config.compat.authors_ranks, ())
+        except ValueError:
+            return True
+    return False
+
+
+def _changed_settings(stage: Stage, folder: TrainingStage) -> list[str]:
+    """Return `key=value` for the settings that change what a stage learns, and that are not those of the chain."""
+    run = folder.training
+    inputs = list(stage.inputs.values())
+    recipe = run.load(stage.recipe, [*stage.overrides, *(f"{key}=PATH" for key in inputs)])
+    neutral = (*MAY_CHANGE, *run.may_change, *inputs, *(["start.weights"] if stage.start else NEUTRAL_KEYS))
+    return [
+        f"{key}={without_folders(dump_inline_yaml(value))}"
+        for key, (_, value) in differences(recipe.to_dict(), run.values()).items()
+        if key == "evaluation.keep_best" or not f"{key}.".startswith(tuple(f"{name}." for name in neutral))
+    ]
