@@ -193,6 +193,8 @@ def _earlier_defaults(config: Mapping[str, Any]) -> dict[str, Any]:
         defaults["method.initial.patch_embedding"] = "normal"
     if kind == "pretrain" and "frames" in (values.get("data.source"), values.get("replay.source")):
         defaults["data.skip_label_maps"] = False
+    if kind == "flow" and any(part.get("name") == "folder" for part in values.get("data.parts") or ()):
+        defaults["data.augment.detect_sparse"] = False
     return defaults
 
 
@@ -284,6 +286,15 @@ def _count_labelled(example: Mapping[str, np.ndarray]) -> float:
     if "labels" in example:
         return float(example.get("weights", example["labels"] != IGNORE).sum())
     return float(np.sum(example.get("valid", 0)))
+
+
+def upgrade_architecture(architecture: dict[str, Any], head: object) -> dict[str, Any]:
+    """Give a run's stored segmentation head the `scale` of its settings. Guided heads on a cache had none."""
+    stored = architecture.get("segmentation_head") or {}
+    scale = getattr(head, "scale", None)
+    if scale is None or stored.get("name") != "guided" or stored.get("scale"):
+        return architecture
+    return architecture | {"segmentation_head": stored | {"scale": list(scale)}}
 
 
 # Validation and chains

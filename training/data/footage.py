@@ -20,6 +20,7 @@ SANDWICH_LENGTH = 32  # consecutive frames that a sandwich takes for its video; 
 QUIET_SHARE = 0.5  # if less of a video moves, or of its held-out end, only its moving moments are used
 SEARCH_FACTOR = 16  # such a video is searched for motion in up to this many times its share of the frames
 STILL = "nothing moves in it"
+PHOTOGRAPHS = "its frames are unrelated photographs"
 
 Decode = Callable[[str, list[int]], Iterable[DecodedFrame]]
 """Decodes some frames of the video with a given name. It leaves out those that are damaged."""
@@ -274,6 +275,8 @@ class FootageChooser:
                 footage.quiet.append(name)
             else:
                 footage.rejected[name] = STILL
+        if not len(remaining) and scan.is_photograph.any():
+            footage.rejected[name] = PHOTOGRAPHS
         return self._divide(remaining, share, by_count=True) if len(remaining) else (remaining, remaining)
 
     def _scan(self, frames: Iterable[DecodedFrame]) -> Scan:

@@ -10,6 +10,7 @@ from PIL import Image
 from midway_hub.media.edits import has_faded, shows_motion
 from midway_hub.media.transitions import TransitionFinder
 from midway_hub.training.data.clip import TIME_TOLERANCE
+from midway_hub.training.data.sources.continuity import MIN_PAIRS, MIN_RELATED, MIN_VIDEO_CORRELATION, are_related
 
 MOTION_SIZE = (128, 96)  # width and height at which frames are searched for motion
 CUT_REDUCTION = 4  # cuts are searched at this much lower a resolution, where motion changes little
@@ -28,11 +29,13 @@ class Scan(NamedTuple):
         numbers: (n,) their frame numbers.
         is_cut: (n,) bool, whether a frame starts a new shot.
         is_moving: (n,) bool, whether it is within a pair in which something moves.
+        is_photograph: (n,) bool, whether it is within a series of unrelated images.
     """
 
     numbers: np.ndarray
     is_cut: np.ndarray
     is_moving: np.ndarray
+    is_photograph: np.ndarray
 
 
 def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float) -> Scan:
@@ -46,6 +49,7 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
     changes = []
     moving_pairs = []
     clear_changes = []
+    new_scenes = []
     transitions = TransitionFinder()
     in_transition: list[int] = []
     neighbours = CUT_NEIGHBOURS
@@ -62,6 +66,8 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
                 moving_pairs.append((row - distance, row))
         if recent and _is_clear_change(recent[-1], frame):
             clear_changes.append(row)
+        if recent and not are_related(recent[-1].pixels, frame.pixels, MIN_VIDEO_CORRELATION):
+            new_scenes.append(row)
         change = np.abs(frame.coarse - recent[-1].coarse) if recent else np.array(np.nan)
         changes.append((change.mean(), np.median(change)))
         in_transition += range(row + 1 - transitions.update(pixels), row + 1)
@@ -81,12 +87,14 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
     steps = _find_steps(changed, clear_changes)
     is_jump[steps] = is_cut[steps] = is_cut[steps] & _find_cuts(differences[steps], CUT_NEIGHBOURS)
     is_jump[in_transition] = is_cut[in_transition] = True
+    is_photograph = _find_photographs(changed, new_scenes)
+    is_jump[is_photograph] = is_cut[is_photograph] = True
 
     is_moving = np.zeros(len(numbers), bool)
     for first, last in moving_pairs:
         if not is_jump[first + 1 : last + 1].any():
             is_moving[first : last + 1] = True
-    return Scan(numbers=np.array(numbers, np.int64), is_cut=is_cut, is_moving=is_moving)
+    return Scan(numbers=np.array(numbers, np.int64), is_cut=is_cut, is_moving=is_moving, is_photograph=is_photograph)
 
 
 class _Frame(NamedTuple):
@@ -109,6 +117,23 @@ def _find_steps(changed: np.ndarray, clear_changes: list[int]) -> np.ndarray:
     is_step = np.isin(rows, clear_changes) & ~np.isin(rows - 1, rows) & ~np.isin(rows + 1, rows)
     padded = np.pad(is_step, 1)
     return rows[is_step & (padded[:-2] | padded[2:])]
+
+
+def _find_photographs(changed: np.ndarray, new_scenes: list[int]) -> np.ndarray:
+    """Mark the spans whose changes are mostly new scenes. No cut stands out where every frame has one."""
+    rows = np.flatnonzero(changed)
+    is_new = np.isin(rows, new_scenes)
+    is_photograph = np.zeros_like(changed)
+    for start in range(len(rows) - MIN_PAIRS + 1):
+        window = slice(start, start + MIN_PAIRS)
+        if (~is_new[window]).mean() < MIN_RELATED:
+            first, *_, last = rows[window][is_new[window]]
+            is_photograph[first : last + 1] = True
+
+    # Some photographs happen to look alike
+    if is_photograph.any() and (~is_new).mean() < MIN_RELATED:
+        is_photograph[:] = True
+    return is_photograph
 
 
 def _find_lone_changes(changed: np.ndarray, radius: int) -> np.ndarray:

@@ -18,6 +18,7 @@ from midway_hub.training.configuration.text import merged, parse_yaml, read_yaml
 CHECKPOINTS = "checkpoints"  # the folder of the bundled checkpoints' recipes
 
 _FOLDER = Path(__file__).parent
+LENGTH = ("epochs", "steps")  # the keys that set the length of a run
 _COMMANDS = {
     "chain": "reproduce",
     "clips": "reproduce",
@@ -89,10 +90,15 @@ def own_values(recipe: str | Path) -> dict[str, Any]:
 
 
 def giving_way(under: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the base values `under`, without `model` if `over` names weights, which bring their own architecture."""
+    """Return the base values `under`, without those that `over` replaces under another key.
+
+    Weights bring their own architecture, and a length in steps replaces one in epochs, or the reverse.
+    """
     start = over.get("start")
-    weights = isinstance(start, Mapping) and start.get("weights")
-    return {key: value for key, value in under.items() if not weights or key != "model"}
+    replaced = {"model"} if isinstance(start, Mapping) and start.get("weights") else set()
+    if any(over.get(key) is not None for key in LENGTH):
+        replaced.update(LENGTH)
+    return {key: value for key, value in under.items() if key not in replaced}
 
 
 def kind_of(recipe: str | Path) -> str:

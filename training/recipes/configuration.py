@@ -27,10 +27,9 @@ from midway_hub.training.configuration.settings import (
 from midway_hub.training.configuration.text import ConfigError, dump_inline_yaml, overridden
 from midway_hub.training.engine.settings import EngineSettings
 from midway_hub.training.migrations import upgrade_recipe
-from midway_hub.training.recipes import giving_way, own_values, read_recipe
+from midway_hub.training.recipes import LENGTH, giving_way, own_values, read_recipe
 
 S = TypeVar("S", bound=Settings)
-LENGTH = ("epochs", "steps")  # the keys that set the length of a run
 WIDTH = 100  # columns at which comments in a formatted recipe are wrapped
 
 
@@ -39,6 +38,7 @@ class _TypedKeys:
     """The dotted keys that the user gave values. Configurations are equal wherever their values came from."""
 
     keys: frozenset[str] = dataclasses.field(default=frozenset(), compare=False)
+    is_stored: bool = dataclasses.field(default=False, compare=False)
 
 
 class Configuration(Settings):
@@ -54,7 +54,7 @@ class Configuration(Settings):
     """Random seed for weights, sampling and augmentation."""
 
     epochs: int | None = Field(default=None, ge=1)
-    """Length of the run in epochs. Set exactly one of `epochs` and `steps`."""
+    """Length of the run in epochs. Setting it replaces the recipe's `steps`, and the reverse."""
 
     steps: int | None = Field(default=None, ge=1)
     """Length of the run in optimizer steps."""
@@ -67,10 +67,7 @@ class Configuration(Settings):
     @model_validator(mode="after")
     def _one_length(self) -> Configuration:
         if (self.epochs is None) == (self.steps is None):
-            raise ValueError(
-                f"set exactly one of epochs and steps, got epochs={self.epochs} and steps={self.steps}; set the other "
-                "to null, e.g. steps=null"
-            )
+            raise ValueError(f"set exactly one of epochs and steps, got epochs={self.epochs} and steps={self.steps}")
         return self
 
     def to_dict(self) -> dict[str, Any]:
@@ -82,7 +79,12 @@ class Configuration(Settings):
         """The dotted keys that the user set, in overrides or in a recipe file of their own."""
         return self._typed.keys
 
-    def with_typed(self, values: Mapping[str, Any], overrides: Sequence[str]) -> Self:
+    @property
+    def is_stored(self) -> bool:
+        """Whether it was read from a run directory, as by `resume`, and not from a recipe."""
+        return self._typed.is_stored
+
+    def with_typed(self, values: Mapping[str, Any], overrides: Sequence[str], *, is_stored: bool = False) -> Self:
         """Return a copy whose `typed_keys` are those of a user's values and overrides."""
         keys = flatten(values)
         for override in overrides:
@@ -90,7 +92,7 @@ class Configuration(Settings):
                 with suppress(ConfigError):  # it sets an item of a list, of which nothing is ever replaced
                     keys.update(flatten(overridden({}, [override], None)))
         typed = self.model_copy()
-        typed._typed = _TypedKeys(frozenset(key for key, value in keys.items() if value != {}))
+        typed._typed = _TypedKeys(frozenset(key for key, value in keys.items() if value != {}), is_stored)
         return typed
 
     def total_steps(self, per_epoch: int) -> int:
@@ -127,13 +129,22 @@ def read_values(
         ConfigError: An override is invalid. Errors of `read_recipe`, such as an unknown recipe, are passed on.
     """
     values = read_recipe(recipe, kind=kind)
-    result = upgrade_recipe(overridden(values, overrides, root))
+    result = upgrade_recipe(with_overrides(values, overrides, root))
     before, after = (each.get("start") for each in (values, result))
     if isinstance(before, Mapping) and isinstance(after, Mapping) and before.get("weights") == after.get("weights"):
         return result
 
     # Other starting weights bring their own architecture, so drop the recipe's and reapply.
-    return upgrade_recipe(overridden(giving_way(values, result), overrides, root))
+    return upgrade_recipe(with_overrides(giving_way(values, {"start": after}), overrides, root))
+
+
+def with_overrides(values: Mapping[str, Any], overrides: Sequence[str], root: type[Configuration]) -> dict[str, Any]:
+    """Apply dotted overrides to the values of a run. A length that they set replaces one in the other unit."""
+    result = overridden(values, overrides, root)
+    keys = {override.partition("=")[0].strip() for override in overrides}
+    if any(result[key] is not None for key in keys.intersection(LENGTH)):
+        result |= {key: None for key in LENGTH if key not in keys}
+    return result
 
 
 def validate(section: type[S], values: Mapping[str, Any], complaint: str = "invalid configuration") -> S:

@@ -25,6 +25,7 @@ from midway_hub.training.data.clip import DecodedFrame
 from midway_hub.training.data.flow_provider.providers import FILES, WORLD
 from midway_hub.training.data.footage import (
     MIN_FRAMES_PER_VIDEO,
+    PHOTOGRAPHS,
     STILL,
     Footage,
     FootageChooser,
@@ -373,10 +374,10 @@ def _delete_caches(run_dir: Path, videos: Iterable[str], *, has_features: bool) 
 
 
 def _check_rejected(config: RunConfig, footage: Footage, num_videos: int) -> None:
-    """Raise an error if no video is left, or if too many are unusable. Still ones do not count towards that limit."""
+    """Raise an error if no video is left, or if too many are unusable. Only damaged and short ones count."""
     data = config.data
-    unusable = [(name, reason) for name, reason in footage.rejected.items() if reason != STILL]
-    if not footage.training and not unusable:
+    unusable = [(name, reason) for name, reason in footage.rejected.items() if reason not in (STILL, PHOTOGRAPHS)]
+    if not footage.training and set(footage.rejected.values()) <= {STILL}:
         raise ConfigError(f"nothing moves in {data.path} within {data.gap}; use other footage, or raise data.gap")
     if not footage.training:
         files = format_rejected(footage.left_out)

@@ -1,5 +1,6 @@
 """Finetuning runs for optical flow and segmentation, with evaluation during training."""
 
+import copy
 import dataclasses
 import logging
 from abc import abstractmethod
@@ -20,6 +21,7 @@ from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.processing import read_processor
 from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import is_encoder
+from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.clip import SampleError
 from midway_hub.training.data.flow import FlowMixSettings, build_flow_mix
 from midway_hub.training.data.flow.conventions import check_flow_convention
@@ -34,6 +36,7 @@ from midway_hub.training.engine.protocol import Derived, Plan, RunLength, Traina
 from midway_hub.training.engine.step import preserved
 from midway_hub.training.evaluation.flow import flow_probe
 from midway_hub.training.evaluation.segmentation import segmentation_probe
+from midway_hub.training.migrations import upgrade_architecture
 from midway_hub.training.recipes.configuration import validate
 from midway_hub.training.report.page import LEARNING_IMAGES, TRAINING_PREDICTIONS
 from midway_hub.training.report.predictions import DRAWN_SAMPLES, draw_flow, draw_segmentation
@@ -79,6 +82,9 @@ class Finetuning(TrainingRun[AnyConfig]):
         "data.prefetch",
         "data.max_rejected",
         "data.max_missing",
+        # How labels are resized, and the export's input size
+        "data.augment.detect_sparse",
+        "data.cache.sets_scale",
         # What is evaluated
         "evaluation",
     )
@@ -89,6 +95,8 @@ class Finetuning(TrainingRun[AnyConfig]):
         self.examples = config.data.examples()
         if not self.resumes:
             self.check_labels()
+        if not self.resumes or self.stored is None or self.stored.evaluation != config.evaluation:
+            self.check_held_out()
         self.plan = make_task_plan(config, items=len(self.examples), world_size=fabric.world_size)
 
         # Build the task; a resumed run does not load its initial weights again
@@ -122,6 +130,9 @@ class Finetuning(TrainingRun[AnyConfig]):
     def check_labels(self) -> None:
         """Raise a ValueError if nothing can be learned from the labels of a new run's `examples`."""
 
+    def check_held_out(self) -> None:
+        """Raise a ValueError if the labels that the run is to be scored on are wrong."""
+
     def _score(self) -> Score:
         if isinstance(self.config, FlowConfig):
             return Score("flow/epe_over_zero", "held-out error relative to zero flow", min_gain=None, threshold=1.0)
@@ -142,7 +153,7 @@ class Finetuning(TrainingRun[AnyConfig]):
 
     def on_open(self) -> None:
         super().on_open()
-        write_architecture(cast(base.Task, self.trainable).network.model, self.directory)
+        write_architecture(cast(base.Task, self.trainable).network.model, self.directory, self.config.start.weights)
 
     def on_finish(self, checkpoint: Path) -> None:
         super().on_finish(checkpoint)
@@ -212,6 +223,14 @@ class FlowFinetuning(Finetuning):
             for dataset, _ in mixture.parts:
                 check_flow_convention(dataset)
 
+    def check_held_out(self) -> None:
+        config = cast(FlowConfig, self.config)
+        evaluation = config.evaluation
+        for name in evaluation.names() if evaluation.every_steps else ():
+            if name.startswith("folder"):
+                with suppress(FileNotFoundError, ConfigError):  # the evaluation reports it
+                    check_flow_convention(config.data.held_out(name, evaluation.root, evaluation.limit))
+
 
 class SegmentationFinetuning(Finetuning):
     """A run of kind `segmentation`."""
@@ -260,9 +279,7 @@ def head_of(config: AnyConfig) -> tuple[base.HeadName, HeadConfig]:
     if isinstance(config, FlowConfig):
         return "flow_head", FlowHeadConfig.of({**config.task.head, "tile": config.data.example_size()})
     head = head_config(config.task, *config.data.classes())
-
-    # Where the encoder's input has its own limit, the head refines its labels at a larger size than that of the cache
-    if config.data.cache is not None and getattr(head, "max_patches", None) is not None:
+    if config.data.cache is not None and not config.data.cache.sets_scale:
         return "segmentation_head", head
     return "segmentation_head", dataclasses.replace(head, scale=config.data.scale())
 
@@ -299,15 +316,17 @@ def explain_initial_weights(config: AnyConfig) -> Iterator[Derived]:
             yield Derived(f"task.head.{key}", getattr(new_config, which)[key], reason)
 
 
-def write_architecture(model: MidwayNetwork, run_dir: Path) -> None:
-    """Save what `read_architecture` needs."""
+def write_architecture(model: MidwayNetwork, run_dir: Path, weights: str | None) -> None:
+    """Save what `read_architecture` needs, with the name of the initial `weights` as the user gave it."""
     model.image_processor.save_pretrained(run_dir)
-    write_text(run_dir / ARCHITECTURE, model.config.to_json_string(use_diff=False))
+    config = copy.deepcopy(model.config)
+    config.name_or_path = weights or ""
+    write_text(run_dir / ARCHITECTURE, config.to_json_string(use_diff=False))
 
 
-def read_architecture(run_dir: Path) -> MidwayNetwork:
-    """Build the network of an existing run from its saved architecture, to load a checkpoint into."""
-    architecture = read_json(run_dir / ARCHITECTURE, "resume the run to rewrite it")
+def read_architecture(run_dir: Path, head: HeadConfig | None = None) -> MidwayNetwork:
+    """Build the network of an existing run, whose settings give this `head`, to load a checkpoint into."""
+    architecture = upgrade_architecture(read_json(run_dir / ARCHITECTURE, "resume the run to rewrite it"), head)
     model = MidwayNetwork(MidwayConfig.from_dict(architecture))
 
     processor_file = run_dir / PREPROCESSOR
@@ -318,8 +337,8 @@ def read_architecture(run_dir: Path) -> MidwayNetwork:
 
 
 def _rebuild_network(config: AnyConfig, run_dir: Path) -> MidwayNetwork:
-    which, _ = head_of(config)
-    return base.set_trainable(read_architecture(run_dir), config.start, which)
+    which, head = head_of(config)
+    return base.set_trainable(read_architecture(run_dir, head), config.start, which)
 
 
 def evaluation_probes(

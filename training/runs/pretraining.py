@@ -20,6 +20,7 @@ from midway_hub.training.data.loader import ClipBatches, ReplayedBatches, part_o
 from midway_hub.training.data.settings import DataSettings
 from midway_hub.training.data.shards.source import ShardSource
 from midway_hub.training.data.sources import build_source
+from midway_hub.training.data.sources.continuity import check_videos
 from midway_hub.training.data.sources.frames import FrameSource
 from midway_hub.training.data.sources.videos import VideoSource, find_videos
 from midway_hub.training.data.views import contact_sheet, draw_views
@@ -82,6 +83,8 @@ class Pretraining(TrainingRun[RunConfig]):
         labels = _open_labels(config, resumes=self.resumes)  # before the videos are decoded, which takes a while
         if config.data.source in ("frames", "webdataset", "huggingface"):
             self._check_frames()
+        elif config.data.source == "videos" and not (config.feature_cache or config.frame_cache or self.resumes):
+            self.collectives.on_rank_zero(self._check_videos, slow=True)  # a cache scans them all
 
         # A resumed run reads the record of its warm start instead of loading the initial weights again
         begun = WarmStart.read(self.directory) if config.start.weights is not None and self.resumes else None
@@ -137,6 +140,11 @@ class Pretraining(TrainingRun[RunConfig]):
             _log.info("assuming %g frames per second; set data.frame_rate if that is wrong", data.frame_rate)
         if not self.resumes and config.needs.frames.count > 1:
             cast(FrameSource | ShardSource, open_source(config)).check_continuity()
+
+    def _check_videos(self) -> None:
+        if self.config.needs.frames.count > 1:
+            paths = [path for _, path in cast(VideoSource, open_source(self.config)).files]
+            check_videos(paths, reader=self.config.data.reader)
 
     def _make_probes(self, labels: ProbeLabels | None) -> Iterator["ScoreMonitor | SceneProbe"]:
         config = self.config

@@ -15,21 +15,22 @@ from midway_hub.hub import WeightsNotFoundError
 from midway_hub.hub.credits import origin_of
 from midway_hub.training import migrations
 from midway_hub.training.configuration.settings import Settings
+from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.settings import comparable
 from midway_hub.training.engine.checkpoint import BEST
 from midway_hub.training.engine.loop import Outcome, train
 from midway_hub.training.engine.numerics import preserved_numerics
 from midway_hub.training.engine.processes import Collectives, Interrupt, make_fabric
 from midway_hub.training.engine.protocol import Derived, Plan, Probe, Run, Trainable, Verdict
-from midway_hub.training.engine.run_directory import check_shared, stored_config
+from midway_hub.training.engine.run_directory import RunRecord, check_shared, stored_config
+from midway_hub.training.recipes import LENGTH
 from midway_hub.training.recipes.configuration import (
-    LENGTH,
     Configuration,
     completed,
     load_configuration,
-    overridden,
     places,
     validate,
+    with_overrides,
 )
 from midway_hub.training.report import write_report
 from midway_hub.training.report.export import checkpoint_steps, export_run, set_export_aside
@@ -219,8 +220,8 @@ class TrainingRun(Run, Generic[C]):
     @classmethod
     def load_stored(cls, directory: Path, overrides: Sequence[str] = ()) -> C:
         """Read the configuration of a run, and apply dotted overrides."""
-        values = overridden(stored_config(directory), overrides, cls.settings)
-        return validate(cls.settings, values).with_typed({}, overrides)  # type: ignore[return-value]
+        values = with_overrides(stored_config(directory), overrides, cls.settings)
+        return validate(cls.settings, values).with_typed({}, overrides, is_stored=True)  # type: ignore[return-value]
 
     def batch_options(self) -> dict[str, Any]:
         """Return the keyword arguments that give a data loader this process's share of every step."""
@@ -271,6 +272,18 @@ class TrainingRun(Run, Generic[C]):
         """Raise a ValueError if the directory contains a run of other files than this command would train with."""
         if self.resumes and "start.weights" in self.config.typed_keys:
             check_initial_weights(self.directory, self.config.start)  # type: ignore[attr-defined]
+        self.check_plugins()
+
+    def check_plugins(self) -> None:
+        """Raise a ConfigError if a plugin has been edited since the run trained with it; `resume` only warns."""
+        if not self.steps_done or self.config.is_stored:
+            return
+        if changed := RunRecord(self.directory / "run.json").changed_plugins():
+            raise ConfigError(
+                f"the plugin {', '.join(changed)} has changed since the run in {self.directory} trained with it; "
+                f"choose another directory to train with the present one, or continue the old run with `resume "
+                f"{self.directory}`"
+            )
 
     def on_finish(self, checkpoint: Path) -> None:
         """Export the weights, unless an earlier job has."""

@@ -8,9 +8,12 @@ import pytest
 from PIL import Image
 
 from midway_hub.media.video.images import FOLDER_FPS
+from midway_hub.media.video.writer import write_video
+from midway_hub.training.data.footage import PHOTOGRAPHS
 from midway_hub.training.experimental.guess_what_moves.sampling import Videos
 from midway_hub.training.experimental.guess_what_moves.settings import VideoSettings
 from midway_hub.training.migrations import as_begun
+from midway_hub.training.runs.cached_videos import cache_frames, read_footage
 from midway_hub.training.runs.pretraining import open_source, pretrain
 from midway_hub.training.runs.pretraining_config import load_config
 
@@ -71,3 +74,27 @@ def test_frame_rate_is_that_of_the_tasks(tmp_path):
     config = configure(tmp_path, [])
     assert config.data.frame_rate == FOLDER_FPS
     assert as_begun(config, configure(tmp_path, [], "data.frame_rate=30"), config.typed_keys).data.frame_rate == 30
+
+
+@pytest.fixture
+def videos(tmp_path):
+    """A pan, photographs, photographs of which each is shown twice, and a pan that ends with photographs."""
+    pan = [np.roll(scene(0), number, axis=1) for number in range(24)]
+    album = [scene(1 + number) for number in range(24)]
+    contents = {"pan": pan, "album": album, "slides": np.repeat(album, 2, axis=0), "mixed": pan + album}
+    (tmp_path / "videos").mkdir()
+    for name, frames in contents.items():
+        write_video(tmp_path / f"videos/{name}.mp4", np.array(frames), fps=5)
+    return tmp_path / "videos"
+
+
+def test_joined_photographs_are_left_out(videos, tmp_path):
+    cache_frames(load_config("nano", [f"data.path={videos.as_posix()}", "validation.held_out=0"]), tmp_path / "run", 1)
+    footage = read_footage(tmp_path / "run")
+    assert footage.rejected == {"album.mp4": PHOTOGRAPHS, "slides.mp4": PHOTOGRAPHS}
+    assert footage.training == {"mixed.mp4": list(range(24)), "pan.mp4": list(range(24))}
+
+
+def test_uncached_joined_photographs_are_refused(videos, tmp_path):
+    with pytest.raises(ValueError, match=r"album\.mp4"):
+        pretrain(load_config("nano", [f"data.path={videos.as_posix()}", "frame_cache=null"]), tmp_path / "run")

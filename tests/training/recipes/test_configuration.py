@@ -13,9 +13,9 @@ from midway_hub.training.configuration.text import ConfigError, parse_yaml
 from midway_hub.training.data.packs import PackSettings
 from midway_hub.training.data.segmentation.datasets import FolderLayout
 from midway_hub.training.recipes import kind_of, list_recipes, load_recipe, read_recipe
-from midway_hub.training.recipes.configuration import lengthened, parse_settings, shown, validate
+from midway_hub.training.recipes.configuration import lengthened, parse_settings, read_values, shown, validate
 from midway_hub.training.runs.pretraining_config import load_config
-from midway_hub.training.runs.run import settings_of
+from midway_hub.training.runs.run import kind, settings_of
 from midway_hub.training.tasks.config import load_task_config
 
 
@@ -126,7 +126,7 @@ def test_a_recipe_of_ones_own_may_be_a_file(tmp_path):
         ("data.workers=-1", r"data\.workers.* 0, got -1"),
         ("method.name=jepa", r"'jepa'.*cmp, croco, densecl, dino, dora"),
         ("model.embed_dim=50", r"embed_dim 50.*not a multiple.*num_heads 4"),
-        ("epochs=3", r"epochs=3.*steps=30.*null"),
+        ("steps=null", "epochs=None.*steps=None"),
         ("data.source=videos", r"data\.source=videos needs data\.path"),
         ("data.gap.frames=[30,15]", "0 < min <= max"),
         ("engine.precision=fp8", r"engine\.precision: .*'fp32', 'bf16', 'fp16' or 'auto'.*got 'fp8'"),
@@ -371,6 +371,24 @@ def test_a_run_may_become_longer_in_what_it_is_counted_in_and_never_shorter():
         lengthened(old, load_config("smoke", ["steps=7"]))
     with pytest.raises(ConfigError, match="steps=N"):
         lengthened(old, load_config("smoke", ["steps=null", "epochs=2"]))
+
+
+@pytest.mark.parametrize("kind_of_run", ["pretrain", "flow"])
+def test_steps_replace_a_recipes_epochs(kind_of_run):
+    run_class = kind(kind_of_run)
+    recipes = [name for name in list_recipes(kind_of_run) if read_recipe(name, kind=kind_of_run).get("epochs")]
+    assert recipes
+    for recipe in recipes:
+        values = read_values(recipe, ["steps=2"], kind=kind_of_run, root=run_class.settings)
+        assert (values["steps"], values["epochs"]) == (2, None)
+
+
+def test_length_in_either_unit(tmp_path):
+    assert load_config("smoke", ["epochs=2"]).steps is None
+    (tmp_path / "mine.yaml").write_text("{base: paper/bdd_vits, steps: 5}")
+    assert load_config(tmp_path / "mine.yaml", ["data.source=synthetic"]).total_steps(100) == 5
+    with pytest.raises(ConfigError, match="epochs=3 and steps=2"):
+        load_config("smoke", ["steps=2", "epochs=3"])
 
 
 def test_options_of_a_data_set_are_read_as_overrides_are():

@@ -10,6 +10,7 @@ from labelled_scenes import write_labelled
 from training_runs import SHALLOW, command, without_plots
 
 from midway_hub._utils.plugins import VARIABLE
+from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.run_directory import RunRecord
 from midway_hub.training.methods import extra_losses, register_loss
 from midway_hub.training.report.record import PROBE_MIOU, read_run
@@ -47,7 +48,7 @@ def load_plugin(monkeypatch, name):
 
 
 @pytest.mark.whole
-def test_edited_plugin_is_named_every_time(monkeypatch, caplog):
+def test_edited_plugin_stops_the_command(monkeypatch, caplog):
     Path("mine.py").write_text("")
     load_plugin(monkeypatch, "mine")
     finished()
@@ -56,8 +57,10 @@ def test_edited_plugin_is_named_every_time(monkeypatch, caplog):
 
     Path("mine.py").write_text("WEIGHT = 2")
     for _ in range(2):
+        with pytest.raises(ConfigError, match=r"mine.*resume run"):
+            finished()
         caplog.clear()
-        finished()
+        Pretraining(Pretraining.load_stored(Path("run")), Path("run")).run()
         assert "mine" in caplog.text
 
 

@@ -36,6 +36,9 @@ class FlowAugment(Settings):
     margin: int = Field(default=8, ge=0)
     """Minimum number of pixels by which resized frames exceed the crop."""
 
+    detect_sparse: bool = True
+    """Resize the flow of a `folder` dataset without interpolation in those pairs where it is sparse."""
+
     horizontal_flip: float = Field(default=0.5, ge=0, le=1)
     """Probability of a horizontal flip."""
 
@@ -86,6 +89,8 @@ def augment_flow(sample: FlowSample, settings: FlowAugment, crop: Size, generato
     jitter = draw_jitter(strengths, generator, frames=2)
 
     # Apply them
+    if sample.sparse_by_detection and not settings.detect_sparse:
+        sample = replace(sample, sparse=False)
     cropped = apply_geometry(sample, geometry, crop)
     first, second = apply_jitter(cropped.first, cropped.second, jitter if asymmetric else jitter[:1])
     return replace(cropped, first=first, second=second)

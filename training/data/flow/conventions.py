@@ -2,6 +2,7 @@
 
 import math
 from collections import Counter
+from collections.abc import Iterator
 
 import numpy as np
 
@@ -13,6 +14,9 @@ CHECKED_PIXELS = 4096  # per pair
 MIN_INSIDE = 0.5  # fraction of the pixels that a flow must keep in the frame to be judged
 ERROR_RATIO = 0.6  # another reading wins a pair if its warping error is below this fraction of the labels',
 ERROR_MARGIN = 1.0  # less this many grey levels
+SCALE_ERROR_RATIO = 0.8  # for another scale, which gains less because the direction is right already
+ENLARGEMENTS = 2 ** (np.arange(1, 25) / 4)  # factors by which the flow may be too long or too short
+AXIS_ENLARGEMENTS = ENLARGEMENTS[:8]  # the same along one axis
 
 
 def check_flow_convention(dataset: FlowDataset) -> None:
@@ -60,10 +64,25 @@ def _better_readings(sample: FlowSample) -> list[str]:
         "it is in the coordinates of grid_sample": flow * size / 2,
     }
     errors = {cause: _warping_error(sample, points, reading) for cause, reading in readings.items()}
-    limit = ERROR_RATIO * _warping_error(sample, points, flow) - ERROR_MARGIN
-    if math.isinf(limit):
-        return []
-    return sorted((cause for cause in errors if errors[cause] < limit), key=errors.__getitem__)
+    error = _warping_error(sample, points, flow)
+    if math.isinf(error):  # it leaves the frame, rightly or because it is far too long
+        limit = ERROR_RATIO * _warping_error(sample, points, np.zeros_like(flow)) - ERROR_MARGIN
+    elif causes := [cause for cause in errors if errors[cause] < ERROR_RATIO * error - ERROR_MARGIN]:
+        return sorted(causes, key=errors.__getitem__)
+    else:
+        limit = SCALE_ERROR_RATIO * (error - ERROR_MARGIN)
+
+    is_rescaled = any(_warping_error(sample, points, flow * factors) < limit for factors in _rescalings())
+    return ["it has another scale than the frames, as if only these were resized"] if is_rescaled else []
+
+
+def _rescalings() -> Iterator[tuple[float, float]]:
+    """Yield the factors of x and y that may correct the scale of flow."""
+    for factor in (*ENLARGEMENTS, *(1 / ENLARGEMENTS)):
+        yield factor, factor
+    for factor in (*AXIS_ENLARGEMENTS, *(1 / AXIS_ENLARGEMENTS)):
+        yield factor, 1
+        yield 1, factor
 
 
 def _warping_error(sample: FlowSample, points: np.ndarray, flow: np.ndarray) -> float:

@@ -36,6 +36,7 @@ class FlowSample:
         flow_scale: Resolution of `flow` and `valid` relative to the frames. It is 2 for Spring, where both are
             (2H, 2W); the flow is still in pixels of the frames.
         sparse: Whether the flow is known only at scattered pixels (KITTI, HD1K), so that resizing must not interpolate.
+        sparse_by_detection: Whether its dataset does not declare that.
     """
 
     first: np.ndarray
@@ -47,6 +48,7 @@ class FlowSample:
     occluded: np.ndarray | None = None
     flow_scale: int = 1
     sparse: bool = False
+    sparse_by_detection: bool = False
 
 
 class FlowDataset(Protocol):
@@ -206,6 +208,7 @@ class PairList:
             occluded = self._read(files.occlusion, read_mask if read is None else lambda path: read(path, field.valid))
             self._check_size(files.occlusion, occluded, first)
 
+        is_scattered = form.may_be_sparse and _is_scattered(valid)
         return FlowSample(
             first=first,
             second=second,
@@ -215,7 +218,8 @@ class PairList:
             sequence=files.sequence,
             occluded=occluded,
             flow_scale=form.flow_scale,
-            sparse=form.sparse or (form.may_be_sparse and _is_scattered(valid)),
+            sparse=form.sparse or is_scattered,
+            sparse_by_detection=is_scattered,
         )
 
     def item_files(self, index: int) -> list[Path]:

@@ -31,6 +31,9 @@ class CacheSettings(Settings):
     short_sides: tuple[int, ...] = Field((336, 252), min_length=1)
     """Each image is encoded once per entry, at that short side in pixels; every second view is mirrored."""
 
+    sets_scale: bool = True
+    """Whether the trained head resizes its images to the largest of these short sides. The bundled heads do not."""
+
     limit: int = Field(2000, ge=1)
     """Images to use at most of each dataset, evenly spaced. A view of ViT-S features takes about 1 MB."""
 

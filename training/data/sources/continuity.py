@@ -1,18 +1,23 @@
 """Telling the frames of videos from folders of unrelated photographs."""
 
+import math
 from collections.abc import Callable, Sequence
-from typing import TypeVar
+from itertools import pairwise
+from typing import Any, TypeVar
 
 import numpy as np
 from PIL import Image
 
+from midway_hub.media.video import VideoError, open_video
 from midway_hub.training.data.clip import SampleError
 
 CHECKED_PAIRS = 24
+CHECKED_VIDEOS = 24
 MIN_PAIRS = 8  # fewer say too little
 MIN_RELATED = 0.25  # fraction of the pairs
 SIZE = (64, 48)  # width and height at which images are compared
 MIN_CORRELATION = 0.7  # of the colours of two images of one scene, if the camera moves little
+MIN_VIDEO_CORRELATION = 0.3  # the same in a video file, which may look sideways out of a fast car
 MIN_PEAK = 0.13  # of their phase correlation, if it pans; that of unrelated images is about 0.07
 FRAME_RATE_ADVICE = ". If these are frames that lie far apart, set data.frame_rate"
 
@@ -58,11 +63,37 @@ def check_continuity(
         )
 
 
-def are_related(first: np.ndarray, second: np.ndarray) -> bool:
+def check_videos(paths: Sequence[str], **options: Any) -> None:
+    """Refuse video files that are series of photographs. A few are checked, from all over the list.
+
+    Args:
+        paths: Of the videos.
+        **options: Of `open_video`.
+
+    Raises:
+        ValueError: It names such a video.
+    """
+    for path in paths[:: math.ceil(len(paths) / CHECKED_VIDEOS)]:
+        try:
+            with open_video(path, **options) as video:
+                first = max(0, len(video) - MIN_PAIRS - 1) // 2
+                frames = video.get_frames(range(len(video))[first : first + MIN_PAIRS + 1])
+        except (VideoError, OSError):  # training reports it
+            continue
+
+        related = [are_related(*pair, MIN_VIDEO_CORRELATION) for pair in pairwise(frames)]
+        if len(related) == MIN_PAIRS and np.mean(related) < MIN_RELATED:
+            raise ValueError(
+                f"{path} seems to contain unrelated photographs: its frames {first} to {first + MIN_PAIRS} show "
+                "different scenes. This method learns from motion, so remove that file from data.path"
+            )
+
+
+def are_related(first: np.ndarray, second: np.ndarray, min_correlation: float = MIN_CORRELATION) -> bool:
     """Return whether two images (H, W, 3) uint8 may show the same scene. A blank image may show any."""
     small = [np.asarray(Image.fromarray(image).resize(SIZE, Image.Resampling.BOX)) for image in (first, second)]
     before, after = (image - image.mean(axis=(0, 1)) for image in small)
-    if np.vdot(before, after) >= MIN_CORRELATION * np.linalg.norm(before) * np.linalg.norm(after):
+    if np.vdot(before, after) >= min_correlation * np.linalg.norm(before) * np.linalg.norm(after):
         return True
 
     # The window keeps the borders of the images from matching each other

@@ -112,7 +112,7 @@ class MovingObjectsRun(TrainingRun[MovingObjectsConfig]):
 
     def on_open(self) -> None:
         super().on_open()
-        write_architecture(self.trainable.network.model, self.directory)
+        write_architecture(self.trainable.network.model, self.directory, self.config.start.weights)
 
     def save_samples(self, folder: Path) -> None:
         for index, sample in enumerate(evenly_spaced(self.selection.training, NUM_PREVIEWS)):

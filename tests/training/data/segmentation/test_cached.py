@@ -1,5 +1,7 @@
 """`data.cache`: training a segmentation head on precomputed features."""
 
+import json
+
 import numpy as np
 import pytest
 import yaml
@@ -9,9 +11,12 @@ from training_runs import command
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
+from midway_hub.inference.masks.per_frame import segmentation_sizes
 from midway_hub.training.data.segmentation import cached
 from midway_hub.training.recipes.configuration import ConfigError
-from midway_hub.training.runs.finetuning import SegmentationFinetuning
+from midway_hub.training.runs.chain import read_chain
+from midway_hub.training.runs.finetuning import SegmentationFinetuning, head_of, read_architecture, write_architecture
+from midway_hub.training.tasks.base import starting_network
 
 PERSON, SKY = 0, 156  # values of COCO-Stuff's label maps
 
@@ -61,6 +66,26 @@ def test_chain_encodes_each_view_once(tmp_path, monkeypatch):
     examples = SegmentationFinetuning.load_stored(tmp_path / "out/head").data.examples()
     examples.encode(MidwayNetwork.from_pretrained(tmp_path / "out/head/export"), tmp_path / "out/head/features")
     assert 27 in examples.example(5, np.random.default_rng(0))["labels"]  # any stuff
+
+
+def test_guided_head_has_the_caches_scale(tmp_path):
+    overrides = ["data.cache.short_sides=[96,160]", "start.weights=midway_pico", "task.head.layers=[-1]"]
+    config = SegmentationFinetuning.load("segmentation_coco", overrides)
+    which, head = head_of(config)
+    net = starting_network(config.start, head, which=which, seed=0)
+    assert [segmentation_sizes(net, frame, None)[1] for frame in [(32, 40), (800, 1000)]] == 2 * [(160, 200)]
+
+    # A run that began without it gets it, and names its base as it was given
+    net.config.segmentation_head.pop("scale")
+    write_architecture(net, tmp_path, config.start.weights)
+    assert read_architecture(tmp_path, head).segmentation_head.config.scale == head.scale
+    assert json.loads((tmp_path / "architecture.json").read_text())["_name_or_path"] == "midway_pico"
+
+
+@pytest.mark.parametrize("name", ["midway_dino_s16", "midway_dinov2", "midway_dinov2_v2", "midway_dinov2_v3"])
+def test_bundled_heads_keep_no_scale(name):
+    (stage,) = (stage for stage in read_chain(name).stages if stage.kind == "segmentation")
+    assert head_of(SegmentationFinetuning.load(stage.recipe, stage.overrides))[1].scale is None
 
 
 def test_cache_requires_frozen_encoder():

@@ -37,6 +37,7 @@ stages:
   - name: segmentation
     kind: segmentation
     recipe: segmentation_frozen
+    overrides: [data.cache.sets_scale=false]
     start: dynamics
     inputs: {stuff: data.root, things: data.cache.partial, held_out: evaluation.root}
     scales: {smoke: [steps=2, data.cache.limit=2, evaluation.every_steps=2, evaluation.limit=2]}

@@ -46,6 +46,7 @@ stages:
   - name: segmentation
     kind: segmentation
     recipe: segmentation_coco
+    overrides: [data.cache.sets_scale=false]
     start: dynamics
     inputs: {images: data.options.images, labels: data.options.labels, things: data.cache.partial}
     scales: {cpu: [data.cache.limit=500]}

@@ -48,6 +48,7 @@ stages:
   - name: segmentation
     kind: segmentation
     recipe: segmentation_coco
+    overrides: [data.cache.sets_scale=false]
     start: flow
     inputs: {images: data.options.images, labels: data.options.labels, things: data.cache.partial}
     scales: {cpu: [data.cache.limit=500], smoke: [steps=2, data.cache.limit=2]}

@@ -53,6 +53,7 @@ stages:
   - name: segmentation
     kind: segmentation
     recipe: segmentation_coco133
+    overrides: [data.cache.sets_scale=false]
     start: flow
     inputs: {labelled: data.root, partly_labelled: data.cache.partial}
     scales: {smoke: [steps=2, data.cache.limit=2]}
