@@ -130,7 +130,9 @@ def describe(module: PartOfNetwork, size: tuple[int, int] | None, source: str = 
         origins=tuple(map(asdict, merged(net.origins, [encoder_origin(encoder)] if encoder else []))),
         patch_size=patch,
         resample=net.image_processor.resample,
-        scale=net.segmentation_head.config.scale if part == "segmentation" and size is None else None,
+        scale=(net.image_processor.scale or net.segmentation_head.config.scale)
+        if part == "segmentation" and size is None
+        else None,
     )
 
 

@@ -135,12 +135,13 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         flow_head: Configuration of the flow head, as an object or a dict whose `kind` selects a registered head
             (default: `dpt`); None for no head.
         segmentation_head: The same for a segmentation head, selected by `name` (default: `linear`). Its classes
-            become `id2label`.
+            are the default of `id2label`.
         head_normalisation: `image_mean` and `image_std` by task, for attached heads that were trained on frames
             normalised differently from this network's.
         initializer_range: Standard deviation of the truncated normal used to initialise weights.
-        **kwargs: Arguments common to all transformers configurations, and `out_features` / `out_indices` for use as a
-            backbone (stage names are `stem`, `stage1`, ..., one per encoder block).
+        **kwargs: Arguments common to all transformers configurations, and those of DINOv2's for use as a backbone:
+            `out_features` (`stem`, `stage1`, ..., one per block) or `out_indices`, `apply_layernorm` and
+            `reshape_hidden_states`. `num_frames` is the length of a video classifier's clips.
 
     Raises:
         ValueError: A value is out of range, is not divisible by another as required, or conflicts with its transformers
@@ -149,11 +150,16 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
 
     model_type = "midway"
     attribute_map = {"hidden_size": "embed_dim", "num_hidden_layers": "depth", "num_attention_heads": "num_heads"}  # noqa: RUF012
+    # Settings of transformers' classes, which `config.json` has only where they are set
+    apply_layernorm = True
+    reshape_hidden_states = True
+    num_frames: int | None = None
+    labels_of = "segmentation"  # whose outputs `id2label` names: the segmentation head's, or a "video" classifier's
+    encoder_unfrozen = False  # set by `unfreeze_encoder` for a published encoder
+
     # The loader sets these two while a network is built, since a subclass's constructor may take nothing else.
     stored_weights: Any = None  # what the network has to fit, before it takes memory
     encoder_follows = False  # whether it is handed its published encoder afterwards
-
-    encoder_unfrozen = False  # set by `unfreeze_encoder` for a published encoder, and saved only then
 
     def __init__(
         self,
@@ -218,10 +224,9 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         self.set_output_features_output_indices(
             out_features=kwargs.pop("out_features", None), out_indices=kwargs.pop("out_indices", None)
         )
-        if self.segmentation_head is not None:
-            kwargs.pop("num_labels", None)
-            kwargs.update(_label_maps(head_config("segmentation", self.segmentation_head).class_set().names))
         super().__init__(**kwargs)
+        if self.labels_of == "segmentation" and self.label_names == DEFAULT_LABELS:
+            self.set_labels(self.head_labels)
 
     @classmethod
     def get_config_dict(
@@ -230,24 +235,35 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         """Read a configuration as transformers does, or from the registry.
 
         Args:
-            pretrained_model_name_or_path: A registry name, Hub repository, folder or file.
+            pretrained_model_name_or_path: As for `MidwayNetwork.from_pretrained`; or a `config.json`.
             **kwargs: Passed on to transformers.
 
         Returns:
             The configuration's values, and the keywords that were not used.
         """
-        from midway_hub.hub.completed import completed_folder, completed_repository
+        from midway_hub.hub.repository import Repository
+        from midway_hub.hub.sources import locate
         from midway_hub.hub.weight_files import with_absolute_encoder
 
-        source = pretrained_model_name_or_path
-        if registry.is_completed_name(source):
-            folder = completed_folder(str(source), kwargs.get("cache_dir"))
-            source = folder if folder.is_dir() else completed_repository(str(source))
-        elif registry.is_name(source):
-            entry = registry.get_entry(str(source))
-            if not entry.bundled or entry.base is not None or entry.head_only:
-                return registry.config_of(entry), kwargs
-            source = registry.bundled_folder(entry)
+        access = {name: kwargs[name] for name in ("cache_dir", "local_files_only", "token") if name in kwargs}
+        if registry.is_encoder(pretrained_model_name_or_path):  # only its own library knows its shape
+            from midway_hub import MidwayNetwork
+
+            return MidwayNetwork.from_pretrained(str(pretrained_model_name_or_path), **access).config.to_dict(), kwargs
+
+        source: Any = locate(
+            pretrained_model_name_or_path, kwargs.pop("revision", None), kwargs.get("subfolder") or "", **access
+        )
+        if isinstance(source, registry.RegistryEntry):
+            if not source.bundled or source.base is not None or source.head_only:
+                values = registry.config_of(source)
+                return {key: value for key, value in values.items() if key not in LABEL_KEYWORDS}, kwargs
+            source = registry.bundled_folder(source)
+        elif isinstance(source, Repository):
+            source, kwargs["revision"] = source.repo_id, source.revision
+        else:
+            source = source.parent if source.suffix == ".safetensors" else source
+            kwargs.pop("subfolder", None)
 
         try:
             values, unused = super().get_config_dict(source, **kwargs)
@@ -316,6 +332,22 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         stored = {task: getattr(self, f"{task}_head") for task in TASKS}
         return {task: head_config(task, values) for task, values in stored.items() if values is not None}
 
+    @property
+    def label_names(self) -> tuple[str, ...]:
+        """The names in `id2label`, in the order of their ids."""
+        return tuple(self.id2label[label] for label in sorted(self.id2label, key=int))
+
+    @property
+    def head_labels(self) -> tuple[str, ...]:
+        """The names of the segmentation head's outputs; without one, the default labels of transformers."""
+        head = self.segmentation_head
+        return DEFAULT_LABELS if head is None else head_config("segmentation", head).class_set().names
+
+    def set_labels(self, names: Sequence[str]) -> None:
+        """Set `id2label` and `label2id`."""
+        self.id2label = dict(enumerate(names))
+        self.label2id = {name: label for label, name in enumerate(names)}
+
     def with_head(self, task: str, head: HeadConfig | Mapping[str, Any] | None) -> Self:
         """Return a copy with a head added, replaced or removed.
 
@@ -333,9 +365,8 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
         setattr(config, f"{task}_head", values)
         others = {name: numbers for name, numbers in (self.head_normalisation or {}).items() if name != task}
         config.head_normalisation = others or None
-        if task == "segmentation":
-            names = DEFAULT_LABELS if values is None else head_config(task, values).class_set().names
-            config.update(_label_maps(names))
+        if task == config.labels_of:
+            config.set_labels(config.head_labels)
         config.check_numbers()
         return config
 
@@ -412,10 +443,6 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
                 f"{name}={shown(getattr(self, name))} conflicts with its alias {alias}={shown(value)}; pass only one"
             )
         setattr(self, name, value)
-
-
-def _label_maps(classes: Sequence[str]) -> dict[str, dict[Any, Any]]:
-    return {"id2label": dict(enumerate(classes)), "label2id": {name: label for label, name in enumerate(classes)}}
 
 
 def _check_labels_and_precision(values: Mapping[str, Any]) -> None:

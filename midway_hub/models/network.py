@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
 from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
@@ -26,6 +27,7 @@ from midway_hub.models.heads.base import TASKS, Head, head_class
 from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
 from midway_hub.models.heads.flow import FlowHead, Tile
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
+from midway_hub.models.heads.staleness import HeadHistory, stale_head_error
 from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
 from midway_hub.models.pretrained import MidwayPreTrainedModel
@@ -39,6 +41,7 @@ from midway_hub.models.running.segmentation import segment_frame
 from midway_hub.models.running.token_layouts import OutputFormat, as_features, intermediates
 from midway_hub.models.storage.default_heads import attach_default_head, with_default_head
 from midway_hub.models.storage.head_hint import missing_head_error
+from midway_hub.models.storage.own_classes import rename_classes
 from midway_hub.models.storage.states import complete_encoders, omitted_encoder
 
 
@@ -63,6 +66,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
     flow_head: FlowHead
     segmentation_head: SegmentationHead
     kept_teacher = False  # whether `unfreeze_encoder` has replaced the student with the teacher
+    _histories: Mapping[str, HeadHistory] = MappingProxyType({})  # of the heads, by task
     _default_heads: Mapping[str, str] = MappingProxyType({})  # that a copy adds, by task; see `with_default_head`
 
     if TYPE_CHECKING:  # at run time, transformers would take the annotation for `config_class`
@@ -90,7 +94,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         self.post_init()
         if self.device.type != "meta":  # where weights are about to be loaded
             trainable.copy_source_to_target(self)
-        self.freeze_ema()
+        self._freeze_by_default()
         self._unfreeze_as_configured()
 
     # Features and motion
@@ -107,30 +111,39 @@ class MidwayNetwork(MidwayPreTrainedModel):
 
         Args:
             pixel_values: (B, 3, H, W), or clips (B, T, 3, H, W) with T ≥ 2; H and W multiples of the patch size.
-            output_hidden_states: Return the tokens of every block as well; default: as the configuration says.
-            output_attentions: Must not be true; attention weights are not returned.
+            output_hidden_states: Also return the embeddings and every block's output, as transformers' DINOv2 does;
+                default: as the configuration says.
+            output_attentions: Also return the attention weights of every block; default: likewise.
             return_dict: If False, return the output as a tuple; default: as the configuration says.
 
         Returns:
             Teacher features of all frames, (B[,T], ...); for clips also the motion, (B, T-1, ...).
 
         Raises:
-            ValueError: The frames are invalid, or they are clips and the network has no dynamics; or
-                `output_attentions` is true.
+            ValueError: The frames are invalid, or they are clips and the network has no dynamics.
         """
-        blocks = self._hidden_blocks(output_hidden_states, output_attentions)
-        frames = self._checked(pixel_values, "pixel_values", axes=(4, 5))
+        pixels = self._checked(pixel_values, "pixel_values", axes=(4, 5))
+        frames = EncodedFrame(self, pixels.flatten(0, -4))
+        traced = self._traced(frames, output_hidden_states, output_attentions)
         last = self.config.depth - 1
-        if frames.ndim == 5:
-            tokens, motion = encode_clips(self, self.dynamics_layers(), frames, blocks)
+        if pixels.ndim == 5:
+            tokens, motion = encode_clips(self, self.dynamics_layers(), frames, pixels.shape[0])
+            traced = {name: tuple(each.unflatten(0, pixels.shape[:2]) for each in row) for name, row in traced.items()}
         else:
-            layers = blocks or (last,)
-            tokens = dict(zip(layers, self.encoder("teacher").tokens(frames, layers), strict=True))
-            motion = None
+            tokens, motion = frames.tokens("teacher", (last,)), None
 
-        features = as_features([tokens[block] for block in (last, *blocks)], frames, self.patch_size, "tokens")
-        output = ClipOutput(features=features, motion=motion, hidden_states=features.layers or None)
+        features = as_features([tokens[last]], pixels, self.patch_size, "tokens")
+        output = ClipOutput(features=features, motion=motion, **traced)
         return self._as_requested(output, return_dict)
+
+    def _traced(
+        self, frames: EncodedFrame, output_hidden_states: bool | None, output_attentions: bool | None
+    ) -> dict[str, Any]:
+        """Return the `hidden_states` and `attentions` that `forward` is asked for. The frames keep that pass."""
+        options = {"hidden_states": output_hidden_states, "attentions": output_attentions}
+        names = [name for name, value in options.items() if self._requested(f"output_{name}", value)]
+        trace = frames.trace(attentions="attentions" in names) if names else None
+        return {name: getattr(trace, name) for name in names}
 
     def encode(
         self,
@@ -301,7 +314,9 @@ class MidwayNetwork(MidwayPreTrainedModel):
         source = as_frame(net, source, "source", any_size=True)
         target = as_frame(net, target, "target", any_size=True)
         check_pair(source.pixels, target.pixels)
-        return estimator(source, target, initial)
+        output = estimator(source, target, initial)
+        self._watch("flow", output.flow)
+        return output
 
     def flow_stream(
         self,
@@ -379,7 +394,9 @@ class MidwayNetwork(MidwayPreTrainedModel):
         net = with_default_head(self, "segmentation")
         config = net.require_head("segmentation").config
         frame = as_frame(net, images, "images", any_size=True)
-        return segment_frame(net, frame, config.slide if slide == "default" else slide, config.class_set(classes))
+        output = segment_frame(net, frame, config.slide if slide == "default" else slide, config.class_set(classes))
+        self._watch("segmentation", output.logits)
+        return output
 
     # What code for timm and DINOv2 expects of a backbone
 
@@ -521,9 +538,16 @@ class MidwayNetwork(MidwayPreTrainedModel):
 
         Raises:
             MissingHeadError: There is none; the message says how to get one.
+            IncompatibleHeadError: The network was saved after its encoder had been finetuned without this head. In
+                training mode, the head is returned, so that it can be trained.
         """
         if not hasattr(self, f"{task}_head"):
             raise missing_head_error(self, task)
+        history = self._histories.get(task)
+        if history and history.was_stale and not self.training and task in self._stale_heads():
+            raise stale_head_error(task, self.name_or_path or "this network")
+        if task == "segmentation":
+            self._apply_labels()
         return getattr(self, f"{task}_head")
 
     def set_head(self, head: Head) -> None:
@@ -541,6 +565,9 @@ class MidwayNetwork(MidwayPreTrainedModel):
         self.add_module(f"{head.task}_head", head.to(self.device, self.dtype).train(self.training))
         self.config = config
         self._loaded_samples = {key: each for key, each in self._loaded_samples.items() if key != f"{head.task}_head"}
+        self._histories = {**self._histories, head.task: HeadHistory.start(self.encoder(), head)}
+        if head in self._unused_parts():
+            head.requires_grad_(False)
 
     def remove_head(self, task: str) -> None:
         """Remove a head and its configuration.
@@ -551,7 +578,8 @@ class MidwayNetwork(MidwayPreTrainedModel):
         Raises:
             MissingHeadError: There is no such head.
         """
-        self.require_head(task)
+        if task not in self.heads:
+            raise missing_head_error(self, task)
         delattr(self, f"{task}_head")
         self.config = self.config.with_head(task, None)
 
@@ -576,8 +604,8 @@ class MidwayNetwork(MidwayPreTrainedModel):
 
         It sets `requires_grad`, and no parameter changes its name. Only a network with a student and a teacher loses a
         part: the teacher becomes the one encoder of both frames. A warning names the heads that were trained on the
-        present features. The configuration records the call, so a network that is loaded or built from it has a
-        trainable encoder too.
+        present features. One that takes part in no training step is refused after the network is saved and loaded.
+        The same weights are then trainable. In a network that is built from the configuration, all blocks are.
 
         Args:
             blocks: Train only this many of the last blocks, and the final norm; default: the whole encoder.
@@ -591,14 +619,14 @@ class MidwayNetwork(MidwayPreTrainedModel):
         Note:
             `net.requires_grad_(True)` leaves a downloaded encoder frozen. On a model around the network,
             `requires_grad_(True)` unfreezes it, and `apply(init)` overwrites its weights. All three warn.
-
-            After loading, all blocks are trainable. To train only some, call this again.
         """
+        stale = self._stale_heads()
         trainable.unfreeze(self, blocks)
+        self._start_histories(stale)
         if self.config.encoder is not None:
             self.config = copy.deepcopy(self.config)  # other networks may share it
             self.config.encoder_unfrozen = True
-        if tasks := [task for task, head in self.heads.items() if head.config.requires]:
+        if tasks := [task for task, head in self.heads.items() if head.reads_learned_features()]:
             warn_user(
                 f"Training the encoder changes the features that these heads were trained on: {', '.join(tasks)}. "
                 f"Train them too, or remove them, as in net.remove_head({tasks[0]!r})."
@@ -619,6 +647,40 @@ class MidwayNetwork(MidwayPreTrainedModel):
         """Freeze the EMA modules; if the target network is shared, all modules stay trainable."""
         for copied in trainable.target_side(self):
             copied.requires_grad_(self.config.target_network == "shared")
+
+    def _unused_parts(self) -> list[nn.Module]:
+        """Return the parts that the loss of a subclass does not use. They start frozen, as DDP requires."""
+        return []
+
+    def _frozen_by_default(self, config: MidwayConfig) -> list[nn.Module]:
+        moving_averages = [] if config.target_network == "shared" else [*trainable.target_side(self)]
+        published = [self.student] if config.encoder is not None and not config.encoder_unfrozen else []
+        return [*moving_averages, *published, *self._unused_parts()]
+
+    def _freeze_by_default(self) -> None:
+        self.freeze_ema()
+        for part in self._unused_parts():
+            part.requires_grad_(False)
+
+    def _start_histories(self, stale: Container[str]) -> None:
+        self._histories = {
+            task: HeadHistory.start(self.encoder(), head, was_stale=task in stale)
+            for task, head in self.heads.items()
+            if head.config.requires
+        }
+
+    def _watch(self, task: str, output: Tensor) -> None:
+        if task in self._histories and not torch.compiler.is_compiling():
+            self._histories[task].watch(output)
+
+    def _stale_heads(self) -> list[str]:
+        return [
+            task
+            for task, head in self.heads.items()
+            if task in self._histories
+            and head.reads_learned_features()
+            and self._histories[task].is_stale(self.encoder(), head)
+        ]
 
     def _has_trainable_ema(self) -> bool:
         """Return whether modules that gradients must not train have been made to require them."""
@@ -684,7 +746,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         return net
 
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
-        self.freeze_ema()
+        self._freeze_by_default()
         if encoder is not None:
             del self.config.encoder_follows
             self.student = published_encoder(self.config, encoder).to(self.device, self.dtype)
@@ -693,6 +755,9 @@ class MidwayNetwork(MidwayPreTrainedModel):
     def _unfreeze_as_configured(self) -> None:
         if self.config.encoder_unfrozen and isinstance(self.student, AnyEncoder) and not self.student.is_unfrozen:
             trainable.unfreeze(self)
+
+    def _apply_labels(self) -> None:
+        rename_classes(self, strict=False)
 
     def _select_classes(self, classes: ClassSelection) -> None:
         """Make some classes the default of `segment`, and so those of exports and of transformers' pipeline."""

@@ -103,7 +103,10 @@ class ClipOutput(NetworkOutput):
         pooler_output: The CLS token, (B[,T], D).
         feature_map: The patch tokens as a grid, (B[,T], D, h, w).
         motion: Motion of consecutive frames, (B, T-1, ...); None for images.
-        hidden_states: Teacher tokens of every block, each like `last_hidden_state`; None unless they were asked for.
+        hidden_states: As in transformers' DINOv2: the embeddings, and then the output of every block, without the final
+            norm. Each is shaped like `last_hidden_state`. None unless they were asked for.
+        attentions: The attention weights (B[,T], heads, L, L) of every block; None unless they were asked for. L is
+            1+N, plus any register tokens.
     """
 
     last_hidden_state: Tensor
@@ -111,6 +114,7 @@ class ClipOutput(NetworkOutput):
     feature_map: Tensor
     motion: Motion | None
     hidden_states: tuple[Tensor, ...] | None
+    attentions: tuple[Tensor, ...] | None
 
     def __init__(
         self,
@@ -119,6 +123,7 @@ class ClipOutput(NetworkOutput):
         feature_map: Tensor | None = None,
         motion: Motion | None = None,
         hidden_states: tuple[Tensor, ...] | None = None,
+        attentions: tuple[Tensor, ...] | None = None,
         *,
         features: Features | None = None,
     ) -> None:
@@ -131,7 +136,7 @@ class ClipOutput(NetworkOutput):
             feature_map = last_hidden_state[..., 1:, :].transpose(-1, -2).unflatten(-1, features.grid)
         if last_hidden_state is None or pooler_output is None or feature_map is None:
             raise TypeError("ClipOutput takes features, or last_hidden_state, pooler_output and feature_map")
-        values = (last_hidden_state, pooler_output, feature_map, motion, hidden_states)
+        values = (last_hidden_state, pooler_output, feature_map, motion, hidden_states, attentions)
         for field, value in zip(fields(self), values, strict=True):
             object.__setattr__(self, field.name, value)
         self.__post_init__()

@@ -6,7 +6,7 @@ Its methods for loading, saving and uploading call the functions of `storage/`.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Self, TypeVar, cast
@@ -55,6 +55,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
     supports_gradient_checkpointing = True
     _supports_sdpa = True
 
+    labels_of = "segmentation"  # as in `MidwayConfig`
     load_report: LoadReport | None = None
     origins: tuple[Origin, ...] = ()
     _image_processor: MidwayImageProcessor | None = None
@@ -85,7 +86,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
         Args:
             pretrained_model_name_or_path: Registry name, Hub repo `org/repo[@revision]`, directory, or `.safetensors`
                 file; a saved model in a folder of that name takes precedence over a name. External encoders are also
-                accepted: a short name such as `dinov2_small`, `timm:NAME` or `transformers:ID`.
+                accepted: a short name such as `dinov2_small`, `timm:NAME` or `transformers:ID`. The folder of a PEFT
+                adapter loads its base with that adapter.
             heads: Heads to attach, in order: names or folders as for `attach_head`, or a `HeadSource`, which also
                 chooses the task and overrides settings.
             classes: The default of `classes` in `segment`. Exports and transformers' pipeline give these classes.
@@ -132,6 +134,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
             pretrained_model_name_or_path,
             *model_args,
             heads=heads,
+            classes=classes,
             revision=revision,
             cache_dir=cache_dir,
             local_files_only=local_files_only,
@@ -140,7 +143,6 @@ class MidwayPreTrainedModel(PreTrainedModel):
             strict=strict,
             **kwargs,
         )
-        model._prepare_segmentation(classes)
         return cast("Self", (model, info) if wants_info else model)
 
     def save_pretrained(
@@ -157,6 +159,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
         **kwargs: Any,
     ) -> None:
         """Write weights, configuration, preprocessing (`preprocessor_config.json`) and origins (`credits.json`).
+
+        It also records which weights are trainable.
 
         Attached heads are written with the rest, and the weights of an earlier save are replaced. An existing
         `preprocessor_config.json` is kept if the network has no processor of its own. A published encoder is left out
@@ -292,8 +296,23 @@ class MidwayPreTrainedModel(PreTrainedModel):
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         """Finish a network whose stored weights transformers has loaded."""
 
+    def _frozen_by_default(self, config: MidwayConfig) -> list[nn.Module]:
+        """Return the parts that would be frozen if the model were loaded with a configuration."""
+        return []
+
+    def _start_histories(self, stale: Container[str]) -> None:
+        """Begin to follow whether the heads are trained along with the encoder; those of some tasks were not."""
+
+    def _stale_heads(self) -> list[str]:
+        """Return the tasks of the heads that the encoder was trained without."""
+        return []
+
+    def _apply_labels(self) -> None:
+        """Let names that were assigned to `config.id2label` take effect."""
+
     def _prepare_segmentation(self, classes: ClassSelection) -> None:
-        """Apply the `classes` of `from_pretrained`."""
+        """Apply the `classes` of `from_pretrained`, and the stored `id2label`."""
+        self._apply_labels()
         if classes is not None:
             require_heads(self)._select_classes(classes)
 
@@ -319,14 +338,23 @@ class MidwayPreTrainedModel(PreTrainedModel):
     def _token(self) -> Tensor:
         return (self.student if hasattr(self, "student") else self.teacher).cls_token  # type: ignore[return-value, union-attr]
 
+    def get_input_embeddings(self) -> nn.Module:
+        """Return the layer that embeds the patches for plain features."""
+        encoder = self.teacher if hasattr(self, "teacher") else self.student
+        if isinstance(encoder, MidwayEncoder):
+            return encoder.patch_embed
+        return next(module for module in encoder.modules() if isinstance(module, nn.Conv2d | nn.Conv3d | nn.Linear))
+
     @property
     def image_processor(self) -> MidwayImageProcessor:
         """The checkpoint's image processor, or the default one if it has none.
 
-        `net.image_processor.with_short_side(224)` returns a copy for another frame size. Assign to this property if the
-        network was trained with different preprocessing; `save_pretrained` saves it.
+        `net.image_processor.with_short_side(224)` returns a copy for another frame size. If the network was trained
+        with different preprocessing, assign to this property or to its settings.
+        `save_pretrained` saves it, and its `size`
+        is the default of `midway_hub.segment`.
         """
-        return self._image_processor or stored_processor(None, self.config)
+        return self._image_processor or self._default_processor
 
     @image_processor.setter
     def image_processor(self, processor: MidwayImageProcessor) -> None:
@@ -349,6 +377,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         with TRANSFORMERS_LOCK:
             super().post_init()
         self._choose_attention()
+        self._default_processor = stored_processor(None, self.config)
 
     def _choose_attention(self) -> None:
         fused = self.config._attn_implementation != "eager"
@@ -404,17 +433,13 @@ class MidwayPreTrainedModel(PreTrainedModel):
         )
         return frames.to(weights.dtype)
 
-    def _hidden_blocks(self, output_hidden_states: bool | None, output_attentions: bool | None) -> tuple[int, ...]:
-        """Return the blocks whose tokens `forward` is asked for: all or none."""
-        if output_attentions:
-            raise ValueError("output_attentions=True is not supported: the encoder does not return attention weights")
-        wanted = self.config.output_hidden_states if output_hidden_states is None else output_hidden_states
-        return tuple(range(self.config.depth)) if wanted else ()
+    def _requested(self, name: str, value: bool | None) -> bool:
+        """Return an option of `forward`, whose default is the configuration's."""
+        return getattr(self.config, name) if value is None else value
 
     def _as_requested(self, output: Output, return_dict: bool | None) -> Output:
         """Return the output of `forward`, as a tuple if the caller or the configuration says so."""
-        as_dict = self.config.return_dict if return_dict is None else return_dict
-        return output if as_dict else cast(Output, output.to_tuple())
+        return output if self._requested("return_dict", return_dict) else cast(Output, output.to_tuple())
 
     def head_pixels(self, task: str, frames: Tensor) -> Tensor:
         """Convert frames from the network's normalisation to the one that a head was trained with.

@@ -83,7 +83,9 @@ def test_feature_interfaces_agree(net, images):
     tokens = net.forward_features(images)
     assert_close(net.encoder()(images), features.cls)
     assert_close(net.encoder().forward_features(images), tokens)
-    assert_close(net(images, output_hidden_states=True).hidden_states[-1], tokens)
+    output = net(images, output_hidden_states=True)
+    assert_close(output.last_hidden_state, tokens)
+    assert_close(net.encoder().norm(output.hidden_states[-1])[:, 1:], tokens[:, 1:])
     assert_close(net.forward_intermediates(images, 1, intermediates_only=True), [features.last])
     assert_close(net.get_intermediate_layers(images), (tokens[:, 1:],))
 

@@ -63,19 +63,26 @@ class Labelling(NamedTuple):
 
 
 def segmentation_sizes(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> list[tuple[int, int]]:
-    """Return the (height, width) of a frame, and about that of its model input."""
-    scale = (_input_side(net, frame, size) or min(frame)) / min(frame)
-    return [frame, (round(scale * frame[0]), round(scale * frame[1]))]
+    """Return the (height, width) of a frame, and that of its model input."""
+    return [frame, _processor_for(net, frame, size).resized(frame)]
 
 
-def _input_side(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> int | None:
-    """Return the short side in pixels that a frame is resized to; None if it keeps its size."""
+def _processor_for(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> MidwayImageProcessor:
+    """Return a processor that only resizes a frame, by default to the size that the head was trained at."""
+    own = net.image_processor
     scale = net.segmentation_head.config.scale
-    if size is None and scale is not None:
-        return min(rescaled_size(*frame, scale))
-    if size is None and caps_size(net) and min(frame) > MAX_DEFAULT_SIDE:
-        return MAX_DEFAULT_SIDE
-    return short_side(size, default=None)
+    side = short_side(size, default=None)
+    if size is None and own.size is not None:
+        side = min(own.resized(frame))
+    elif size is None and scale is not None:
+        side = min(rescaled_size(*frame, scale))
+    elif size is None and caps_size(net) and min(frame) > MAX_DEFAULT_SIDE:
+        side = MAX_DEFAULT_SIDE
+
+    processor = own.with_short_side(side, multiple=1)  # the network pads
+    if size is None and own.fit == "resize":
+        processor.size = dict(zip(("height", "width"), own.resized(frame), strict=True))  # type: ignore[assignment]
+    return processor
 
 
 @torch.inference_mode()
@@ -87,8 +94,7 @@ def segment_batch(
     Returns:
         The classes of each; and the network's output at the size of its input, with the frames' place in that.
     """
-    side = _input_side(net, size_of(frames), options.size)
-    inputs = net.image_processor.with_short_side(side, multiple=1)(frames)  # the network pads
+    inputs = _processor_for(net, size_of(frames), options.size)(frames)
     slide = slide_for(net, size_of(inputs["pixel_values"]), options)
     classes: ClassSelection | ClassSet = options.classes
     if isinstance(listed := net.segmentation_head.config.class_set(classes), ListedClasses):
@@ -120,7 +126,8 @@ def slide_for(net: MidwayNetwork, size: tuple[int, int], options: SegmentOptions
 
 def caps_size(net: MidwayNetwork) -> bool:
     """Return whether the default size of a network's input may differ from the original size."""
-    return net.segmentation_head.max_patches is not None or net.segmentation_head.config.scale is not None
+    head = net.segmentation_head
+    return any(limit is not None for limit in (head.max_patches, head.config.scale, net.image_processor.size))
 
 
 def restore_labellings(

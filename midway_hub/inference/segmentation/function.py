@@ -71,7 +71,8 @@ def segment(
         classes: `"all"` for the 133 classes of COCO's panoptic task, or a list of classes and groups, after which comes
             `"other"`; see `MidwayNetwork.segment`. Default: COCO-Stuff's 27 groups, or another head's own classes.
             The stuff of `"all"` is in alphabetical order, so its ids differ from COCO's; `"coco_official"` has those.
-        size: Short side of the network's input in pixels, or `"original"`; default: at most 432 for the default model.
+        size: Short side of the network's input in pixels, or `"original"`; default: that of the model's saved
+            processor, or the size that its head was trained at, or at most 432 for the default model.
             An input that is too large for the head is segmented in windows, if it has this size or is a panorama.
         examples: A folder of labelled images or an annotation tool's export, as for `fit_examples`. A head for its
             classes is fitted on the model's encoder, and used instead of the model's own.

@@ -13,11 +13,15 @@ from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.importing import is_importable, with_builtin_encoder
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.heads.base import patch_map
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 
 
 class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
     """Feature maps of chosen encoder blocks: `config.out_features` ("stage1" is the first block) or `out_indices`.
+
+    As in transformers' DINOv2, "stem" gives the embeddings, `config.apply_layernorm=False` omits the final norm, and
+    `config.reshape_hidden_states=False` gives tokens (B, 1+N, D), which DPT and Depth Anything take.
 
     It contains one encoder: the teacher, or the student if the target network is shared. Parameter names match those of
     `MidwayNetwork`, so it loads the same checkpoints.
@@ -29,11 +33,9 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         config: The architecture, with the blocks to return.
 
     Raises:
-        ValueError: The stem is among `out_features`, or the checkpoint uses an external encoder other than
-            DINO ViT-S/16 and DINOv2-small.
+        ValueError: The checkpoint uses an external encoder other than DINO ViT-S/16 and DINOv2-small.
     """
 
-    has_attentions = False
     _keys_to_ignore_on_load_unexpected = [r"^(student|teacher|dynamics|flow_head|segmentation_head)\."]  # noqa: RUF012
 
     @classmethod
@@ -50,8 +52,6 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         if is_importable(config):
             config = with_builtin_encoder(config)
         super().__init__(config)
-        if "stem" in self.out_features:
-            raise ValueError("the stem has no feature map; out_features start at 'stage1' and out_indices at 1")
         if config.encoder is not None:
             raise ValueError(
                 f"this checkpoint uses the external encoder {config.encoder['source']}; load the backbone with that "
@@ -77,6 +77,7 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
         pixel_values: Tensor,
         output_hidden_states: bool | None = None,
         *,
+        output_attentions: bool | None = None,
         return_dict: bool | None = None,
         **_: object,
     ) -> BackboneOutput:
@@ -84,25 +85,30 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
 
         Args:
             pixel_values: (B, 3, H, W), normalised; H and W are multiples of the patch size.
-            output_hidden_states: Return the tokens of every block as well; default: as the configuration says.
+            output_hidden_states: As for `MidwayNetwork.forward`.
+            output_attentions: As for `MidwayNetwork.forward`.
             return_dict: If False, return the output as a tuple; default: as the configuration says.
 
         Returns:
-            `feature_maps`: one (B, D, h, w) map per entry of `out_features`, after the final norm; `hidden_states`, if
-            requested: the tokens (B, 1+N, D) of every block.
+            `feature_maps`: one (B, D, h, w) per entry of `out_features`; and `hidden_states` and `attentions`.
 
         Raises:
             ValueError: The images have the wrong shape or device, or are not normalised.
         """
         config = self.config
         frames = self._checked(pixel_values, "pixel_values")
-        grid = tuple(side // config.patch_size for side in frames.shape[-2:])
-        wanted = [index % (config.depth + 1) - 1 for index in self.out_indices]  # stage 1 is block 0
-        hidden = self._hidden_blocks(output_hidden_states, None)
-        blocks = hidden or wanted
-        tokens = dict(zip(blocks, self.encoder.tokens(frames, blocks), strict=True))
+        grid = (frames.shape[-2] // config.patch_size, frames.shape[-1] // config.patch_size)
+        trace = self.encoder.trace(frames, attentions=self._requested("output_attentions", output_attentions))
+        maps = [trace.hidden_states[index] for index in self.out_indices]
+        if config.apply_layernorm:
+            maps = [self.encoder.norm(tokens) for tokens in maps]
+        if config.reshape_hidden_states:
+            maps = [patch_map(tokens, grid) for tokens in maps]
         output = BackboneOutput(
-            feature_maps=tuple(tokens[block][:, 1:].transpose(1, 2).unflatten(2, grid) for block in wanted),
-            hidden_states=tuple(tokens.values()) if hidden else None,
+            feature_maps=tuple(maps),
+            hidden_states=trace.hidden_states
+            if self._requested("output_hidden_states", output_hidden_states)
+            else None,
+            attentions=trace.attentions,
         )
         return self._as_requested(output, return_dict)

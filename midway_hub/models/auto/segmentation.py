@@ -3,22 +3,27 @@
 from contextlib import suppress
 
 import torch.nn.functional as F
-from torch import Tensor
+from torch import Tensor, nn
 from transformers.modeling_outputs import SemanticSegmenterOutput
 
+from midway_hub._utils.warnings import warn_user
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.config import DEFAULT_LABELS
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.class_sets import ClassSelection
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.running.encoded_frame import as_frame
 from midway_hub.models.storage.default_heads import attach_default_head
-from midway_hub.models.storage.own_classes import requested_classes, set_classes
+from midway_hub.models.storage.own_classes import rename_classes, requested_classes, set_classes
+
+CHECKED_BATCHES = 4  # at the start of training, whose labels have to name more than one class
 
 
 class MidwayForSemanticSegmentation(MidwayNetwork):
     """A `MidwayNetwork` whose `forward` segments, for `AutoModelForSemanticSegmentation` and the pipeline.
 
-    `from_pretrained(NAME, id2label=...)` gives it a new head for your own classes, which `Trainer` can train.
+    `from_pretrained(NAME, id2label=...)` gives it a new head for your own classes, which `Trainer` can train. The
+    dynamics and the flow head, which its loss does not use, start frozen.
 
     The logits are those of the head's groups, unless you choose the classes when loading: `classes="all"` for
     `from_pretrained`, and `model_kwargs={"classes": "all"}` for the pipeline. `config.id2label` has their names.
@@ -28,14 +33,26 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
         >>> [segment["label"] for segment in segmenter("street.jpg")]
     """
 
+    _batches_to_check = CHECKED_BATCHES
+
     def _prepare_segmentation(self, classes: ClassSelection) -> None:
         """Give the network the head that `config.id2label` names, or the default one, whose names a pipeline reads."""
+        if self.has_segmentation_head:  # stored names that do not fit the head were those of another class
+            rename_classes(self, strict=False)
+            self.config.set_labels(self.config.head_labels)
         names = None if self.has_segmentation_head else requested_classes({"id2label": self.config.id2label})
         if names is not None and names != DEFAULT_LABELS:
             set_classes(self, names)
         with suppress(MissingHeadError):  # `forward` reports it, unless another head is attached by then
             attach_default_head(self, "segmentation")
         super()._prepare_segmentation(classes)
+
+    def _apply_labels(self) -> None:
+        rename_classes(self, strict=True)
+
+    def _unused_parts(self) -> list[nn.Module]:
+        unused = ("dynamics", "pair_decoder", "flow_head", *(() if self.config.has_one_encoder else ("student",)))
+        return [part for name, part in self.named_children() if name in unused]
 
     def forward(  # type: ignore[override]
         self,
@@ -52,7 +69,7 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
             pixel_values: (B, 3, H, W), normalised; any H and W.
             labels: (B, H, W) class ids, with 255 for pixels to ignore.
             output_hidden_states: As for `MidwayNetwork.forward`; H and W must then be multiples of the patch size.
-            output_attentions: As for `MidwayNetwork.forward`.
+            output_attentions: Likewise.
             return_dict: As for `MidwayNetwork.forward`.
 
         Returns:
@@ -64,12 +81,25 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
             ValueError: The images are invalid, or the labels have another size or an id without a class.
         """
         self.require_head("segmentation")  # `config.id2label` does not name the classes of a default head
-        blocks = self._hidden_blocks(output_hidden_states, output_attentions)
-        hidden_states = self.encode(pixel_values, layers=blocks, output_format="tokens").layers if blocks else None
-        logits = self.segment(pixel_values).logits
+        frames = as_frame(self, pixel_values, "pixel_values", any_size=True)
+        traced = self._traced(frames, output_hidden_states, output_attentions)
+        logits = self.segment(frames).logits
         loss = None if labels is None else _cross_entropy(logits, labels)
-        output = SemanticSegmenterOutput(loss=loss, logits=logits, hidden_states=hidden_states)  # type: ignore[arg-type]
+        if labels is not None and self.training:
+            self._check_first_labels(labels)
+        output = SemanticSegmenterOutput(loss=loss, logits=logits, **traced)  # type: ignore[arg-type]
         return self._as_requested(output, return_dict)
+
+    def _check_first_labels(self, labels: Tensor) -> None:
+        """Warn once of black and white masks. A single batch may rightly have no other labels."""
+        if self._batches_to_check:
+            is_binary = not ((labels != 0) & (labels != IGNORE)).any()
+            self._batches_to_check = self._batches_to_check - 1 if is_binary else 0
+            if is_binary and not self._batches_to_check:
+                warn_user(
+                    f"The labels of the first {CHECKED_BATCHES} batches are all 0 or {IGNORE}, which is ignored, "
+                    f"so only {self.config.id2label[0]!r} is learned. For black and white masks, pass mask // {IGNORE}."
+                )
 
 
 def _cross_entropy(logits: Tensor, labels: Tensor) -> Tensor:

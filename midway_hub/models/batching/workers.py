@@ -7,7 +7,6 @@ its independent steps with `parallel_map`, which is a plain `map` unless `with_w
 import atexit
 import ctypes
 import math
-import os
 import sys
 import threading
 from collections import deque
@@ -33,10 +32,6 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _current = threading.local()  # `pool`: the one that this thread works for; `in_task`: whether it is running a task
-
-# A forked child lacks the OpenMP threads that a task has started, and torch would wait for them for ever.
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=partial(torch.set_num_threads, 1))
 
 
 def with_workers(

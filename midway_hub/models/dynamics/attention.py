@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.layers.blocks import CrossBlock, GatingUnit, SelfAttentionBlock
-from midway_hub.models.layers.modes import without_gradients
+from midway_hub.models.layers.modes import checkpoint_input, without_gradients
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.outputs import Motion
@@ -35,11 +35,11 @@ class DynamicsLevel(nn.Module):
         self.gates = nn.ModuleList(GatingUnit(dim) for _ in range(config.predictor_depth - 1 if config.gating else 0))
         self.gradient_checkpointing = False  # set by transformers' gradient_checkpointing_enable()
 
-    def _run(self, block: nn.Module, *inputs: Tensor | None) -> Tensor:
+    def _run(self, block: nn.Module, x: Tensor, *others: Tensor | None) -> Tensor:
         if self.gradient_checkpointing and torch.is_grad_enabled():
-            return self._gradient_checkpointing_func(block, *inputs)
-        with fast_products(inputs[0]):
-            return block(*inputs)
+            return self._gradient_checkpointing_func(block, checkpoint_input(x, block), *others)
+        with fast_products(x):
+            return block(x, *others)
 
     def exchange(self, tokens: Tensor) -> Tensor:
         """Run the midway path over motion, source and target tokens together, (B, M + 2(1+N), Dm)."""

@@ -1,10 +1,24 @@
 """What a network expects of an encoder, and what heads know about the features that they read."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from torch import Tensor
+
+
+class Trace(NamedTuple):
+    """What one pass of an encoder computes.
+
+    Attributes:
+        hidden_states: (B, 1+N, D) of the embeddings, and then of the output of each block, without the final norm.
+        attentions: (B, heads, L, L) of each block, if they were asked for. L also counts register tokens.
+        tokens: Returns what `Encoder.tokens` does for one block.
+    """
+
+    hidden_states: tuple[Tensor, ...]
+    attentions: tuple[Tensor, ...] | None
+    tokens: Callable[[int], Tensor]
 
 
 class Encoder(Protocol):
@@ -16,6 +30,9 @@ class Encoder(Protocol):
 
     def tokens(self, images: Tensor, layers: Sequence[int]) -> tuple[Tensor, ...]:
         """Map normalised images (B, 3, H, W) to one (B, 1+N, D) per layer, CLS first, through the final norm."""
+
+    def trace(self, images: Tensor, *, attentions: bool) -> Trace:
+        """Encode normalised images (B, 3, H, W), and keep what every block computes."""
 
 
 @dataclass(frozen=True)

@@ -13,8 +13,10 @@ from torch import Tensor, nn
 
 from midway_hub.hub.errors import CorruptWeightsError
 from midway_hub.models.auto.global_state import quiet_loading
+from midway_hub.models.encoders.base import Trace
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.published import PublishedMixin
+from midway_hub.models.layers.attention_maps import AttentionMaps
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.recording import make_recordable, recorded
 from midway_hub.models.processing.validation import check_size
@@ -119,17 +121,35 @@ class ExternalEncoder(PublishedMixin):
         Where a token spans frames, images may be clips (B, T, 3, H, W), and each of the B·T frames gets the tokens that
         span it; an image is a clip that stands still.
         """
+        outputs = self._run(images, layers)
+        return tuple(self._with_cls(self.norm(outputs[layer]), images) for layer in layers)
+
+    def trace(self, images: Tensor, *, attentions: bool) -> Trace:
+        """Encode images as `tokens` does, and keep what every block computes."""
+        recorder = AttentionMaps() if attentions else None
+        outputs = self._run(images, range(-1, self.depth), recorder)
+        return Trace(
+            hidden_states=tuple(self._with_cls(outputs[layer], images) for layer in range(-1, self.depth)),
+            attentions=recorder and tuple(recorder.maps[: self.depth]),  # a pooling head may follow the blocks
+            tokens=lambda layer: self._with_cls(self.norm(outputs[layer]), images),
+        )
+
+    def _run(self, images: Tensor, layers: Sequence[int], recorder: AttentionMaps | None = None) -> dict[int, Tensor]:
+        """Return the outputs of some blocks, one row per frame; -1 stands for the first block's input."""
         check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_size)
         self._warn_if_trained_unasked()
-        patches = (images.shape[-2] // self.patch_size) * (images.shape[-1] // self.patch_size)
         clips = images if self.span == 1 or images.ndim == 5 else images[:, None]
-        with recorded({layer: self._blocks[layer] for layer in layers}) as found, fast_products(clips):
+        blocks = {layer: self._blocks[max(layer, 0)] for layer in layers}
+        with recorded(blocks) as outputs, recorder or fast_products(clips):
             self.module(clips, **self._options)
         if self.span > 1:
-            for layer, tokens in found.items():
-                by_frame = tokens.unflatten(1, (-1, patches)).repeat_interleave(self.span, dim=1)
-                found[layer] = by_frame[:, : clips.shape[1]].flatten(0, 1)
-        return tuple(self._with_cls(self.norm(found[layer]), patches) for layer in layers)
+            for layer, tokens in outputs.items():
+                by_frame = tokens.unflatten(1, (-1, self._patches(images))).repeat_interleave(self.span, dim=1)
+                outputs[layer] = by_frame[:, : clips.shape[1]].flatten(0, 1)
+        return outputs
+
+    def _patches(self, images: Tensor) -> int:
+        return (images.shape[-2] // self.patch_size) * (images.shape[-1] // self.patch_size)
 
     def _unwrapped(self, state: dict[str, Tensor]) -> dict[str, Tensor]:
         """Let transformers rename the keys of its model if they are those of its files, or of another version."""
@@ -146,8 +166,9 @@ class ExternalEncoder(PublishedMixin):
         renamed_state = renamed.state_dict(prefix="module.")
         return {key: renamed_state[key] for key in self.state_dict()}
 
-    def _with_cls(self, tokens: Tensor, patches: int) -> Tensor:
+    def _with_cls(self, tokens: Tensor, images: Tensor) -> Tensor:
         """Return (B, 1+N, D) of (B, P+N, D), whose first P are a CLS token, registers, both or nothing."""
+        patches = self._patches(images)
         others = tokens.shape[1] - patches
         if tokens.ndim != 3 or others < 0:
             raise ValueError(f"its blocks return shape {tuple(tokens.shape)} for {patches} patches")
@@ -157,14 +178,27 @@ class ExternalEncoder(PublishedMixin):
     @torch.no_grad()
     def _width(self, config: FrozenEncoderConfig) -> int:
         """Try it on a frame of 2×3 patches."""
-        frame = torch.zeros(1, 3, 2 * self.patch_size, 3 * self.patch_size, dtype=torch.float32)
+        frame = (
+            torch.arange(18 * self.patch_size**2, dtype=torch.float32).sqrt().sin().view(1, 3, 2 * self.patch_size, -1)
+        )
+        random_state = torch.get_rng_state()
         try:
-            return self.tokens(frame, (0, self.depth - 1))[-1].shape[-1]
+            width = self.tokens(frame, (0, self.depth - 1))[-1].shape[-1]
         except (RuntimeError, ValueError, AssertionError, TypeError, IndexError) as error:
             raise ValueError(
                 f"{config} does not return patch tokens for arbitrary frame sizes, which the dynamics need: "
                 f"{first_line(error)}. Use another encoder"
             ) from error
+
+        # Another thread may have drawn numbers, so further passes decide.
+        if not torch.equal(random_state, torch.get_rng_state()):
+            first, *others = (self.tokens(frame, (0,))[0] for _ in range(4))
+            if not all(torch.allclose(first, other, atol=1e-4) for other in others):
+                raise ValueError(
+                    f"{config} masks or shuffles its patches at random, so it gives no feature map. Use the same "
+                    "weights in a plain vision transformer, such as timm:vit_base_patch16_224.mae for ViT-MAE"
+                )
+        return width
 
 
 @torch.no_grad()

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.encoders.config import FrozenEncoderConfig
+from midway_hub.models.layers.sampling import PRECISIONS
 
-PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # rounding weights to one of these does not change them
 WRAPPED = "external."  # prefix of the keys under which files store the weights of another library's model
 
 Loader = Callable[[FrozenEncoderConfig], nn.Module]

@@ -15,9 +15,12 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from midway_hub.models.config import MidwayConfig
+from midway_hub.models.encoders.base import Trace
 from midway_hub.models.encoders.int8 import Int8Blocks
 from midway_hub.models.encoders.published import PublishedMixin
+from midway_hub.models.layers.attention_maps import AttentionMaps
 from midway_hub.models.layers.blocks import FusedMlp
+from midway_hub.models.layers.modes import checkpoint_input
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import RopeBlock, grid_places, rotation
@@ -48,6 +51,9 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
     int8: Int8Blocks | None = None  # runs in place of the blocks
 
     def __init__(self, config: MidwayConfig, *, drop_path_rate: float = 0.0) -> None:
+        # This imports the Auto classes of transformers, whose registration imports this module.
+        from midway_hub.models.encoders.blocks import EncoderBlock, RopeEncoderBlock
+
         super().__init__(
             img_size=config.encoder_image_size or config.image_size,
             patch_size=config.patch_size,
@@ -62,7 +68,7 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
             norm_layer=partial(nn.LayerNorm, eps=1e-6),
             init_values=config.layer_scale,
             pos_embed="none" if config.positions == "rope" else "learn",
-            block_fn=RopeBlock if config.positions == "rope" else Block,
+            block_fn=RopeEncoderBlock if config.positions == "rope" else EncoderBlock,
             mlp_layer=FusedMlp,
             # Without memory, as a network is built to be loaded, there is nothing to draw; timm takes its time over it.
             weight_init="skip" if torch.get_default_device().type == "meta" else "",
@@ -81,13 +87,14 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         return self.patch_embed.patch_size[0]
 
     @property
-    def gradient_checkpointing(self) -> bool:
-        """The name in transformers of timm's `grad_checkpointing`, so that the switches of both libraries work."""
-        return self.grad_checkpointing
+    def grad_checkpointing(self) -> bool:
+        """timm's name for the `gradient_checkpointing` of the blocks, so that the switches of both libraries work."""
+        return any(block.gradient_checkpointing for block in self.blocks)
 
-    @gradient_checkpointing.setter
-    def gradient_checkpointing(self, enable: bool) -> None:
-        self.grad_checkpointing = enable
+    @grad_checkpointing.setter
+    def grad_checkpointing(self, enable: bool) -> None:
+        for block in getattr(self, "blocks", ()):  # timm sets it before it builds them
+            block.gradient_checkpointing = enable
 
     def set_drop_path(self, rate: float) -> None:
         """Set stochastic depth, which grows linearly from 0 at the first block to `rate` at the last."""
@@ -148,6 +155,15 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         x, places = self._embed(images)
         return self.through(x, layers, places)
 
+    def trace(self, images: Tensor, *, attentions: bool) -> Trace:
+        """Encode images as `tokens` does, and keep what every block computes. Attention maps are never quantised."""
+        self._check_size(images)
+        x, places = self._embed(images)
+        recorder = AttentionMaps() if attentions else None
+        outputs = self._run_blocks(x, range(len(self.blocks)), places, {}, recorder)
+        states = tuple(map(self.without_registers, (x, *outputs)))
+        return Trace(states, recorder and tuple(recorder.maps), lambda layer: self.norm(states[layer + 1]))
+
     def forward(
         self,
         x: Tensor | None = None,
@@ -180,7 +196,7 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         if is_causal:
             masking["is_causal"] = True
         x, places = self._embed(x)
-        return self._run_blocks(x, [len(self.blocks) - 1], places, masking)[0]
+        return self.norm(self._run_blocks(x, [len(self.blocks) - 1], places, masking)[0])
 
     def through(self, x: Tensor, layers: Sequence[int], places: Tensor | None = None) -> tuple[Tensor, ...]:
         """Send tokens through the blocks.
@@ -192,7 +208,7 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         Returns:
             As `tokens`: without registers.
         """
-        return tuple(self.without_registers(tokens) for tokens in self._run_blocks(x, layers, places, {}))
+        return tuple(self.without_registers(self.norm(tokens)) for tokens in self._run_blocks(x, layers, places, {}))
 
     def _check_size(self, images: Tensor) -> None:
         if not torch.jit.is_tracing():
@@ -205,24 +221,32 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         return self._pos_embed(patches), places
 
     def _run_blocks(
-        self, x: Tensor, layers: Sequence[int], places: Tensor | None, masking: Mapping[str, Any]
+        self,
+        x: Tensor,
+        layers: Sequence[int],
+        places: Tensor | None,
+        masking: Mapping[str, Any],
+        recorder: AttentionMaps | None = None,
     ) -> list[Tensor]:
-        """Return the normalised output of each of `layers`; `masking` has the arguments of timm's attention."""
+        """Return the output of each of `layers`; `masking` has the arguments of timm's attention."""
         self._warn_if_trained_unasked()
         angles = (self.angles(places),) if self.rope and places is not None else ()
-        recompute = getattr(self, "_gradient_checkpointing_func", partial(checkpoint, use_reentrant=False))
 
         outputs: dict[int, Tensor] = {}
-        with fast_products(x):
+        with recorder or fast_products(x):
             for index, block in enumerate(islice(self.blocks, max(layers) + 1)):
-                if self.int8 is not None and not masking:
+                if self.int8 is not None and not masking and not recorder:
                     x = self.int8(index, block, x)
-                elif self.grad_checkpointing and torch.is_grad_enabled():
-                    x = recompute(partial(block, **masking), x, *angles)
-                else:
+                elif not (block.gradient_checkpointing and torch.is_grad_enabled()):
                     x = block(x, *angles, **masking)
+                elif recorder:  # it would not see the second pass
+                    x = (RopeBlock if self.rope else Block).forward(block, x, *angles)
+                elif block.training:
+                    x = block(checkpoint_input(x, block), *angles, **masking)
+                else:  # unlike transformers, timm checkpoints in eval mode too
+                    x = checkpoint(block, x, *angles, **masking, use_reentrant=False)
                 if index in layers:
-                    outputs[index] = self.norm(x)
+                    outputs[index] = x
         return [outputs[index] for index in layers]
 
 

@@ -15,6 +15,7 @@ from midway_hub._utils.messages import shown
 from midway_hub.models import heads
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.layers.initialisation import SelfInitialising
+from midway_hub.models.layers.sampling import differs_from_sample, sample_weights
 from midway_hub.models.rules import PartConfig
 from midway_hub.registry import HEAD_TASKS
 
@@ -107,6 +108,7 @@ class Head(SelfInitialising):
     task: ClassVar[str]
     config_class: ClassVar[type[HeadConfig]]
     exports_int8: ClassVar[bool] = True
+    initial_weights: Tensor | None = None  # a sample of those that `build_head` drew
 
     def __init__(self, config: Any, network: FeatureInfo) -> None:
         super().__init__()
@@ -120,6 +122,11 @@ class Head(SelfInitialising):
         if "dynamics" in self.config.requires:
             return self.feature_info.dynamics_layers
         return (self.feature_info.depth - 1,) if self.config.requires else ()
+
+    def reads_learned_features(self) -> bool:
+        """Return whether the head has been trained on a network's features, rather than on pixels or not at all."""
+        is_new = self.initial_weights is not None and not differs_from_sample(self, self.initial_weights)
+        return bool(self.config.requires) and not is_new
 
     def bind(self, network: FeatureInfo) -> None:
         """Take on the features of a network that the head becomes a part of.
@@ -224,6 +231,7 @@ def build_head(task: str, config: HeadConfig | Mapping[str, Any], network: Featu
     """
     head = head_class(task, config)(head_config(task, config), network)
     head.initialise()
+    head.initial_weights = sample_weights(head)
     return head
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 _current = threading.local()  # `is_exact`: whether this thread is inside `exact_gradients`
 
@@ -55,3 +55,10 @@ def _exact() -> Iterator[None]:
         yield
     finally:
         _current.is_exact = outer
+
+
+def checkpoint_input(x: Tensor, block: nn.Module) -> Tensor:
+    """Prepare a block's input for reentrant checkpointing, which trains the block only if that requires gradients."""
+    if x.requires_grad or not any(parameter.requires_grad for parameter in block.parameters()):
+        return x
+    return x.detach().requires_grad_()

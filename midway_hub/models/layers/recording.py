@@ -21,7 +21,10 @@ def make_recordable(modules: Iterable[nn.Module]) -> None:
 
 @contextmanager
 def recorded(modules: Mapping[int, nn.Module]) -> Iterator[dict[int, Tensor]]:
-    """Collect the outputs of recordable modules that this thread calls, by key; of a tuple, its first entry."""
+    """Collect the outputs of recordable modules that this thread calls, by key; of a tuple, its first entry.
+
+    Under a negative key, the module's input is collected.
+    """
     outputs: dict[int, Tensor] = {}
     outer = getattr(_thread, "recording", None)
     _thread.recording = (modules, outputs)
@@ -40,4 +43,5 @@ def _record(module: nn.Module, inputs: Any, output: Any) -> None:
     modules, outputs = getattr(_thread, "recording", None) or ({}, {})
     for key, wanted in modules.items():
         if wanted is module:
-            outputs[key] = output[0] if isinstance(output, tuple) else output
+            values = inputs if key < 0 else output
+            outputs[key] = values[0] if isinstance(values, tuple) else values

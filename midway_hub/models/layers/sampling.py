@@ -3,12 +3,20 @@
 import torch
 from torch import Tensor, nn
 
+PRECISIONS = (torch.float32, torch.float16, torch.bfloat16)  # rounding weights to one of these does not change them
+
 
 @torch.no_grad()
-def sample_weights(module: nn.Module, count: int) -> Tensor:
+def sample_weights(module: nn.Module, count: int = 16) -> Tensor:
     """Return about `count` evenly spaced values of each parameter that has any, as one float32 vector on the CPU."""
     # An odd step reaches every column of a matrix whose width is a power of two.
     samples = [each.flatten()[:: each.numel() // count | 1] for each in module.parameters() if not each.is_meta]
     if not samples:
         return torch.empty(0)
     return torch.cat([sample.to(samples[0].device) for sample in samples]).float().cpu()
+
+
+def differs_from_sample(module: nn.Module, sample: Tensor) -> bool:
+    """Return whether a module's weights differ from an earlier `sample_weights` by more than their precision."""
+    present = sample_weights(module)
+    return not any(torch.equal(present, sample.to(dtype).float()) for dtype in PRECISIONS)

@@ -15,6 +15,7 @@ from torch import Tensor
 from transformers.image_processing_utils import BaseImageProcessor, BatchFeature
 
 from midway_hub.media.arrays import pixels_from_array
+from midway_hub.media.labels import IGNORE
 from midway_hub.models.outputs import FlowOutput
 from midway_hub.models.processing.description import fit_in_words, placement_in_words
 from midway_hub.models.processing.frames import load_clips, load_frames, nesting, stack
@@ -30,9 +31,10 @@ from midway_hub.models.processing.geometry import (
 from midway_hub.models.processing.label_maps import fit_label_maps
 from midway_hub.models.processing.normalisation import IMAGENET, Normalisation
 from midway_hub.models.processing.undoing import undo_dense, undo_flow, undo_flow_output
-from midway_hub.registry import DEFAULT_SIDE, IMAGENET_MEAN, IMAGENET_STD
+from midway_hub.registry import DEFAULT_SIDE, IMAGENET_MEAN, IMAGENET_STD, is_encoder
 
 RESAMPLES = ("bicubic", "bilinear")
+UNBOUNDED_SIDE = 2**20  # pixels
 LEAST_STD = 1e-3  # a quarter of a grey level: anything below is a slip, and overflows half precision
 _WRITTEN_BY_TRANSFORMERS = ("image_processor_type", "feature_extractor_type", "processor_class", "auto_map")
 _PASSED_BY_TRANSFORMERS = (  # the arguments of its loaders, which some of its versions hand on to `from_dict`
@@ -67,11 +69,15 @@ class MidwayProcessorSettings(TypedDict, total=False):
     """The arguments of `MidwayImageProcessor`, which `from_pretrained` can override."""
 
     fit: str
-    size: int | Sequence[int] | None
+    size: int | Sequence[int] | Mapping[str, int] | None
     multiple: int
     image_mean: Sequence[float]
     image_std: Sequence[float]
     resample: str
+    do_reduce_labels: bool
+
+
+SETTINGS = tuple(MidwayProcessorSettings.__annotations__)
 
 
 class MidwayImageProcessor(BaseImageProcessor):
@@ -93,12 +99,17 @@ class MidwayImageProcessor(BaseImageProcessor):
     Args:
         fit: One of the modes above.
         size: (height, width) in pixels, or one number for a square (for "patches" and "shortest": the short side).
-            Optional for "pad" and "patches", needed by the others.
+            Optional for "pad" and "patches", needed by the others. As in transformers, `{"height": H, "width": W}`
+            selects "resize" unless `fit` is "contain" or "crop", and `{"shortest_edge": S}` selects "patches" unless
+            it is "shortest".
         multiple: Both sides of the model input are padded to a multiple of this, usually the patch size.
         image_mean: Mean that is subtracted, per RGB channel.
         image_std: Standard deviation that is divided by, per RGB channel.
         resample: "bicubic" or "bilinear", antialiased, without aligned corners, clamped to [0, 1].
+        do_reduce_labels: Ignore the label 0 of `segmentation_maps`, and subtract 1 from the others, as for ADE20K.
         **kwargs: Only what transformers writes into `preprocessor_config.json` beside these.
+
+    These settings can also be assigned later. Other attributes cannot.
 
     Raises:
         TypeError: An argument is unknown.
@@ -108,27 +119,59 @@ class MidwayImageProcessor(BaseImageProcessor):
     model_input_names = ["pixel_values"]  # noqa: RUF012
     valid_kwargs = MidwayProcessorSettings
 
+    fit: str
+    size: int | Size | None
+    multiple: int
+    image_mean: tuple[float, float, float]
+    image_std: tuple[float, float, float]
+    resample: str
+    do_reduce_labels = False  # saved only if it is set
+
     def __init__(
         self,
         *,
         fit: str = "pad",
-        size: int | Sequence[int] | None = None,
+        size: int | Sequence[int] | Mapping[str, int] | None = None,
         multiple: int = 16,
         image_mean: Sequence[float] = IMAGENET_MEAN,
         image_std: Sequence[float] = IMAGENET_STD,
         resample: str = "bicubic",
+        do_reduce_labels: bool = False,
         **kwargs: Any,
     ) -> None:
         _refuse_unknown(kwargs)
         super().__init__()
-        self.fit = _choice("fit", fit, FITS)
-        self.size = _target_size(size, fit)
-        if not _is_count(multiple):
-            raise ValueError(f"multiple must be a positive integer, got {multiple!r}")
-        self.multiple = int(multiple)
-        checked = normalisation(image_mean, image_std)
-        self.image_mean, self.image_std = checked.mean, checked.std
-        self.resample = _choice("resample", resample, RESAMPLES)
+        self._set(
+            dict(zip(SETTINGS, (fit, size, multiple, image_mean, image_std, resample, do_reduce_labels), strict=True))
+        )
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Check a setting that is assigned, and refuse one that would have no effect."""
+        if name in SETTINGS:
+            self._set({**{each: getattr(self, each) for each in SETTINGS}, name: value})
+            return
+        if not name.startswith("_") and hasattr(self, "fit"):  # others are transformers' own
+            _refuse_unknown([name])
+        super().__setattr__(name, value)
+
+    def _set(self, settings: Mapping[str, Any]) -> None:
+        fit, size = _fit_and_size(_choice("fit", settings["fit"], FITS), settings["size"])
+        if not _is_count(settings["multiple"]):
+            raise ValueError(f"multiple must be a positive integer, got {settings['multiple']!r}")
+        if not isinstance(settings["do_reduce_labels"], bool):
+            raise ValueError(f"do_reduce_labels must be True or False, got {settings['do_reduce_labels']!r}")
+        checked = normalisation(settings["image_mean"], settings["image_std"])
+        vars(self).update(
+            fit=fit,
+            size=_target_size(size, fit),
+            multiple=int(settings["multiple"]),
+            image_mean=checked.mean,
+            image_std=checked.std,
+            resample=_choice("resample", settings["resample"], RESAMPLES),
+            do_reduce_labels=True,
+        )
+        if not settings["do_reduce_labels"]:
+            del self.do_reduce_labels
 
     @classmethod
     def from_pretrained(
@@ -169,6 +212,13 @@ class MidwayImageProcessor(BaseImageProcessor):
         if force_download or kwargs.get("subfolder"):  # transformers' own ways, for repositories and folders
             options |= {"force_download": force_download, "revision": revision or "main"}
             return super().from_pretrained(pretrained_model_name_or_path, cache_dir, **options, **kwargs)
+        if is_encoder(pretrained_model_name_or_path):  # only its own library knows its patches and normalisation
+            from midway_hub import MidwayNetwork
+
+            net = MidwayNetwork.from_pretrained(
+                str(pretrained_model_name_or_path), cache_dir=cache_dir, revision=revision, **options
+            )
+            return cls.from_dict(net.image_processor.to_dict(), **kwargs)
         if kwargs.pop("_from_auto", False) and Path(pretrained_model_name_or_path).exists():
             revision = None  # AutoImageProcessor names one for folders too
         file, patch_size, entry = find_preprocessor(
@@ -196,6 +246,14 @@ class MidwayImageProcessor(BaseImageProcessor):
         """The mean and standard deviation, as a callable."""
         return Normalisation(self.image_mean, self.image_std)
 
+    @property
+    def scale(self) -> tuple[int, int] | None:
+        """The largest long and short side of the frames that it makes; None if it does not resize to a size."""
+        target = self._target()
+        if target is None or self.fit == "pad":
+            return None
+        return max(target) if self.fit in ("resize", "contain") else UNBOUNDED_SIDE, min(target)
+
     def with_short_side(
         self, size: int | None, *, multiple: int | None = None, pad: bool = False
     ) -> MidwayImageProcessor:
@@ -220,6 +278,7 @@ class MidwayImageProcessor(BaseImageProcessor):
             image_mean=self.image_mean,
             image_std=self.image_std,
             resample=self.resample,
+            do_reduce_labels=self.do_reduce_labels,
         )
 
     def __call__(
@@ -263,7 +322,10 @@ class MidwayImageProcessor(BaseImageProcessor):
         if segmentation_maps is not None:
             if inputs["pixel_values"].ndim != 4:
                 raise ValueError("segmentation_maps go with images, not with clips; pass the frames as a flat list")
-            inputs["labels"] = fit_label_maps(segmentation_maps, inputs.geometry).to(inputs["pixel_values"].device)
+            labels = fit_label_maps(segmentation_maps, inputs.geometry).to(inputs["pixel_values"].device)
+            if self.do_reduce_labels:
+                labels = (labels - 1).masked_fill((labels == 0) | (labels == IGNORE), IGNORE)
+            inputs["labels"] = labels
         return inputs
 
     def _preprocess_frames(self, images: Any, clips: Any) -> MidwayInputs:
@@ -385,6 +447,10 @@ class MidwayImageProcessor(BaseImageProcessor):
             restored.append(nearest_from_model(label_map, placement, (labels.shape[-2], labels.shape[-1])))
         return restored
 
+    def resized(self, size: Size) -> Size:
+        """Return the height and width that a frame of some size is resized to, before it is cropped or padded."""
+        return place(size, self.fit, self._target(), self.multiple)[0].resized
+
     def describe(self, size: Sequence[int] | None = None) -> str:
         """Describe in plain English what happens to frames.
 
@@ -468,7 +534,7 @@ def _values(file: Path) -> dict[str, Any]:
 
     values, ours = read_object(file), MidwayImageProcessor.__name__
     kind = values.get("image_processor_type", values.get("feature_extractor_type"))
-    if kind not in (None, ours) or (kind is None and any(name.startswith("do_") for name in values)):
+    if kind not in (None, ours) or (kind is None and any(name.startswith("do_") for name in values.keys() - SETTINGS)):
         raise ValueError(
             f"{file}: image_processor_type is {kind!r}, expected {ours!r}; save it again with "
             f"{ours}({_same_numbers(values)}).save_pretrained(FOLDER)"
@@ -490,7 +556,7 @@ def _same_numbers(values: Mapping[str, Any]) -> str:
 
 
 def _refuse_unknown(keywords: Iterable[str]) -> None:
-    known = list(MidwayProcessorSettings.__annotations__)
+    known = SETTINGS
     for name in keywords:
         if name not in (*known, *_WRITTEN_BY_TRANSFORMERS):
             close = difflib.get_close_matches(name, known, n=1, cutoff=0.75)
@@ -512,6 +578,17 @@ def _pair(name: str, value: Any) -> Size:
     if not isinstance(value, Sequence) or len(value) != 2 or not all(map(_is_count, value)):
         raise ValueError(f"{name} must be (height, width) in pixels, at least 1 each, got {value!r}")
     return int(value[0]), int(value[1])
+
+
+def _fit_and_size(fit: str, size: Any) -> tuple[str, Any]:
+    """Read a size in the form of transformers, which also says how frames are fitted."""
+    if not isinstance(size, Mapping):
+        return fit, size
+    if size.keys() == {"height", "width"}:
+        return fit if fit in ("contain", "crop") else "resize", (size["height"], size["width"])
+    if size.keys() == {"shortest_edge"}:
+        return fit if fit == "shortest" else "patches", size["shortest_edge"]
+    raise ValueError(f"size must have the keys height and width, or shortest_edge; got {size!r}")
 
 
 def _target_size(size: Any, fit: str) -> int | Size | None:

@@ -1,5 +1,8 @@
 """The device that networks run on."""
 
+import os
+from functools import partial
+
 import torch
 
 from midway_hub._utils.launch import current_launch
@@ -38,3 +41,8 @@ def checked_device(device: str | torch.device | int) -> torch.device:
     if (chosen.index or 0) >= counts.get(chosen.type, 0):
         raise ValueError(f"device {str(device)!r} is not available on this machine; {advice}")
     return torch.device("cpu") if chosen.type == "cpu" else chosen
+
+
+# A forked child lacks the OpenMP threads that loading or a task has started, and torch would wait for them for ever.
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=partial(torch.set_num_threads, 1))

@@ -13,17 +13,17 @@ from midway_hub.models.running.encoded_frame import EncodedFrame, Parts
 
 
 def encode_clips(
-    net: Parts, layers: Sequence[int], clips: Tensor, blocks: Sequence[int]
+    net: Parts, layers: Sequence[int], frames: EncodedFrame, batch: int
 ) -> tuple[dict[int, Tensor], Motion]:
-    """Return the teacher's tokens of all frames by block, at least `blocks` and the last, and the motion."""
-    batch, length = clips.shape[:2]
+    """Return the teacher's tokens in `layers` for the frames of `batch` clips, and the motion within each clip."""
+    clips = frames.pixels.unflatten(0, (batch, -1))
+    length = clips.shape[1]
     if length < 2:
         raise ValueError(
             f"pixel_values contains clips of {length} frame, but motion needs at least 2; pass single images with "
             "shape (B, 3, H, W)"
         )
 
-    frames = EncodedFrame(net, clips.flatten(0, 1), blocks)
     teacher = frames.pair_tokens("teacher", layers)
     target = {block: _drop_frame(tokens, batch, 0) for block, tokens in teacher.items()}
     if net.config.has_one_encoder:
@@ -34,7 +34,7 @@ def encode_clips(
     with exact_gradients(clips):
         motion = net.dynamics(source, target, frames.grid)
     motion = motion.map(lambda tensor: tensor.unflatten(0, (batch, length - 1)))
-    return {**teacher, **(frames.tokens("teacher", blocks) if blocks else {})}, motion
+    return teacher, motion
 
 
 def latents_for(source: EncodedFrame, motion: Motion) -> tuple[Tensor, ...]:

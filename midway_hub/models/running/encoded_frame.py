@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 from torch import Tensor
 
 from midway_hub._utils.warnings import warn_user
+from midway_hub.models.encoders.base import Trace
 from midway_hub.models.layers.modes import need_gradients
 from midway_hub.models.processing.validation import check_size
 from midway_hub.models.running.windows import Size, pad_to
@@ -110,6 +111,13 @@ class EncodedFrame:
             else:
                 self._tokens[network] = dict(zip(self.layers, encoder.tokens(self.pixels, self.layers), strict=True))
         return {layer: self._tokens[network][layer] for layer in layers}
+
+    def trace(self, *, attentions: bool) -> Trace:
+        """Run the teacher, and return what every block computes. `tokens` then reuses this pass."""
+        trace = self.net.encoder("teacher").trace(self.pixels, attentions=attentions)
+        tokens = {layer: trace.tokens(layer) for layer in range(self.net.config.depth)}
+        self._tokens["student" if self.net.config.has_one_encoder else "teacher"] = tokens
+        return trace
 
     def pair_tokens(self, network: Network, layers: Sequence[int]) -> dict[int, Tensor]:
         """Return `tokens` for the dynamics and flow heads, which never train an EMA teacher."""

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 N = TypeVar("N")
 
-CHANGED_BY_ATTACHING = ("config", "load_report", "origins", "_loaded_samples")  # attributes of a network
+CHANGED_BY_ATTACHING = ("config", "load_report", "origins", "_loaded_samples", "_histories")
 
 
 @dataclass(frozen=True)

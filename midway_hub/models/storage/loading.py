@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from transformers.utils import ADAPTER_CONFIG_NAME
 
 from midway_hub import registry
 from midway_hub._utils.files.atomic import IS_WINDOWS
@@ -26,9 +27,9 @@ from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.hub.credits import origins_of
 from midway_hub.hub.errors import NOT_DOWNLOADED
 from midway_hub.hub.sources import Resolved
-from midway_hub.hub.weight_files import Shape, shapes_of
+from midway_hub.hub.weight_files import CONFIG, Shape, read_object, shapes_of
 from midway_hub.models.auto.global_state import quiet_loading
-from midway_hub.models.config import LABEL_KEYWORDS, MidwayConfig, checked_precision
+from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MidwayConfig, checked_precision
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.importing import empty_encoder, imported, includes_encoder, is_importable
@@ -37,7 +38,7 @@ from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.running.devices import checked_device, choose_device
 from midway_hub.models.running.precision import best_precision, explain_precision
 from midway_hub.models.storage.load_report import LoadReport
-from midway_hub.models.storage.own_classes import requested_classes, set_classes
+from midway_hub.models.storage.own_classes import edited_classes, placeholders, requested_classes, set_classes
 from midway_hub.models.storage.parts import attach_heads, map_tensors, require_heads, stored_processor
 from midway_hub.models.storage.resolving import resolve, resolve_part
 from midway_hub.models.storage.states import below, weight_samples
@@ -47,6 +48,7 @@ from midway_hub.models.storage.weight_checks import (
     check_keys,
     without_separate_keys,
 )
+from midway_hub.models.trainable import restore_flags
 from midway_hub.registry import HeadSource
 
 logger = logging.getLogger("midway_hub")
@@ -88,6 +90,7 @@ def load_model(
     name_or_path: str | Path,
     *model_args: Any,
     heads: Any,
+    classes: Any,
     revision: str | None,
     dtype: str,
     device: torch.device | str | None,
@@ -107,6 +110,8 @@ def load_model(
     check_keywords(kwargs)
     head_list = head_sources(heads)
     class_names = requested_classes(kwargs)
+    name_or_path, adapter = _split_adapter(name_or_path, kwargs.pop("adapter_kwargs", None) or {})
+    adapter_name = kwargs.pop("adapter_name", None)
     access = {name: kwargs.pop(name) for name in ACCESS_KEYWORDS if name in kwargs}
     device = None if device is None else checked_device(device)
     target_device = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
@@ -119,6 +124,9 @@ def load_model(
         mapped_device = device_of_map(kwargs.pop("device_map", None))
         device = device or mapped_device
         source = f"{name_or_path}@{revision}" if revision else str(name_or_path)
+        if model_class.labels_of == "video":
+            kwargs = {name: value for name, value in kwargs.items() if name not in LABEL_KEYWORDS}
+            kwargs |= {"labels_of": "video", "id2label": dict(enumerate(class_names or DEFAULT_LABELS))}
         model, files = _load_encoder_alone(model_class, source, weight_dtype, access, kwargs)
         info: dict[str, Any] = {
             "missing_keys": set(),
@@ -129,7 +137,21 @@ def load_model(
     else:
         selection = {name: kwargs.pop(name, None) for name in ("subfolder", "variant")}
         files = resolve(name_or_path, revision=revision, **selection, **access)
-        model, info = _load_files(read_folder, files, access, *model_args, strict=strict, dtype=weight_dtype, **kwargs)
+        class_names = class_names or edited_classes(kwargs.get("config"), read_object(files.directory / CONFIG))
+        config, kwargs = _read_config(files.directory, kwargs)
+        ignored = _choose_labels(config, model_class.labels_of, class_names)
+        model, info = _load_files(
+            read_folder,
+            files,
+            config,
+            access,
+            *model_args,
+            strict=strict,
+            ignored=ignored,
+            dtype=weight_dtype,
+            **kwargs,
+        )
+    model.name_or_path = model.config.name_or_path = os.fspath(name_or_path)  # which adapters record as their base
     model.load_report = LoadReport(
         **{name: value for name, value in vars(files).items() if name != "source"},
         dtype=model.dtype,
@@ -149,32 +171,64 @@ def load_model(
     model._loaded_samples = weight_samples(model.named_children())
     if access.get("cache_dir") is not None or access.get("local_files_only"):
         model._download_options = {name: access.get(name) for name in ("cache_dir", "local_files_only")}
-    if class_names is not None:
+    if class_names is not None and model.labels_of == "segmentation":
         set_classes(require_heads(model), class_names)
+    model._prepare_segmentation(classes)
+    if adapter is not None:
+        options = {name: access[name] for name in ("cache_dir", "local_files_only", "token") if name in access}
+        model.load_adapter(adapter, adapter_name, adapter_kwargs=options)
     precision = explain_precision(target_device) if dtype == "best" else model.precision
     model.load_report = replace(model.load_report, precision=precision, seconds=time.perf_counter() - started)
     return model, info
 
 
+def _split_adapter(name_or_path: str | Path, adapter_kwargs: Mapping[str, Any]) -> tuple[str | Path, str | None]:
+    """Return the checkpoint and the PEFT adapter that are asked for. An Auto class may have told them apart already."""
+    folder = Path(name_or_path).expanduser()
+    if (folder / ADAPTER_CONFIG_NAME).is_file():
+        has_weights = any(folder.glob("model*.safetensors"))
+        base = name_or_path if has_weights else read_object(folder / ADAPTER_CONFIG_NAME).get("base_model_name_or_path")
+        if not base:
+            raise ValueError(f"the adapter in {folder} names no base; use PeftModel.from_pretrained(network, folder)")
+        return base, str(folder)
+    return name_or_path, adapter_kwargs.get("_adapter_model_path")
+
+
+def _choose_labels(config: MidwayConfig, labels_of: str, names: Sequence[str] | None) -> tuple[str, ...]:
+    """Make `id2label` name the outputs of the class that loads; return the prefixes of stored keys that it has not."""
+    was_video = config.labels_of == "video"
+    if labels_of == "video":
+        keeps_names = was_video and (names is None or names == placeholders(len(config.id2label)))
+        config.set_labels(config.label_names if keeps_names else names or DEFAULT_LABELS)
+        config.labels_of = labels_of
+    elif was_video:
+        del config.labels_of
+        config.set_labels(config.head_labels)
+        return ("classifier.",)
+    return ()
+
+
 def _load_files(
     read_folder: Callable[..., Any],
     files: Resolved,
+    config: MidwayConfig,
     access: Mapping[str, Any],
     *model_args: Any,
     strict: bool,
+    ignored: tuple[str, ...],
     dtype: torch.dtype | str,
     ignore_mismatched_sizes: bool = False,
     **kwargs: Any,
 ) -> tuple[Any, dict[str, Any]]:
     """Load a checkpoint's folder with transformers, which never sees an external encoder."""
-    config, kwargs = _read_config(files.directory, kwargs)
+    flags = vars(config).pop("trainable", {})
+    stale = vars(config).pop("stale_heads", ())
     processor = stored_processor(files.directory, config)
     shapes = shapes_of(files.directory, files.variant)
     encoder = _load_encoder_of(config, files, shapes, access)  # first, so that a missing download fails at once
 
     for pattern, replacement in (kwargs.get("key_mapping") or {}).items():
         shapes = {re.sub(pattern, replacement, key, count=1): shape for key, shape in shapes.items()}
-    config = copy.copy(config)  # it may be the caller's
     config.stored_weights = StoredWeights(shapes, files.source, strict, ignore_mismatched_sizes)
     config.stored_weights.check_depths(config)
     if encoder is not None:
@@ -194,7 +248,7 @@ def _load_files(
     if mismatched := sorted(key for key, *_ in info["mismatched_keys"]):
         logger.warning("newly initialised, because their stored shapes differ: %s", some_of(mismatched))
     for kind in ("missing_keys", "unexpected_keys"):
-        info[kind] = without_separate_keys(info[kind], config)
+        info[kind] = {key for key in without_separate_keys(info[kind], config) if not key.startswith(ignored)}
     check_keys((), info["unexpected_keys"], (), source=files.source, strict=strict)
     if added := sorted(info["missing_keys"]):
         logger.warning("newly initialised, because the checkpoint lacks them: %s", some_of(added))
@@ -203,6 +257,8 @@ def _load_files(
     if config.encoder is None:
         _attach_classifiers(model, files, shapes)
     model._weights_loaded(encoder)
+    restore_flags(model, flags)
+    model._start_histories(stale)
     model._choose_attention()
     model.image_processor = processor
     model.origins = origins_of(files)
@@ -221,7 +277,7 @@ def _attach_classifiers(model: nn.Module, files: Resolved, keys: Container[str])
 
 
 def _read_config(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayConfig, dict[str, Any]]:
-    """Read the configuration as transformers would, and return it with the keywords that are not values of it."""
+    """Read the configuration as transformers would, and return a copy with the keywords that are not values of it."""
     config = kwargs.pop("config", None)
     if not isinstance(config, MidwayConfig):
         source = directory if config is None else config
@@ -233,7 +289,7 @@ def _read_config(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayConfig,
                 "or download it again"
             ) from error
     config.check_numbers()
-    return config, {name: value for name, value in kwargs.items() if name not in LABEL_KEYWORDS}
+    return copy.copy(config), {name: value for name, value in kwargs.items() if name not in LABEL_KEYWORDS}
 
 
 def _load_encoder_of(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.messages import shown
 from midway_hub.media.labels import IGNORE
-from midway_hub.models.config import LABEL_KEYWORDS, MidwayConfig
+from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MidwayConfig
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.class_sets import distinct_colour
 from midway_hub.models.heads.guided import small_head_config
@@ -30,7 +30,7 @@ def requested_classes(keywords: Mapping[str, Any]) -> tuple[str, ...] | None:
     """
     count, id2label, label2id = (keywords.get(name) for name in LABEL_KEYWORDS)
     if count is None and id2label is None and label2id is None:
-        return _edited_classes(keywords.get("config"))
+        return None
     if count is not None and (type(count) is not int or not 2 <= count <= IGNORE):
         raise ValueError(f"num_labels must be from 2 to {IGNORE}, with the background as a class; got {shown(count)}")
 
@@ -41,7 +41,7 @@ def requested_classes(keywords: Mapping[str, Any]) -> tuple[str, ...] | None:
             raise ValueError(f"label2id must be the inverse of id2label, got {shown(label2id)} and {shown(id2label)}")
         names = inverse
     if names is None:
-        return _placeholders(count or 0)
+        return placeholders(count or 0)
     if count not in (None, len(names)):
         raise ValueError(f"num_labels is {count}, but {len(names)} classes are named: {shown(names)}")
     return names
@@ -52,7 +52,7 @@ def set_classes(net: MidwayNetwork, names: tuple[str, ...]) -> None:
     if net.has_segmentation_head:
         config = net.segmentation_head.config
         present = config.class_set().names
-        if names in (present, _placeholders(len(present))):
+        if names in (present, placeholders(len(present))):
             net._reconfigure_segmentation(config)  # `config.id2label` may have been overwritten
             return
         if len(names) == len(present) and not config.fine_classes and config.selection is None:
@@ -68,12 +68,46 @@ def set_classes(net: MidwayNetwork, names: tuple[str, ...]) -> None:
     logger.warning("the segmentation head for %d classes is newly initialised; train it before you use it", len(names))
 
 
-def _edited_classes(config: Any) -> tuple[str, ...] | None:
-    """Return the `id2label` of a configuration, if it was set to other names than those of its head."""
-    if not isinstance(config, MidwayConfig) or config.segmentation_head is None:
+def edited_classes(config: Any, stored: Mapping[str, Any]) -> tuple[str, ...] | None:
+    """Return the `id2label` of the `config` of `from_pretrained`, if it differs from the `stored` configuration's."""
+    if not isinstance(config, MidwayConfig) or config.label_names in (config.head_labels, DEFAULT_LABELS):
         return None
-    present = config.head_configs["segmentation"].class_set().names
-    return None if config.id2label == dict(enumerate(present)) else _names("id2label", config.id2label)
+    is_stored = {str(label): name for label, name in config.id2label.items()} == stored.get("id2label")
+    return None if is_stored else _names("id2label", config.id2label)
+
+
+def rename_classes(net: MidwayNetwork, *, strict: bool) -> None:
+    """Let names that were assigned to `config.id2label` take effect on the segmentation head.
+
+    Args:
+        net: The network.
+        strict: Whether `id2label` must name the head's outputs. Otherwise, names that do not fit the head, or that
+            would rename its groups, may be those of a layer of the user's, and are left alone.
+
+    Raises:
+        ValueError: With `strict`, the names do not fit.
+    """
+    config = net.config
+    if config.labels_of != "segmentation" or not net.has_segmentation_head:
+        return
+    head = net.segmentation_head.config
+    present = head.class_set().names
+    if config.id2label == dict(enumerate(present)):
+        if strict and config.label2id not in (None, {name: label for label, name in enumerate(present)}):
+            raise ValueError(f"config.label2id is {shown(config.label2id)}; assign the same names to config.id2label")
+        return
+
+    names = config.label_names
+    fits = len(set(names)) == len(names) == len(present) and head.selection is None
+    if fits and (strict or not head.fine_classes):
+        net.segmentation_head.config = replace(head, classes=_names("id2label", config.id2label))
+        config.segmentation_head = net.segmentation_head.config.to_dict()
+        config.set_labels(names)
+    elif strict:
+        raise ValueError(
+            f"config.id2label is {shown(config.id2label)}, which cannot rename the head's {len(present)} classes "
+            f"{shown(present)}. For other classes, call from_pretrained(..., id2label=...)"
+        )
 
 
 def _names(keyword: str, mapping: Any) -> tuple[str, ...]:
@@ -90,5 +124,6 @@ def _names(keyword: str, mapping: Any) -> tuple[str, ...]:
     return tuple(map(str, names))
 
 
-def _placeholders(count: int) -> tuple[str, ...]:
+def placeholders(count: int) -> tuple[str, ...]:
+    """Return the names that transformers gives to so many classes."""
     return tuple(f"LABEL_{index}" for index in range(count))

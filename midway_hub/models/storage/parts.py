@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,6 +44,7 @@ from midway_hub.migrations.records import RESIZING, upgrade_reads
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.importing import includes_encoder
 from midway_hub.models.heads.base import Head, build_head, head_config
+from midway_hub.models.heads.staleness import IncompatibleHeadError, stale_head_error
 from midway_hub.models.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.models.running.auxiliary import auxiliary_of
 from midway_hub.models.storage.states import below, stored_form, weight_samples
@@ -57,10 +59,6 @@ HASHED_IN = (torch.float16, torch.bfloat16)
 # The configuration that decides what a module computes, beside its weights.
 _ENCODER_SETTINGS = ("num_heads", "positions")
 _DYNAMICS_SETTINGS = ("levels", "predictor", "refinement", "midway_heads", "backward_heads", "predictor_heads")
-
-
-class IncompatibleHeadError(ValueError):
-    """A head reads the features of other weights than the network's."""
 
 
 @dataclass(frozen=True)
@@ -168,14 +166,19 @@ def write_head(net: Any, task: str, directory: Path) -> None:
             f"this network has no head for task {task!r}; available heads: {', '.join(net.heads) or 'none'}"
         )
     check_head_folder(directory)
-    head = net.heads[task]
+    if task in net._stale_heads():
+        raise stale_head_error(task, "this network")
+    head = net.require_head(task)
+    settings = head.config.to_dict()
+    if task == "segmentation" and net.image_processor.scale is not None:  # a head is saved without a processor
+        settings["scale"] = list(net.image_processor.scale)
     trunk = Trunk.of_network(net)
     report = net.load_report
     config = {
         "model_type": HEAD_TYPE,
         # A head is shared, and a path would mean nothing on another machine.
         "model": auxiliary_of(net).full_model if report is None or report.is_local else without_folders(report.name),
-        f"{task}_head": head.config.to_dict(),
+        f"{task}_head": settings,
         "head_normalisation": {task: trunk.head_normalisation(task).to_dict()},
         "reads": trunk.hashes(task, head.config.requires),
     }
@@ -198,6 +201,8 @@ def _read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
     config = read_object(files.directory / CONFIG)
     tasks = source.tasks([task for task in HEAD_TASKS if config.get(f"{task}_head") is not None])
     for task in tasks:
+        if task in config.get("stale_heads", ()):
+            raise stale_head_error(task, os.fspath(source.name))
         try:
             head_config(task, config[f"{task}_head"])
         except ValueError as error:

@@ -16,7 +16,9 @@ from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.importing import is_importable
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.storage.parts import stored_processor
 from midway_hub.models.storage.states import below, stored_form
+from midway_hub.models.trainable import flags_to_store
 
 
 def save_model(
@@ -37,6 +39,7 @@ def save_model(
         write_folder: Transformers' own `save_pretrained` of that model.
     """
     _check_classifiers(model)
+    model._apply_labels()
     config, tensors = stored_form(model, state_dict)
     if include_encoder and config.encoder is not None:
         if not is_importable(config):
@@ -57,10 +60,11 @@ def save_model(
             return
         if not tensors:  # transformers writes no file for a published encoder alone
             save_file({}, folder / weight_names(variant)[0], metadata={"format": "pt"})
-        if model.config.encoder is not None:
-            _stored_config(config, model.config, directory).save_pretrained(folder)
+        if not getattr(model, "_hf_peft_config_loaded", False):  # else only the adapter is saved
+            _stored_config(config, model, directory).save_pretrained(folder)
 
-    if model._image_processor is not None or not (directory / PREPROCESSOR).is_file():
+    is_default = model.image_processor.to_dict() == stored_processor(None, model.config).to_dict()
+    if model._image_processor is not None or not is_default or not (directory / PREPROCESSOR).is_file():
         model.image_processor.save_pretrained(directory)
 
     # Credit the publisher of the encoder, if the files have weights that derive from it.
@@ -70,10 +74,14 @@ def save_model(
     write_credits(directory, merged(model.origins, [encoder_origin(source)] if source else []))
 
 
-def _stored_config(config: MidwayConfig, saved: MidwayConfig, directory: Path) -> MidwayConfig:
-    """Return `config` with what transformers has recorded in `saved`, and without the absolute path of an encoder."""
+def _stored_config(config: MidwayConfig, model: Any, directory: Path) -> MidwayConfig:
+    """Return `config` with what else loading has to know of a model, and without the absolute path of an encoder."""
     config = copy.deepcopy(config)
-    config.update({"dtype": saved.dtype, "architectures": saved.architectures})
+    config.update({"dtype": model.config.dtype, "architectures": model.config.architectures})
+    state = {"trainable": flags_to_store(model, model._frozen_by_default(config)), "stale_heads": model._stale_heads()}
+    for name, value in state.items():
+        vars(config).pop(name, None)
+        config.update({name: value} if value else {})
     if config.encoder is not None:
         config.encoder["source"] = relative_source(config.encoder["source"], directory)
     return config

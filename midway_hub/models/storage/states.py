@@ -9,17 +9,14 @@ import copy
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.importing import known_source, load_published, with_builtin_encoder
-from midway_hub.models.encoders.published import PRECISIONS, WRAPPED, PublishedMixin
+from midway_hub.models.encoders.published import WRAPPED, PublishedMixin
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.layers.sampling import sample_weights
-
-SAMPLED = 16  # values of each tensor that are kept at loading, to tell whether it has been trained since
+from midway_hub.models.layers.sampling import differs_from_sample, sample_weights
 
 
 def without_published_weights(module: nn.Module, state: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
@@ -98,15 +95,13 @@ def below(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
 
 def weight_samples(parts: Iterable[tuple[str, nn.Module]]) -> dict[str, Tensor]:
     """Return a few values of the weights of each named module."""
-    return {name: sample_weights(part, SAMPLED) for name, part in parts}
+    return {name: sample_weights(part) for name, part in parts}
 
 
 def differs_from_samples(net: Any, samples: Mapping[str, Tensor]) -> bool:
     """Return whether a network's weights differ from their `weight_samples` by more than their precision."""
     for name, part in net.named_children():
         loaded = samples.get("teacher" if name == "student" and getattr(net, "kept_teacher", False) else name)
-        if loaded is not None:
-            sample = sample_weights(part, SAMPLED)
-            if not any(torch.equal(sample, loaded.to(dtype).float()) for dtype in PRECISIONS):
-                return True
+        if loaded is not None and differs_from_sample(part, loaded):
+            return True
     return False

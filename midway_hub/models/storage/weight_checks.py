@@ -65,7 +65,7 @@ class StoredWeights:
 
 def without_separate_keys(keys: Iterable[str], config: MidwayConfig) -> set[str]:
     """Leave out the keys that transformers does not load: those of a published encoder, and of an encoder's `head`."""
-    separate = ("student.head.", "teacher.head.") if config.encoder is None else "student."
+    separate = "student." if config.encoder_follows else ("student.head.", "teacher.head.")
     return {key for key in keys if not key.startswith(separate)}
 
 

@@ -19,7 +19,7 @@ def hub_load(**keywords):
     return torch.hub.load(str(ROOT), "midway_pico", source="local", **keywords)
 
 
-@pytest.mark.parametrize("keyword", ["do_normalize", "crop_size", "do_reduce_labels", "image_means"])
+@pytest.mark.parametrize("keyword", ["do_normalize", "crop_size", "do_resize", "image_means"])
 def test_processor_refuses_unknown_keywords(keyword, tmp_path):
     MidwayNetwork.from_pretrained("midway_pico").save_pretrained(tmp_path)
     for name in ("midway_pico", tmp_path):

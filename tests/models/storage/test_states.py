@@ -140,8 +140,12 @@ def test_loading_the_only_head_keeps_the_encoder():
 def test_unfrozen_network_stays_trainable(stages, tmp_path):
     net = stages["partly unfrozen"]
     net.save_pretrained(tmp_path)
-    for other in (MidwayNetwork.from_pretrained(tmp_path), MidwayNetwork(MidwayConfig.from_dict(net.config.to_dict()))):
-        assert all(parameter.requires_grad for parameter in other.encoder().parameters())
+    built = MidwayNetwork(MidwayConfig.from_dict(net.config.to_dict()))
+    assert all(parameter.requires_grad for parameter in built.encoder().parameters())
+    flags = [
+        [each.requires_grad for each in one.parameters()] for one in (net, MidwayNetwork.from_pretrained(tmp_path))
+    ]
+    assert flags[0] == flags[1]
     assert network_identity(net) == network_identity(stages["frozen"])
 
 

@@ -1,0 +1,276 @@
+"""Every fact has one home: whatever a user edits, a saved network loads as it was, or the edit is refused."""
+
+import json
+import random
+import warnings
+
+import numpy as np
+import pytest
+import torch
+from peft import LoraConfig, get_peft_model
+from tiny_networks import WARPING, make_minimal_net
+from torch.testing import assert_close
+from transformers import AutoConfig, AutoModel
+from transformers import AutoModelForSemanticSegmentation as AutoSegmenter
+
+import midway_hub as mh
+from midway_hub import MidwayConfig, MidwayImageProcessor, MidwayNetwork
+from midway_hub.models.auto.segmentation import CHECKED_BATCHES
+from midway_hub.models.heads.base import build_head
+from midway_hub.models.heads.staleness import IncompatibleHeadError
+
+IMAGE = np.random.default_rng(0).integers(0, 256, (40, 56, 3), dtype=np.uint8)
+PIXELS = torch.randn(2, 3, 32, 32, generator=torch.Generator().manual_seed(0))
+LABELS = torch.randint(2, (2, 32, 32), generator=torch.Generator().manual_seed(0))
+HEAD = {"classes": ("a", "b", "c"), "palette": ((1, 1, 1), (2, 2, 2), (3, 3, 3))}
+NAMES = {0: "concrete", 1: "crack", 2: "rust"}
+
+
+@pytest.fixture(scope="module")
+def checkpoints(tmp_path_factory):
+    """Folders of networks with a segmentation head: on two encoders, on one, and on a published one."""
+    networks = {
+        "ema": make_minimal_net(segmentation_head=HEAD),
+        "shared": make_minimal_net(segmentation_head=HEAD, target_network="shared"),
+        "published": MidwayNetwork(MidwayConfig(**WARPING, segmentation_head=HEAD)),
+    }
+    root = tmp_path_factory.mktemp("checkpoints")
+    for name, net in networks.items():
+        net.save_pretrained(root / name)
+    return {name: str(root / name) for name in networks}
+
+
+def step(net, loss=None):
+    """Train the head and whatever else is trainable, or only what `loss` depends on."""
+    trainable = [each for each in net.parameters() if each.requires_grad]
+    value = net.train().segment(PIXELS).logits if loss is None else loss(net.train())
+    if value.requires_grad:
+        value.square().mean().backward()
+        torch.optim.Adam(trainable, lr=0.01).step()
+    net.zero_grad()
+    return net.eval()
+
+
+def encoder_step(net):
+    return step(net, lambda net: net.encoder()(PIXELS))
+
+
+def reloaded(net, folder):
+    net.save_pretrained(folder)
+    return type(net).from_pretrained(folder)
+
+
+EDITS = {
+    "rename": lambda net: setattr(net.config, "id2label", dict(NAMES)),
+    "rename one": lambda net: net.config.id2label.update({1: "one"}),
+    "other count": lambda net: setattr(net.config, "id2label", {0: "x", 1: "y"}),
+    "num_labels": lambda net: setattr(net.config, "num_labels", 4),
+    "new head": lambda net: net.set_head(build_head("segmentation", HEAD, net.config.feature_info)),
+    "new processor": lambda net: setattr(net, "image_processor", MidwayImageProcessor(fit="contain", size=48)),
+    "size": lambda net: setattr(net.image_processor, "size", {"height": 32, "width": 64}),
+    "mean": lambda net: setattr(net.image_processor, "image_mean", [0.5] * 3),
+    "reduce labels": lambda net: setattr(net.image_processor, "do_reduce_labels", True),
+    "unknown setting": lambda net: setattr(net.image_processor, "do_resize", False),
+    "unfreeze": lambda net: net.unfreeze_encoder(),
+    "unfreeze one": lambda net: net.unfreeze_encoder(1),
+    "freeze encoder": lambda net: net.encoder().requires_grad_(False),
+    "freeze head": lambda net: net.segmentation_head.requires_grad_(False),
+    "train dynamics": lambda net: net.dynamics.requires_grad_(True),
+    "step": step,
+}
+
+
+def facts(net):
+    result = mh.segment(IMAGE, model=net, confidence=True, progress=False)
+    return result.confidence, {
+        "names": result.names,
+        "id2label": net.config.id2label,
+        "processor": net.image_processor.to_dict(),
+        "trainable": [name for name, parameter in net.named_parameters() if parameter.requires_grad],
+    }
+
+
+@pytest.mark.filterwarnings("ignore:Training the encoder")
+@pytest.mark.parametrize("seed", range(48))
+def test_edits_survive_or_are_refused(seed, checkpoints, tmp_path):
+    rng = random.Random(seed)
+    auto_class = rng.choice([AutoModel, AutoSegmenter])
+    net = auto_class.from_pretrained(rng.choice([*checkpoints.values()]))
+    edits = rng.choices([*EDITS], k=rng.randint(1, 4))
+    try:
+        for name in edits:
+            EDITS[name](net)
+        net.save_pretrained(tmp_path)
+    except (TypeError, ValueError):
+        refusable = {"unknown setting", *(("other count", "num_labels") if auto_class is AutoSegmenter else ())}
+        assert refusable & {*edits}, edits
+        return
+
+    (before, expected), (after, loaded) = facts(net), facts(auto_class.from_pretrained(tmp_path))
+    assert loaded == expected, edits
+    assert_close(after, before)
+
+
+# Names
+
+
+@pytest.mark.parametrize("auto_class", [AutoModel, AutoSegmenter])
+def test_assigned_names_take_effect(auto_class, checkpoints, tmp_path):
+    net = auto_class.from_pretrained(checkpoints["shared"])
+    net.config.id2label = dict(NAMES)
+    assert net.segment(PIXELS).classes == (*NAMES.values(),)
+    assert reloaded(net, tmp_path).config.label2id == {"concrete": 0, "crack": 1, "rust": 2}
+    assert mh.segment(IMAGE, model=tmp_path, progress=False).names == NAMES
+
+
+@pytest.mark.parametrize("edit", [{"id2label": {0: "x", 1: "y"}}, {"label2id": {"x": 0, "y": 1, "z": 2}}])
+def test_segmenter_refuses_names_that_cannot_apply(edit, checkpoints, tmp_path):
+    net = AutoSegmenter.from_pretrained(checkpoints["shared"])
+    net.config.update(edit)
+    with pytest.raises(ValueError, match="id2label"):
+        net.save_pretrained(tmp_path)
+    assert not [*tmp_path.iterdir()]
+
+
+def test_names_of_own_layer_keep_the_head(checkpoints, tmp_path):
+    net = AutoModel.from_pretrained(checkpoints["shared"])
+    net.config.id2label = {0: "wave", 1: "jump"}
+    net.save_pretrained(tmp_path)
+    assert AutoModel.from_pretrained(tmp_path).config.id2label == {0: "wave", 1: "jump"}
+    segmenter = AutoSegmenter.from_pretrained(tmp_path)
+    assert segmenter.config.id2label == {0: "a", 1: "b", 2: "c"}
+    assert_close(segmenter(PIXELS).logits, net.segment(PIXELS).logits)
+
+
+def test_configuration_keeps_its_names(tmp_path):
+    AutoConfig.from_pretrained("midway_dinov2_v3", id2label=NAMES).save_pretrained(tmp_path)
+    assert AutoConfig.from_pretrained(tmp_path).id2label == NAMES
+
+
+# The processor
+
+
+def test_reduced_labels():
+    processor = MidwayImageProcessor(multiple=1)
+    processor.do_reduce_labels = True
+    labels = processor(IMAGE[:1, :4], segmentation_maps=np.array([[0, 1, 2, 255]]))["labels"]
+    assert labels.tolist() == [[[255, 0, 1, 255]]]
+
+
+@pytest.mark.parametrize(
+    ("size", "shape"), [({"height": 32, "width": 64}, (32, 64)), ({"shortest_edge": 80}, (80, 112))]
+)
+def test_sizes_of_transformers(size, shape):
+    assert MidwayImageProcessor.from_pretrained("midway_pico", size=size)(IMAGE)["pixel_values"].shape[2:] == shape
+
+
+@pytest.mark.parametrize(("name", "value"), [("do_normalize", False), ("fit", "contain"), ("image_std", [0] * 3)])
+def test_refused_setting_changes_nothing(name, value):
+    processor = MidwayImageProcessor()
+    with pytest.raises((TypeError, ValueError), match=name):
+        setattr(processor, name, value)
+    assert processor.to_dict() == MidwayImageProcessor().to_dict()
+
+
+def test_processor_and_config_take_an_encoder():
+    assert MidwayImageProcessor.from_pretrained("dinov2_small").multiple == 14
+    assert MidwayConfig.from_pretrained("timm:test_vit@untrained").depth == 6
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"fit": "contain", "size": 112}, {"fit": "shortest", "size": 80}, {"size": {"height": 64, "width": 32}}],
+)
+def test_segment_runs_at_the_processors_size(settings, checkpoints, tmp_path):
+    net = AutoSegmenter.from_pretrained(checkpoints["shared"])
+    processor = net.image_processor = MidwayImageProcessor(**settings)
+    loaded, sizes = reloaded(net, tmp_path), []
+    loaded.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: sizes.append(inputs[0].shape[2:]))
+    mh.segment(IMAGE, model=loaded, progress=False)
+    mh.segment(IMAGE, model=loaded, size="original", progress=False)
+    assert sizes == [processor.resized(IMAGE.shape[:2]), (48, 64)]
+
+
+def test_saved_head_keeps_the_size(checkpoints, tmp_path):
+    net = MidwayNetwork.from_pretrained(checkpoints["shared"])
+    net.image_processor = MidwayImageProcessor(fit="contain", size=96)
+    net.save_head("segmentation", tmp_path)
+    other = MidwayNetwork.from_pretrained(checkpoints["shared"], heads=[tmp_path])
+    assert other.segmentation_head.config.scale == (96, 96)
+
+
+# Heads and a finetuned encoder
+
+
+@pytest.mark.filterwarnings("ignore:Training the encoder")
+@pytest.mark.parametrize("kind", ["ema", "shared", "published"])
+def test_head_that_was_left_behind_is_refused(kind, checkpoints, tmp_path):
+    net = encoder_step(step(MidwayNetwork.from_pretrained(checkpoints[kind])).unfreeze_encoder(1))
+    loaded = reloaded(reloaded(net, tmp_path / "first"), tmp_path / "second")
+    for use in (
+        lambda: mh.segment(IMAGE, model=loaded, progress=False),
+        lambda: loaded.attach_head(tmp_path / "first"),
+        lambda: net.save_head("segmentation", tmp_path / "head"),
+    ):
+        with pytest.raises(IncompatibleHeadError, match="segmentation"):
+            use()
+
+    assert loaded.encode(PIXELS).last.isfinite().all()
+    assert reloaded(step(loaded), tmp_path / "third").segment(PIXELS).classes == HEAD["classes"]
+
+
+@pytest.mark.filterwarnings("ignore:Training the encoder")
+@pytest.mark.parametrize("case", ["untouched encoder", "frozen head in the loss", "merged adapter"])
+def test_head_that_still_fits_runs(case, checkpoints, tmp_path):
+    net = MidwayNetwork.from_pretrained(checkpoints["shared"])
+    if case == "merged adapter":
+        net = get_peft_model(net, LoraConfig(r=2, target_modules=["qkv"], init_lora_weights=False)).merge_and_unload()
+    else:
+        net.unfreeze_encoder().segmentation_head.requires_grad_(False)
+    if case == "frozen head in the loss":
+        step(net)
+    assert_close(reloaded(net, tmp_path).segment(PIXELS).logits, net.segment(PIXELS).logits)
+
+
+def test_unfreezing_warns_only_of_trained_heads(checkpoints):
+    net = MidwayNetwork.from_pretrained(checkpoints["shared"], num_labels=2)
+    with warnings.catch_warnings(action="error"):
+        net.unfreeze_encoder(1)
+    with pytest.warns(UserWarning, match="segmentation"):
+        step(net).unfreeze_encoder(2)
+
+
+@pytest.mark.filterwarnings("ignore:Training the encoder")
+@pytest.mark.parametrize("kind", ["ema", "shared", "published"])
+def test_segmenter_uses_all_trainable_weights(kind, checkpoints):
+    net = AutoSegmenter.from_pretrained(checkpoints[kind], num_labels=2, heads=["all_pairs_flow_head_v3"])
+    for _ in ("as loaded", "unfrozen"):
+        net.train()(PIXELS, labels=LABELS).loss.backward()
+        assert [name for name, each in net.named_parameters() if each.requires_grad and each.grad is None] == []
+        net.unfreeze_encoder(1)
+
+
+@pytest.mark.parametrize(("last", "count"), [(255 * LABELS, 1), (LABELS, 0)])
+def test_white_masks_warn_once(last, count, checkpoints):
+    net = AutoSegmenter.from_pretrained(checkpoints["shared"]).train()
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        for labels in [255 * LABELS] * (CHECKED_BATCHES - 1) + [last] + [255 * LABELS] * CHECKED_BATCHES:
+            net(PIXELS, labels=labels)
+    assert ["255" in str(each.message) for each in caught] == [True] * count
+
+
+# Adapters
+
+
+@pytest.mark.parametrize("name", ["midway_pico", "midway_dinov2_v3"])
+@pytest.mark.parametrize("way", ["get_peft_model", "add_adapter"])
+def test_adapter_folder_loads(name, way, tmp_path):
+    net = AutoModel.from_pretrained(name)
+    config = LoraConfig(r=2, target_modules=["qkv"], init_lora_weights=False)
+    model = get_peft_model(net, config) if way == "get_peft_model" else net.add_adapter(config) or net
+    model.eval().save_pretrained(tmp_path)
+
+    assert json.loads((tmp_path / "adapter_config.json").read_text(encoding="utf-8"))["base_model_name_or_path"] == name
+    images = torch.randn(1, 3, 56, 56)
+    for loader in (AutoModel, MidwayNetwork):
+        assert_close(loader.from_pretrained(tmp_path).encode(images).last, net.encode(images).last)
