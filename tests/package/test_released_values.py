@@ -6,7 +6,7 @@ from locations import TESTS
 from task_values import RECORDED, VALUES
 
 from midway_hub.inference.moving import function as moving
-from midway_hub.inference.points import tracker as trackers
+from midway_hub.inference.objects import tracker as trackers
 
 MAX_ERROR = 0.01  # relative to the norm of the stored values
 MIN_OVERLAP = 0.98  # in every frame

@@ -12,7 +12,7 @@ import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.inference.core import models as loading
 from midway_hub.inference.masks import keyframes
-from midway_hub.inference.points import tracker as trackers
+from midway_hub.inference.objects import tracker as trackers
 from midway_hub.models.running.auxiliary import auxiliary_of
 from midway_hub.models.storage.identity import network_digest
 from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, RELEASES
@@ -56,6 +56,8 @@ def test_they_follow_the_flow_head(tmp_path):
     saved = MidwayNetwork.from_pretrained(tmp_path)
     assert auxiliary_of(saved) == V3
     assert auxiliary_of(saved.attach_head(V2.flow_head)) == V2
+    saved.remove_head("flow")
+    assert auxiliary_of(saved) == auxiliary_of(MidwayNetwork.from_pretrained("timm:test_vit@untrained")) == V3
 
 
 def test_released_checkpoint_keeps_the_digest_that_folders_record():
