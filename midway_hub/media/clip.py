@@ -111,6 +111,7 @@ class Frame:
         files: The files of the whole clip, which no output may replace.
         crop: Set if it is only the picture between the bars of a frame.
         reading: How its clip was read.
+        profile: The ICC profile of an image in memory.
     """
 
     origin: FrameOrigin
@@ -119,6 +120,7 @@ class Frame:
     files: Sequence[Path] = ()
     crop: Crop | None = None
     reading: Reading = ALL_FRAMES
+    profile: bytes | None = None
 
     @property
     def pixels(self) -> Pixels:

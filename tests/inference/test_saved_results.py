@@ -62,7 +62,7 @@ def random_options(task, kind, mask, generator):
     def either(*values):
         return values[generator.integers(len(values))]
 
-    reading = {"stretch": either(False, "video" in kind), "bgr": either(False, True)}
+    reading = {"stretch": either(False, True), "bgr": either(False, True)}
     if kind != "image" and task != "perturb":
         reading |= {"start": either(0, 1), "every": either(1, 2), "end": either(None, 5)}
     by_task = {

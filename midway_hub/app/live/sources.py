@@ -243,8 +243,9 @@ def open_camera(camera: str) -> ThreadedSource:
             for number, frame in enumerate(_decode_frames(name, container)):
                 key = (frame.width, frame.height, frame.format.name, frame.colorspace)
                 if key not in graphs:
-                    transfer = container.streams.video[0].codec_context.color_trc
-                    graphs = {key: rgb_graph(frame, transfer, (frame.width, frame.height), "rgb24")}
+                    tags = container.streams.video[0].codec_context
+                    size = (frame.width, frame.height)
+                    graphs = {key: rgb_graph(frame, tags.color_trc, size, "rgb24", tags.color_primaries)}
                 yield TimedFrame(number, time.monotonic() - started, graphs[key](frame).to_ndarray())
 
     return ThreadedSource(name, frames)

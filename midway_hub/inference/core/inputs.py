@@ -7,10 +7,10 @@ import os
 import sys
 import tempfile
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain, count, islice
 from pathlib import Path
 from typing import Any
@@ -38,10 +38,19 @@ from midway_hub.media.clip import (
 )
 from midway_hub.media.finding import files_in, kind_of
 from midway_hub.media.natural_order import natural_path_key
-from midway_hub.media.series import select_frames
+from midway_hub.media.series import one_series, select_frames
 from midway_hub.media.sources import Source, find_clips, missing_file
 from midway_hub.media.video import FrameReader, VideoError, open_images, open_video
-from midway_hub.media.video.depth import RANGE_SAMPLES, Range, default_range, evenly_spaced, to_unit_range, value_range
+from midway_hub.media.video.depth import (
+    RANGE_SAMPLES,
+    Range,
+    StreamScale,
+    default_range,
+    evenly_spaced,
+    to_unit_range,
+    value_range,
+    whole_range,
+)
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
 from midway_hub.media.video.reader import FrameValueError
 from midway_hub.media.video.timing import IMAGE_TIMING, Timing, decord_timing, read_opencv_capture
@@ -69,10 +78,13 @@ class ImageClip(Clip):
         timing: When they are shown.
 
     Attributes:
-        are_unrelated: Each image is scaled by its own values, unless `stretch` is asked for.
+        are_unrelated: Each image is scaled by its own values, unless they are numbered frames of one size, or `stretch`
+            is asked for.
+        stream_scale: The scale of the stream to which the images belong, if any.
     """
 
     are_unrelated = False
+    stream_scale: StreamScale | None = None
 
     def __init__(self, images: Mapping[int, Any], reading: Reading = ALL_FRAMES, timing: Timing = IMAGE_TIMING) -> None:
         self._timing = timing
@@ -100,6 +112,14 @@ class ImageClip(Clip):
     def stem(self, number: int) -> str | None:
         return self._images[number].stem if self._has_stems and self.files else None
 
+    def _frame(self, number: int, content: "Pixels | Callable[[], Pixels]") -> Frame:
+        image = self._images.get(number)
+        if isinstance(image, bytes):
+            with suppress(OSError):  # reading its pixels reports that
+                image = Image.open(io.BytesIO(image))
+        frame = super()._frame(number, content)
+        return replace(frame, profile=image.info.get("icc_profile")) if isinstance(image, Image.Image) else frame
+
     def _is_readable(self, number: int) -> bool:
         try:
             decode_frame(self._images[number], f"frame {number}")
@@ -120,8 +140,7 @@ class ImageClip(Clip):
         if self._reading.stretch:
             stretch = self._measure_range(colour_values(pixels, name))
         elif not is_array or is_uint16(pixels):
-            colours = colour_values(pixels, name)
-            stretch = default_range(colours, None if self.are_unrelated else partial(self._measure_range, colours))
+            stretch = self._default_range(colour_values(pixels, name), name)
 
         # Files and stretched arrays may contain any type of number
         if not is_array or (stretch and colour_values(pixels, name).dtype.kind == "i"):
@@ -135,13 +154,36 @@ class ImageClip(Clip):
         frame = pixels_from_array(pixels, name, stretch).detach()
         return frame.flip(0) if flip else frame
 
+    def _default_range(self, colours: np.ndarray, name: str) -> Range | None:
+        if self.stream_scale is not None:
+            return self.stream_scale.range_for(colours, name)
+        return default_range(colours, partial(self._measure_range, colours) if self._has_one_scale else None)
+
+    @cached_property
+    def _has_one_scale(self) -> bool:
+        if not self.are_unrelated:
+            return True
+        try:
+            numbers = one_series(file.name for file in self.files).numbers or ()
+        except ValueError:
+            return False
+        are_counted = len(numbers) > PAIR or np.diff(numbers).tolist() == [1]  # two numbers may be anything
+        is_one_folder = len({file.parent for file in self.files}) == 1
+        return are_counted and is_one_folder and len({each.shape for each in self._colours(RANGE_SAMPLES)}) == 1
+
     def _measure_range(self, current: np.ndarray) -> Range:
         """Return the range of values of the clip, whose frame `current` is being read."""
         if self._range is None:
-            numbers = (self.numbers[position] for position in evenly_spaced(len(self.numbers), RANGE_SAMPLES))
-            frames = (decode_frame(self._images[number], f"frame {number}") for number in numbers)
-            self._range = value_range(colour_values(*frame) for frame in frames)
+            sampled = value_range(self._colours(RANGE_SAMPLES))
+            self._range = sampled if self._reading.stretch else whole_range(sampled, self._colours(len(self._images)))
         return self._range
+
+    def _colours(self, count: int) -> Iterator[np.ndarray]:
+        """Yield the colours of images that are spread over the whole clip, also if this is only a part of it."""
+        images = [*self._images.values()]
+        for position in evenly_spaced(len(images), count):
+            with suppress(ValueError):  # reported when that frame is read
+                yield colour_values(*decode_frame(images[position], "frame"))
 
 
 class SingleImage(ImageClip):
@@ -155,12 +197,13 @@ class SingleImage(ImageClip):
 class ImageStream(ImageClip):
     """The images of an iterator, which may be endless and is read once.
 
-    Its range of values is that of the frames so far, and with `stretch` that of the first.
+    The first frame sets its range of values. Without `stretch`, a frame that outgrows it raises a ValueError.
     """
 
     def __init__(self, images: Iterator[tuple[int, Any]], reading: Reading, timing: Timing = IMAGE_TIMING) -> None:
         super().__init__({}, reading, timing)
         self._stream = images
+        self.stream_scale = StreamScale()
         self.numbers = range(reading.start, reading.end or sys.maxsize, reading.every)
 
     @property
@@ -184,9 +227,6 @@ class ImageStream(ImageClip):
     def _measure_range(self, current: np.ndarray) -> Range:
         if self._range is None:
             self._range = value_range([current])
-        elif not self._reading.stretch:
-            low, high = value_range([current])
-            self._range = (min(low, self._range[0]), max(high, self._range[1]))
         return self._range
 
 
@@ -270,10 +310,12 @@ def open_frame_folder(folder: Path, reading: Reading) -> Clip:
     return clip
 
 
-def read_frame(image: Any, number: int, *, bgr: bool = False) -> Frame:
+def read_frame(image: Any, number: int, scale: StreamScale, *, bgr: bool = False) -> Frame:
     """Read one image as a frame of a stream. The caller may reuse its buffer afterwards."""
     reading = Reading(bgr=bgr)
-    (frame,) = ImageClip({number: _snapshot(image, reading)}, reading)
+    clip = ImageClip({number: _snapshot(image, reading)}, reading)
+    clip.stream_scale = scale
+    (frame,) = clip
     return frame
 
 
@@ -561,7 +603,8 @@ def _snapshot(image: Any, reading: Reading) -> Any:
     """Copy the pixels of an image in memory, so that the iterator that yielded it may overwrite them."""
     if isinstance(image, Image.Image):
         pixels = decode_frame(image, "frame")[0]
-        return pixels[..., ::-1] if reading.bgr and pixels.ndim == RGB else pixels  # an array counts as BGR
+        is_flipped = reading.bgr and pixels.ndim == RGB  # an array counts as BGR
+        return pixels[..., [2, 1, 0, 3][: pixels.shape[-1]]] if is_flipped else pixels
     if isinstance(image, Tensor):
         return image.detach().clone()
     if hasattr(image, "asnumpy"):  # decord's

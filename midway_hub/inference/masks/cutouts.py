@@ -88,12 +88,12 @@ def _sound_of(clip: Clip) -> Sound | None:
 
 
 def _colour_profile(result: SegmentationResult) -> bytes | None:
-    """Return the ICC profile of a result's image file if it describes RGB, and otherwise None."""
-    file = result._frame(0).origin.file
-    if file is None or file.suffix.lower() not in IMAGE_SUFFIXES:
-        return None
-    with Image.open(file) as image:
-        profile = image.info.get("icc_profile")
+    """Return the ICC profile of a result's image if it describes RGB, and otherwise None."""
+    frame = result._frame(0)
+    profile = frame.profile
+    if frame.origin.file is not None and frame.origin.file.suffix.lower() in IMAGE_SUFFIXES:
+        with Image.open(frame.origin.file) as image:
+            profile = image.info.get("icc_profile")
     return profile if profile and profile[ICC_COLOUR_SPACE] == b"RGB " else None
 
 

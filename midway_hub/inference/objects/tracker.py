@@ -16,6 +16,7 @@ from midway_hub.media.bars import NO_BARS, Bars, first_bars
 from midway_hub.media.clip import Pixels, size_of
 from midway_hub.media.labels import IGNORE
 from midway_hub.media.transitions import TransitionFinder
+from midway_hub.media.video.depth import StreamScale
 from midway_hub.models.running.auxiliary import auxiliary_of
 from midway_hub.segmentation.labels.prompts import MAX_OBJECTS
 from midway_hub.tracking.objects.flow import ObjectFlow
@@ -63,6 +64,7 @@ class ObjectTracker:
         self._size = size
         self._offline = offline
         self._bgr = bgr
+        self._scale = StreamScale()
         self._tracks: dict[int, ObjectTrack] = {}
         self._pending: dict[int, Prompt] = {}
         self._names: dict[int, str] = {}
@@ -140,7 +142,7 @@ class ObjectTracker:
         Raises:
             ValueError: The frame's size has changed, or a new prompt does not fit it. The tracker stays as it was.
         """
-        loaded = read_frame(frame, self._number, bgr=self._bgr)
+        loaded = read_frame(frame, self._number, self._scale, bgr=self._bgr)
         size = size_of(loaded.pixels)
         check_size(self._number, size, self._frame_size or size)
         for prompt in self._pending.values():

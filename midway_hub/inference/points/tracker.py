@@ -16,6 +16,7 @@ from midway_hub.inference.points.result import TrackResult
 from midway_hub.media.bars import NO_BARS, Bars, first_bars
 from midway_hub.media.clip import Pixels, check_integer, size_of
 from midway_hub.media.transitions import TransitionWarning
+from midway_hub.media.video.depth import StreamScale
 from midway_hub.models.layers.flow import resize_flow
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.points.backend import PointBackend, check_count, checked_points, make_backend
@@ -64,6 +65,7 @@ class PointTracker:
         self._transitions = TransitionWarning() if options.asks_for_patches else None
         self._bars = NO_BARS
         self._bgr = bgr
+        self._scale = StreamScale()
         self._number = 0
         self._frame_size: tuple[int, int] | None = None
 
@@ -144,7 +146,7 @@ class PointTracker:
             ValueError: The frame's size has changed, a new point is outside it, or `flow` or `cut` is invalid. The
                 tracker stays as it was.
         """
-        loaded = read_frame(frame, self._number, bgr=self._bgr)
+        loaded = read_frame(frame, self._number, self._scale, bgr=self._bgr)
         size = size_of(loaded.pixels)
         check_size(self._number, size, self._frame_size or size)
         new_points = np.array([*self._pending.values()])

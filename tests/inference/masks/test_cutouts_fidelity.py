@@ -104,6 +104,10 @@ def test_colour_profile_is_kept(tmp_path):
     expected = shown_colour(tmp_path / "photos" / "0.jpg")
     assert abs(expected[0] - COLOUR[0]) > 20
 
+    files = sorted((tmp_path / "photos").iterdir())
+    for images in ([Image.open(file) for file in files], [file.read_bytes() for file in files]):
+        assert shown_colour(result_of(images).save(tmp_path / "a.png", cutout=True)) == expected
+
     result = result_of(tmp_path / "photos")
     assert shown_colour(result.save(tmp_path / "a.png", cutout=True)) == expected
     assert shown_colour(result.save(tmp_path / "a", cutout=True) / "0.png") == expected

@@ -9,7 +9,7 @@ import torch
 from PIL import Image
 
 import midway_hub as mh
-from midway_hub.inference.core.inputs import open_clip
+from midway_hub.inference.core.inputs import open_clip, open_pairs
 from midway_hub.media.picture_files import read_picture
 from midway_hub.media.video import VideoError, open_video
 from midway_hub.models.processing import load_frame
@@ -163,6 +163,35 @@ def test_one_scale_for_files(tmp_path, lamp, white):
     tifffile.imwrite(tmp_path / "stack.tif", frames)
     for name in ("frames", "stack.tif"):
         np.testing.assert_allclose(read(tmp_path / name)[..., 0], frames / white * 255, atol=0.51)
+
+
+def test_one_scale_for_images(tmp_path):
+    frames = lamp_clip()
+    files = [write(tmp_path / f"{number:04d}.png", frame) for number, frame in enumerate(frames)]
+    for source in (frames, list(frames), iter(frames), files, tmp_path):
+        np.testing.assert_allclose(read(source, collection=True)[..., 0], frames / 4095 * 255, atol=0.51)
+
+
+def test_one_scale_for_a_pair():
+    frames = lamp_clip(length=2)
+    _, (pair,) = open_pairs(*frames, task="flow")
+    np.testing.assert_allclose([frame.rgb[..., 0] for frame in pair], frames / 4095 * 255, atol=0.51)
+
+
+def test_outgrown_iterator_stops():
+    frames = lamp_clip(length=3)
+    with pytest.raises(ValueError, match=r"3900.*1023"):
+        read(iter(frames), stream=True)
+    np.testing.assert_allclose(read(iter(frames[1:]), stream=True)[..., 0], frames[1:] / 4095 * 255, atol=0.51)
+
+
+@pytest.mark.parametrize("tracker", ["PointTracker", "ObjectTracker"])
+def test_outgrown_tracker_stops(tracker):
+    dim, lit = lamp_clip(length=2)
+    tracker = getattr(mh, tracker)(model="midway_pico")
+    tracker.step(dim)
+    with pytest.raises(ValueError, match=r"3900.*1023"):
+        tracker.step(lit)
 
 
 def test_motion_stream_keeps_its_scale(minimal_net):
