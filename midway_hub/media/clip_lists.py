@@ -13,7 +13,7 @@ from midway_hub.media import finding
 from midway_hub.media.clip_roots import locate_paths, locate_youtube_clips
 from midway_hub.media.csv_numbers import DELIMITERS, HEADER_LINES, Table, column_name, split_rows
 from midway_hub.media.path_lists import COMMENT, existing_path, listed_path
-from midway_hub.media.text import read_lines
+from midway_hub.media.text import TOTAL, read_lines
 
 TABLE_SUFFIXES = (".csv", ".tsv")
 LIST_SUFFIXES = (finding.LIST_SUFFIX, *TABLE_SUFFIXES)
@@ -84,13 +84,22 @@ def read_clip_list(listing: Path, *, give_up: bool = False) -> tuple[list[Listed
         clips = [ListedClip(line, name, name) for line, name in enumerate(_class_names(listing).values(), start=1)]
         return _located(clips, listing, is_published=True), 0
 
-    lines = read_lines(listing)
+    lines = _without_total(read_lines(listing), listing.parent)
     if give_up and len(lines) > 20 * PROBED_LINES:
         with suppress(ValueError):  # the whole list may settle what its beginning leaves open
             clips, comments = _read_clips(lines[:PROBED_LINES], listing)
             if clips and not any(os.access(listing.parent / clip.path, os.F_OK) for clip in clips):
                 return clips, comments
     return _read_clips(lines, listing)
+
+
+def _without_total(lines: list[str], folder: Path) -> list[str]:
+    """Remove the row of totals that a spreadsheet adds at the end, unless a clip has that name."""
+    last = max((index for index, text in enumerate(lines) if text.strip(" \t,;|")), default=0)
+    cells = [cell.strip(' "') for cell in re.split(r"[\t,;|]|\s+(?=\d)", lines[last].strip(" \t,;|"))]
+    if not TOTAL.fullmatch(cells[0]) or existing_path(folder, lines[last]) or existing_path(folder, cells[0]):
+        return lines
+    return lines if any(re.search(r"[^\W\d]", cell) for cell in cells[1:]) else lines[:last]  # totals are numbers
 
 
 def _read_clips(lines: Sequence[str], listing: Path) -> tuple[list[ListedClip], int]:

@@ -103,3 +103,27 @@ def test_clips_in_a_subfolder():
 def test_times_without_a_unit_are_refused():
     with pytest.raises(ValueError, match="start_frame"):
         read_clip_list(write("list.csv", "path,label,start_frame,end_frame\na.mp4,wave,0,30\na.mp4,jump,30,60\n"))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "path,label,frames\na.mp4,walk,10\nb.mp4,run,20\nTotal,,30\n",
+        "label;path\nwalk;a.mp4\nrun;b.mp4\nGrand Total;2\n",
+        "label,path\nwalk,a.mp4\nsum,b.mp4\n",
+        "a.mp4\nb.mp4\nTotal: 2\n",
+        "```text\na.mp4\nb.mp4\n```\n",
+        "```csv\npath,label\na.mp4,walk\nb.mp4,run\nTotal\n```",
+    ],
+)
+def test_totals_and_fences_are_skipped(tmp_path, text):
+    for name in ("a.mp4", "b.mp4"):
+        (tmp_path / name).touch()
+    (tmp_path / "clips.csv").write_text(text)
+    assert [clip.path for clip in read_clip_list(tmp_path / "clips.csv")[0]] == ["a.mp4", "b.mp4"]
+
+
+def test_clip_may_be_named_total(tmp_path):
+    (tmp_path / "total").mkdir()
+    (tmp_path / "clips.txt").write_text("total\n")
+    assert [clip.path for clip in read_clip_list(tmp_path / "clips.txt")[0]] == ["total"]
