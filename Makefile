@@ -49,9 +49,11 @@ $(TRAIN): $(DEMO)
 	touch $@
 
 # The tests import little of what is installed, and Python compiles that on first use.
+# Datumaro reads our COCO files in a test. Its own bounds would downgrade OpenCV and pandas, so `dev` has what it imports.
 $(READY): pyproject.toml
 	$(CREATE_VENV)
 	$(INSTALL) --no-compile -e '.[dev]'
+	$(INSTALL) --no-compile --no-deps datumaro==1.13.12
 	touch $(DEMO) $(TRAIN) $@
 
 demo: $(DEMO)  ## what the network makes of the sample clip: midway-demo/index.html
