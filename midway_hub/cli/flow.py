@@ -174,7 +174,7 @@ def flow(
     name = model or FLOW_MODEL
     others = [] if compare is None else _compared_names(compare, name)
     _check_checkpoint_options([name, *others], runtime, fast=fast)
-    if runtime.dtype in opt.BEST or (fast and runtime.dtype == "float32"):
+    if runtime.dtype == "best" or (fast and runtime.dtype == "float32"):
         runtime = replace(runtime, dtype=recorded.get("dtype") or opt.best_dtype(runtime.device, task="flow"))
     if size in (None, "default"):
         size = "half" if fast else "default"

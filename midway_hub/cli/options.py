@@ -35,7 +35,6 @@ MAX_GRID = 256  # points per row
 MAX_COUNT = 1_000_000  # frames, steps and other counts
 
 ORIGINAL = "original"  # the value of --size that turns resizing off
-BEST = ("best", "auto")  # spellings of --dtype for the fastest precision
 MODEL_PANEL = "Model"
 INPUT_PANEL = "Input"
 OUTPUT_PANEL = "Output"

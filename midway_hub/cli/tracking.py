@@ -187,7 +187,7 @@ def track(
         show({"model": str(fitted), **facts}, as_json=as_json)
         return
 
-    if runtime.dtype in opt.BEST:
+    if runtime.dtype == "best":
         runtime = replace(runtime, dtype=opt.best_dtype(runtime.device, task="flow"))
     name, net = runtime.model_for(model, fallback=FLOW_MODEL)
     if method == "flow":

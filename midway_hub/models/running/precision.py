@@ -25,7 +25,6 @@ def native_bfloat16(device: torch.device | str = "cpu") -> bool:
 def checked_precision(name: str, called: str = "dtype") -> str:
     """Return the name of a precision that networks run in, one of `RUN_IN`; a ValueError, which calls it `called`,
     refuses others."""
-    name = "best" if name == "auto" else name  # an older word for it, of commands alone
     if name not in RUN_IN:
         raise ValueError(f"{called} must be one of {', '.join(RUN_IN)}, got {name!r}")
     return name
