@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from midway_hub.models.auto.backbone import MidwayBackbone
     from midway_hub.models.config import MidwayConfig
     from midway_hub.models.network import MidwayNetwork
-    from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
+    from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, Rollout, SegmentationOutput
     from midway_hub.models.processing import MidwayImageProcessor
     from midway_hub.registry import list_models
     from midway_hub.tracking.objects.prompts import Prompt
@@ -81,7 +81,7 @@ _NAMES = {
     "models.auto.backbone": "MidwayBackbone",
     "models.config": "MidwayConfig",
     "models.network": "MidwayNetwork",
-    "models.outputs": "ClipOutput Features FlowOutput Motion SegmentationOutput",
+    "models.outputs": "ClipOutput Features FlowOutput Motion Rollout SegmentationOutput",
     "models.processing": "MidwayImageProcessor",
     "registry": "list_models",
     "tracking.objects.prompts": "Prompt",
@@ -107,6 +107,7 @@ __all__ = [
     "ObjectTracker",
     "PointTracker",
     "Prompt",
+    "Rollout",
     "SegmentationOutput",
     "SegmentationResult",
     "TrackResult",

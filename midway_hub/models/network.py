@@ -29,15 +29,16 @@ from midway_hub.models.heads.flow import FlowHead, Tile
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
 from midway_hub.models.heads.staleness import HeadHistory, stale_head_error
 from midway_hub.models.layers.modes import exact_gradients
-from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, SegmentationOutput
+from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, Rollout, SegmentationOutput
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.processing.validation import check_pair
 from midway_hub.models.running.compilation import compile_blocks
-from midway_hub.models.running.dynamics import encode_clips, latents_for
+from midway_hub.models.running.dynamics import encode_clips
 from midway_hub.models.running.encoded_frame import Encode, EncodedFrame, Frames, Network, as_frame
 from midway_hub.models.running.flow import FlowEstimator
 from midway_hub.models.running.flow_stream import FlowStream
-from midway_hub.models.running.segmentation import segment_frame
+from midway_hub.models.running.latents import Latents, latents_of_pairs, latents_of_sequences
+from midway_hub.models.running.segmentation import segment_frame, segment_rollout
 from midway_hub.models.running.token_layouts import OutputFormat, as_features, intermediates
 from midway_hub.models.storage.default_heads import attach_default_head, with_default_head
 from midway_hub.models.storage.head_hint import missing_head_error
@@ -221,24 +222,48 @@ class MidwayNetwork(MidwayPreTrainedModel):
         with exact_gradients(source.pixels, target.pixels):
             return target.motion.infer(self.dynamics, *tokens, source.grid)
 
-    def predict(self, source: Frames, motion: Motion) -> tuple[Tensor, ...]:
-        """Apply motion that was inferred elsewhere to other source frames.
+    def predict(self, source: Frames, motion: Latents) -> tuple[Tensor, ...]:
+        """Apply motion that was inferred elsewhere to other source frames. For several steps, see `rollout`.
 
         Args:
-            source: (B, 3, H, W), of the size that the motion was inferred at.
-            motion: Of B pairs, or of one pair that is applied to every source.
+            source: (B, 3, H, W), of the size that the motion was inferred at; or one frame for all latents.
+            motion: Latents (B, M, Dm), or one (M, Dm) for every source, in any of the forms that `rollout` takes.
 
         Returns:
-            Predicted features, one (B, 1+N, D) per level, coarse to fine.
+            Predicted features, one (B, 1+N, D) for each level that has latents, coarse to fine.
 
         Raises:
-            TypeError: `motion` is not a result of `infer_motion`.
-            ValueError: The network has no dynamics, or frames and motion do not fit.
+            TypeError: `motion` is not made of numbers.
+            ValueError: The network has no dynamics; or the latents have another shape, lack a level or are not finite.
         """
         layers = self.dynamics_layers()
         source = as_frame(self, source, "source")
-        latents = latents_for(source, motion)
+        latents = latents_of_pairs(source, motion)
         return self.dynamics.predict(source.pair_tokens("student", layers), latents, source.grid)
+
+    def rollout(self, frame: Frames, latents: Latents) -> Rollout:
+        """Predict the features of future frames from one frame and motion latents, differentiably.
+
+        Warping dynamics carry every block by the finest level's latents. The others predict each level from its own
+        latents, and feed it back. Given only the finest, they predict only that, and keep the first frame as context.
+
+        Args:
+            frame: (B, 3, H, W), of the size that the latents were inferred at; or one frame for all sequences.
+            latents: B sequences (B, S, M, Dm) of S steps, or one (S, M, Dm). Pass a tensor or an array of the finest
+                level, a tuple or a dict of those of all levels, or a `Motion`. The last two axes may be flat, as in a
+                table's column.
+
+        Returns:
+            The features after each step. `segment` takes them, if they have `last`.
+
+        Raises:
+            TypeError: `latents` are not made of numbers.
+            ValueError: The network has no dynamics; or the latents have another shape, lack a level or are not finite.
+        """
+        layers = self.dynamics_layers()
+        frame = as_frame(self, frame, "frame")
+        sequences = latents_of_sequences(frame, latents)
+        return self.dynamics.rollout(frame.pair_tokens("student", layers), sequences, frame.grid)
 
     def dynamics_tokens(self, frames: Frames, network: Network) -> dict[int, Tensor]:
         """Encode frames as input for `net.dynamics(source, target, grid)`.
@@ -369,7 +394,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
 
     def segment(
         self,
-        images: Frames,
+        images: Frames | Rollout,
         *,
         slide: tuple[int, int] | Literal["default"] | None = "default",
         classes: ClassSelection = None,
@@ -377,7 +402,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         """Classify every pixel.
 
         Args:
-            images: (B, 3, H, W), any H and W.
+            images: (B, 3, H, W), any H and W; or a `Rollout`, whose frames are segmented whole, as (B, S, ...).
             slide: Side and step of a sliding window in pixels, or None for whole frames; default: the head's.
             classes: `"all"` for every class of the head, or a list of classes and groups, after which comes `"other"`.
                 A name that is both means the group, and a class that is listed beside its group is taken out of it.
@@ -393,8 +418,13 @@ class MidwayNetwork(MidwayPreTrainedModel):
         """
         net = with_default_head(self, "segmentation")
         config = net.require_head("segmentation").config
-        frame = as_frame(net, images, "images", any_size=True)
-        output = segment_frame(net, frame, config.slide if slide == "default" else slide, config.class_set(classes))
+        if isinstance(images, Rollout):
+            if slide not in ("default", None):
+                raise ValueError(f"slide={slide!r} needs pixels, which a rollout has not; omit it")
+            output = segment_rollout(net, images, config.class_set(classes))
+        else:
+            frame = as_frame(net, images, "images", any_size=True)
+            output = segment_frame(net, frame, config.slide if slide == "default" else slide, config.class_set(classes))
         self._watch("segmentation", output.logits)
         return output
 

@@ -92,6 +92,24 @@ class Motion(NetworkOutput):
         return self.map(lambda tensor: tensor[:, index])
 
 
+@dataclass(frozen=True)
+class Rollout(NetworkOutput):
+    """The features that `MidwayNetwork.rollout` predicts for B sequences of S future frames.
+
+    Attributes:
+        levels: Encoder blocks whose features are predicted, coarse to fine.
+        grid: Patch grid (h, w).
+        predicted: Per level, (B, S, 1+N, D), CLS first. Compare them by their cosine with that block in
+            `net.prediction_targets` of the true frames.
+        last: (B, S, D, h, w), as `encode` gives for the true frames; None unless the dynamics warp.
+    """
+
+    levels: tuple[int, ...]
+    grid: tuple[int, int]
+    predicted: tuple[Tensor, ...]
+    last: Tensor | None
+
+
 @dataclass(frozen=True, init=False)
 class ClipOutput(NetworkOutput):
     """What `MidwayNetwork.forward` returns for images, or for clips of T frames.
@@ -169,7 +187,7 @@ class FlowOutput(NetworkOutput):
 
 @dataclass(frozen=True)
 class SegmentationOutput(NetworkOutput):
-    """Semantic segmentation, at the size of the input frames.
+    """Semantic segmentation, at the size of the input frames. That of a `Rollout` has the leading axes (B, S).
 
     Attributes:
         logits: (B, K, H, W). With a list of classes, that of `other` is the strongest of the unlisted ones.
@@ -186,4 +204,13 @@ class SegmentationOutput(NetworkOutput):
     probabilities: Tensor | None = None
 
 
-__all__ = ["ClipOutput", "Features", "FlowOutput", "Motion", "NetworkOutput", "SegmentationOutput", "TensorRecord"]
+__all__ = [
+    "ClipOutput",
+    "Features",
+    "FlowOutput",
+    "Motion",
+    "NetworkOutput",
+    "Rollout",
+    "SegmentationOutput",
+    "TensorRecord",
+]

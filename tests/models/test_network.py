@@ -552,8 +552,8 @@ def test_predict_refuses_motion_that_does_not_go_with_the_source(tiny_net):
         tiny_net.predict(torch.zeros(2, 3, 48, 32), motion)
     with pytest.raises(ValueError, match=r"3 frames.* 2 pairs"):
         tiny_net.predict(torch.zeros(3, 3, 32, 32), motion)
-    with pytest.raises(TypeError, match=r"motion.*infer_motion"):
-        tiny_net.predict(GOOD, motion.latents)
+    with pytest.raises(TypeError, match="str"):
+        tiny_net.predict(GOOD, "left")
     with pytest.raises(ValueError, match=r"motion\.pair\(index\)"):
         tiny_net.predict(GOOD, tiny_net(GOOD.repeat(1, 2, 1, 1, 1).reshape(1, 2, 3, 32, 32)).motion)
 

@@ -71,6 +71,14 @@ def test_motion_of_every_level(golden, motion, golden_level, block):
 
 
 @torch.no_grad()
+def test_first_step_of_a_rollout(golden, net, frames, motion):
+    sources = torch.cat(frames)
+    future = net.rollout(sources, tuple(each[:, None].numpy() for each in motion.latents))
+    torch.testing.assert_close([each[:, 0] for each in future.predicted], [*net.predict(sources, motion)])
+    assert_golden(golden, "vit_small.lvl0.pred", future.predicted[-1][:, 0, TOKENS])
+
+
+@torch.no_grad()
 def test_the_dense_prediction_loss(golden, net, frames, motion):
     targets = net.encode(torch.cat(frames[::-1]), layers=[2, 5, 8], output_format="tokens").layers
     losses = [

@@ -8,6 +8,7 @@ import runpy
 
 import numpy as np
 import pytest
+import torch
 from locations import ROOT
 from PIL import Image
 
@@ -46,3 +47,9 @@ def test_stored_outputs_are_current(name):
 def test_every_notebook_is_on_the_examples_page_and_on_the_site():
     page, site = ((ROOT / file).read_text() for file in ("examples/README.md", "docs/site/mkdocs.yml"))
     assert all(f"({name}.ipynb)" in page and f"examples/{name}.ipynb" in site for name in NOTEBOOKS)
+
+
+def test_planning_reaches_the_goal(capsys):
+    with torch.enable_grad():  # restores the mode that the script sets
+        runpy.run_path(str(EXAMPLES / "plan_by_rollouts.py"))
+    assert capsys.readouterr().out.endswith(f"{[[12, -12]] * 3}\n")

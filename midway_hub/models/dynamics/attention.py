@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from midway_hub.models.config import MidwayConfig
@@ -11,7 +12,7 @@ from midway_hub.models.layers.blocks import CrossBlock, GatingUnit, SelfAttentio
 from midway_hub.models.layers.modes import checkpoint_input, without_gradients
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.products import fast_products
-from midway_hub.models.outputs import Motion
+from midway_hub.models.outputs import Motion, Rollout
 
 
 class DynamicsLevel(nn.Module):
@@ -208,10 +209,40 @@ class Dynamics(nn.Module):
     def predict(
         self, source: Mapping[int, Tensor], latents: Sequence[Tensor], grid: tuple[int, int] | None = None
     ) -> tuple[Tensor, ...]:
-        """Apply motion latents (one (B, M, Dm) per level) to a source frame; returns one (B, 1+N, D) per level."""
-        backward_source = source[self.top]
+        """Apply motion latents (B, M, Dm) of the finest levels to source frames; returns one (B, 1+N, D) for each."""
+        return self._predict(self.features(source, grid), latents, grid)
+
+    def rollout(self, source: Mapping[int, Tensor], latents: Sequence[Tensor], grid: tuple[int, int]) -> Rollout:
+        """Apply sequences of latents (B, S, M, Dm) of the finest levels, and feed each level's prediction back.
+
+        The last block, and any level without latents, keeps the features of the first frame.
+        """
+        levels = tuple(map(int, self.levels))[-len(latents) :]
+        state = dict(self.features(source, grid))
+        steps = []
+        for motions in zip(*(each.unbind(1) for each in latents), strict=True):
+            steps.append(self._predict(state, motions, grid))
+            for level, prediction in zip(levels, steps[-1], strict=True):
+                # The loss compares only directions, so the length of a prediction means nothing.
+                state[level] = F.normalize(prediction, dim=-1) * state[level].norm(dim=-1, keepdim=True)
+        predicted = tuple(torch.stack(each, 1) for each in zip(*steps, strict=True))
+        return Rollout(levels=levels, grid=grid, predicted=predicted, last=None)
+
+    def features(self, tokens: Mapping[int, Tensor], grid: tuple[int, int] | None) -> Mapping[int, Tensor]:
+        """Return what is predicted of the encoder's tokens."""
+        return tokens
+
+    def _predict(
+        self, source: Mapping[int, Tensor], latents: Sequence[Tensor], grid: tuple[int, int] | None
+    ) -> tuple[Tensor, ...]:
+        batch = latents[0].shape[0]
+        motions = dict(zip(reversed(self.levels.keys()), reversed(latents), strict=False))
+        higher = source[self.top]
         predictions = []
-        for (name, level), motion in zip(self.levels.items(), latents, strict=True):
-            backward_source = level.refine_source(source[int(name)], backward_source)
-            predictions.append(level.predict(self.motion_proj(motion), backward_source))
+        for name, level in self.levels.items():
+            lateral = source[int(name)]
+            count = max(lateral.shape[0], higher.shape[0])  # one frame may serve all rows
+            higher = level.refine_source(lateral.expand(count, -1, -1), higher.expand(count, -1, -1))
+            if name in motions:
+                predictions.append(level.predict(self.motion_proj(motions[name]), higher.expand(batch, -1, -1)))
         return tuple(predictions)

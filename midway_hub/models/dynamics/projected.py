@@ -87,10 +87,14 @@ class ProjectedDynamics(Dynamics):
         motion = self._infer(self._with_positions(source, grid), self._with_positions(target, grid), grid, signs)
         return replace(motion, predicted=self._without_positions(motion.predicted))
 
-    def predict(self, source: Tokens, latents: Sequence[Tensor], grid: Grid | None = None) -> tuple[Tensor, ...]:
+    def features(self, tokens: Tokens, grid: Grid | None) -> Tokens:
         if grid is None:
             raise ValueError("projected dynamics need the patch grid of the source frame; pass grid=(h, w)")
-        return self._without_positions(super().predict(self._with_positions(self.project(source, grid), grid), latents))
+        return self.project(tokens, grid)
+
+    def _predict(self, source: Tokens, latents: Sequence[Tensor], grid: Grid | None) -> tuple[Tensor, ...]:
+        assert grid is not None
+        return self._without_positions(super()._predict(self._with_positions(source, grid), latents, grid))
 
     def backward_features(self, target: Tokens) -> dict[int, Tensor]:
         raise ValueError(
@@ -100,8 +104,10 @@ class ProjectedDynamics(Dynamics):
 
     def _with_positions(self, features: Tokens, grid: Grid) -> dict[int, Tensor]:
         positions = resize_position_embedding(self.token_positions, self.stored_grid, grid)
-        positions = positions.expand(features[self.top].shape[0], -1, -1)
-        return {block: torch.cat([values, positions], dim=-1) for block, values in features.items()}
+        return {
+            block: torch.cat([values, positions.expand(values.shape[0], -1, -1)], dim=-1)
+            for block, values in features.items()
+        }
 
     def _without_positions(self, predictions: Sequence[Tensor]) -> tuple[Tensor, ...]:
         return tuple(tokens[..., : self.feature_dim] for tokens in predictions)

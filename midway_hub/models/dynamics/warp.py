@@ -7,7 +7,7 @@ With the predictor `subpatch_warp`, the last level's displacements are refined t
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import torch
 import torch.nn.functional as F
@@ -21,7 +21,7 @@ from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.layers.rope import grid_places
-from midway_hub.models.outputs import Motion
+from midway_hub.models.outputs import Motion, Rollout
 
 Grid = tuple[int, int]
 Tokens = Mapping[int, Tensor]
@@ -33,6 +33,7 @@ GROUP_SHARPNESS = 2  # the same for the grouping
 GROUP_DECAY = 1.5  # initial logit per patch of distance within a group
 EVIDENCE = 0.7  # initial weight of each vote's log-probability
 INERTIA = 0.2  # initial logit per patch of distance from the level above
+LEAST_WEIGHT = 1e-9  # of a source patch in a rollout; a patch that nothing reaches gets the frame's mean
 SUBPATCH_LEVELS = 2  # how many of the last levels' blocks the refinement reads
 
 
@@ -183,12 +184,57 @@ class WarpDynamics(SelfInitialising):
         return ((peak * down)[..., None] * across[:, :, None]).flatten(2)
 
     def predict(self, source: Tokens, latents: tuple[Tensor, ...], grid: Grid) -> tuple[Tensor, ...]:
+        """Apply motion latents (B, M, 4) of the finest levels to source frames; returns one (B, 1+N, D) for each."""
         return self._warped(source, self.contents(source, grid), latents, grid)
+
+    def rollout(self, source: Tokens, latents: tuple[Tensor, ...], grid: Grid) -> Rollout:
+        """Carry every block of the source frames by sequences (B, S, M, 4) of the finest level's latents.
+
+        Warping again and again would blur. So the displacements are added along each token's path, and each step
+        warps the first frame once. Unlike in `predict`, the weights of every target patch sum to 1.
+        """
+        contents = self.contents(source, grid)
+        moving = torch.cat([*contents.values()], 2)
+        staying = torch.cat([source[block] for block in contents], 2) - F.pad(moving, (0, 0, 1, 0))
+
+        steps = []
+        for total in self._composed(latents[-1].float(), grid):
+            weights = self.transport(total, grid) + LEAST_WEIGHT
+            steps.append(F.pad(weights / weights.sum(1, keepdim=True), (1, 0)).mT)  # the CLS token stays
+        weights = torch.stack(steps, 1).to(moving.dtype)
+
+        # One product for all blocks and steps, and for all sequences that share a frame
+        rows = weights.reshape(len(moving), -1, weights.shape[-1])
+        with fast_products(moving):
+            carried = F.linear(rows[0], moving[0].T) if len(moving) == 1 else rows @ moving
+        tokens = carried.view(*weights.shape[:3], -1).add_(staying[:, None])
+        by_block = dict(zip(contents, tokens.chunk(len(contents), 3), strict=True))
+
+        levels = tuple(map(int, self.levels))
+        last = by_block[self.top][:, :, 1:].mT.unflatten(3, grid)
+        return Rollout(levels=levels, grid=grid, predicted=tuple(by_block[level] for level in levels), last=last)
+
+    def _composed(self, latents: Tensor, grid: Grid) -> Iterator[Tensor]:
+        """Yield the motion (B, M, 4) from the first frame to each later one, given that of every step (B, S, M, 4)."""
+        lattice = latents.new_tensor(self.lattice)
+        starts = (
+            2 * grid_places(self.lattice, latents.device).flip(1) + 1
+        ) / lattice - 1  # as `grid_sample` takes them
+        patch = 2 / latents.new_tensor(grid[::-1])
+        displacement = torch.zeros_like(latents[:, 0, :, :2])
+        for step in latents.unbind(1):
+            positions = (starts + displacement * patch)[:, None]
+            motion = F.grid_sample(
+                step.mT.unflatten(2, self.lattice), positions, padding_mode="border", align_corners=False
+            )
+            motion = motion[:, :, 0].mT
+            displacement = displacement + motion[..., :2]
+            yield torch.cat([displacement, motion[..., 2:]], 2)
 
     def _warped(self, source: Tokens, contents: Tokens, latents: tuple[Tensor, ...], grid: Grid) -> tuple[Tensor, ...]:
         return tuple(
             source[level] + F.pad(self.transport(motion, grid).mT @ contents[level] - contents[level], (0, 0, 1, 0))
-            for level, motion in zip(map(int, self.levels), latents, strict=True)
+            for level, motion in zip([*map(int, self.levels)][-len(latents) :], latents, strict=True)
         )
 
     def backward_features(self, target: Tokens) -> dict[int, Tensor]:

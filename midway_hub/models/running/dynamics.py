@@ -1,4 +1,4 @@
-"""Running any dynamics on the frames of clips, and applying their latents to other frames."""
+"""Running any dynamics on the frames of clips."""
 
 from __future__ import annotations
 
@@ -35,25 +35,6 @@ def encode_clips(
         motion = net.dynamics(source, target, frames.grid)
     motion = motion.map(lambda tensor: tensor.unflatten(0, (batch, length - 1)))
     return teacher, motion
-
-
-def latents_for(source: EncodedFrame, motion: Motion) -> tuple[Tensor, ...]:
-    """Check that motion can be applied to frames, and return its latents for each of them."""
-    if not isinstance(motion, Motion):
-        raise TypeError(f"motion must come from infer_motion(), got {type(motion).__name__}")
-    if motion.target_context.ndim == 4:
-        raise ValueError("motion covers a whole clip; select one pair of frames with motion.pair(index)")
-    if motion.grid != source.grid:
-        raise ValueError(
-            f"source has a patch grid of {source.grid}, but motion has {motion.grid}; use frames of the same size"
-        )
-    pairs = motion.latents[0].shape[0]
-    batch = source.pixels.shape[0]
-    if pairs not in (1, batch):
-        raise ValueError(
-            f"source has {batch} frames, but motion has {pairs} pairs; expected one pair per frame, or a single pair"
-        )
-    return tuple(latents.expand(batch, -1, -1) for latents in motion.latents)
 
 
 def _drop_frame(tokens: Tensor, batch: int, frame: Literal[0, -1]) -> Tensor:

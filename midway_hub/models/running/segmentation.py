@@ -11,7 +11,7 @@ from torch import Tensor
 from midway_hub.models.heads.base import patch_map
 from midway_hub.models.heads.class_sets import ClassSet, ListWithProbabilities
 from midway_hub.models.layers.flow import resized
-from midway_hub.models.outputs import SegmentationOutput
+from midway_hub.models.outputs import Rollout, SegmentationOutput
 from midway_hub.models.processing.validation import need_finite
 from midway_hub.models.running.encoded_frame import EncodedFrame, Parts, as_frame
 from midway_hub.models.running.windows import predict_in_windows, stepped_windows
@@ -34,10 +34,13 @@ def head_features(frame: EncodedFrame, head: Any = None) -> tuple[Tensor, ...]:
 def head_logits(net: Parts, frame: EncodedFrame, classes: ClassSet | None = None) -> Tensor:
     """Return logits (B, K, h', w') at the head's resolution, for a frame whose sides are multiples of the patch."""
     head = net.segmentation_head
-    inputs = head_features(frame, head), net.head_pixels("segmentation", frame.pixels)
+    return _classify(head, head_features(frame, head), net.head_pixels("segmentation", frame.pixels), classes)
+
+
+def _classify(head: Any, features: tuple[Tensor, ...], pixels: Tensor | None, classes: ClassSet | None) -> Tensor:
     if classes in (None, head.config.class_set()):
-        return head(*inputs)  # a plugin's own `forward` may take no classes
-    return head(*inputs, classes)
+        return head(features, pixels)  # a plugin's own `forward` may take no classes
+    return head(features, pixels, classes)
 
 
 def segmentation_features(net: Parts, images: Tensor) -> tuple[Tensor, ...]:
@@ -68,7 +71,30 @@ def segment_frame(
             return _pixel_logits(net, EncodedFrame(net, pixels), classes)
 
         logits = predict_in_windows(predict, [frame.pixels], offsets, window, at_once=FRAMES_AT_ONCE)
+    return _output(logits, classes)
 
+
+def segment_rollout(net: Parts, rollout: Rollout, classes: ClassSet) -> SegmentationOutput:
+    """Segment predicted features. There are no pixels, so the edges are those of the patches, interpolated."""
+    if rollout.last is None:
+        raise ValueError("this rollout has no `last`, so it cannot be segmented; only warping dynamics predict that")
+    head = net.segmentation_head
+    maps = {
+        level: patch_map(each.flatten(0, 1), rollout.grid)
+        for level, each in zip(rollout.levels, rollout.predicted, strict=True)
+    }
+    maps[net.config.depth - 1] = rollout.last.flatten(0, 1)
+    if not maps.keys() >= {*head.layers}:
+        raise ValueError(f"the segmentation head reads the blocks {head.layers}, but the rollout has {tuple(maps)}")
+
+    logits = _classify(head, tuple(maps[layer] for layer in head.layers), None, classes)
+    size = [side * net.config.patch_size for side in rollout.grid]
+    output = _output(F.interpolate(logits.float(), size=size, mode="bilinear"), classes)
+    leading = rollout.last.shape[:2]
+    return output.map(lambda values: values.unflatten(0, leading))
+
+
+def _output(logits: Tensor, classes: ClassSet) -> SegmentationOutput:
     need_finite(logits, "the segmentation")  # argmax would hide it
     probabilities = None
     if isinstance(classes, ListWithProbabilities):

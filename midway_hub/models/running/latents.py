@@ -1,0 +1,97 @@
+"""Motion latents as plain data: reading the forms in which users have them, and checking them against a network."""
+
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from numpy.typing import ArrayLike
+from torch import Tensor
+
+from midway_hub.models.outputs import Motion
+from midway_hub.models.running.encoded_frame import EncodedFrame
+
+Latents: TypeAlias = Motion | Tensor | ArrayLike | tuple[Any, ...] | Mapping[int, Any]
+"""A `Motion`; a tensor or an array per level, as a tuple or by level; or only that of the finest level."""
+
+
+def latents_of_pairs(source: EncodedFrame, latents: Latents) -> tuple[Tensor, ...]:
+    """Return latents (B, M, Dm) for B frames, or for one frame that serves all: of all levels, or of the finest."""
+    if isinstance(latents, Motion) and latents.target_context.ndim == 4:
+        raise ValueError("motion covers a whole clip; select one pair with motion.pair(index), or call rollout")
+    levels = _read_levels(source, latents, "(B, {M}, {Dm}) or ({M}, {Dm})", most_axes=1)
+    return _for_frames(source, [each if each.ndim == 3 else each[None] for each in levels], "pairs")
+
+
+def latents_of_sequences(source: EncodedFrame, latents: Latents) -> tuple[Tensor, ...]:
+    """Do as `latents_of_pairs` for sequences (B, S, M, Dm) of S steps."""
+    levels = _read_levels(source, latents, "(B, S, {M}, {Dm}) or (S, {M}, {Dm}) for S steps", most_axes=2)
+    if isinstance(latents, Motion) and levels[0].ndim == 3:  # B pairs are one step each
+        levels = [each[:, None] for each in levels]
+    if levels[0].ndim == 3 and len(levels[0]) > 1 and len(source.pixels) > 1:
+        raise ValueError(
+            f"latents of shape {tuple(levels[0].shape)} could be one step per frame or one sequence for all "
+            f"{len(source.pixels)} frames; pass latents[:, None] or latents[None]"
+        )
+    return _for_frames(source, [each[(None,) * (4 - each.ndim)] for each in levels], "sequences")
+
+
+def _read_levels(source: EncodedFrame, latents: Latents, shapes: str, *, most_axes: int) -> list[Tensor]:
+    """Return finite tensors (..., M, Dm) of one shape, on the frames' device and in their precision."""
+    if isinstance(latents, Motion) and tuple(latents.grid) != source.grid:
+        raise ValueError(
+            f"source has a patch grid of {source.grid}, but motion has {latents.grid}; use frames of the same size"
+        )
+    config = source.net.config
+    size = (config.num_motion_tokens, config.motion_dim)
+    tensors = [_as_tensor(each).to(source.pixels) for each in _by_level(latents, tuple(config.levels))]
+
+    # A table's column has each latent as one flat row.
+    levels = [each.unflatten(-1, size) if each.shape[-1:] == (size[0] * size[1],) else each for each in tensors]
+    shape = levels[0].shape
+    if shape[-2:] != size or len(shape) > 2 + most_axes or 0 in shape or any(each.shape != shape for each in levels):
+        given = ", ".join(dict.fromkeys(str(tuple(each.shape)) for each in tensors))
+        raise ValueError(f"latents must have the shape {shapes.format(M=size[0], Dm=size[1])}, got {given}")
+    if not torch.compiler.is_compiling() and not all(each.isfinite().all() for each in levels):
+        raise ValueError(f"latents must be finite in {source.pixels.dtype}, but contain NaN or infinity")
+    return levels
+
+
+def _by_level(latents: Any, levels: tuple[int, ...]) -> list[Any]:
+    """Return the values of every level, coarse to fine, or those of the finest alone."""
+    if isinstance(latents, Motion):
+        latents = dict(zip(latents.levels, latents.latents, strict=True))
+    if isinstance(latents, Mapping):
+        if latents.keys() not in ({*levels}, {levels[-1]}):
+            raise ValueError(f"latents must have the levels {levels}, or only {levels[-1]}; got {tuple(latents)}")
+        return [latents[level] for level in levels if level in latents]
+
+    # A list may also contain the rows of one level.
+    axes = getattr(latents[0], "ndim", 0) if isinstance(latents, list) and latents else 0
+    if axes == 2 and len(latents) == len(levels) > 1:
+        raise ValueError(f"a list of {len(levels)} latents could be levels or rows; pass a tuple, or stack the rows")
+    if not isinstance(latents, tuple) and axes < 3:
+        return [latents]
+    if len(latents) not in (1, len(levels)):
+        raise ValueError(f"latents must have one entry for each of the levels {levels}, got {len(latents)}")
+    return [*latents]
+
+
+def _as_tensor(values: Any) -> Tensor:
+    """Convert an array, or a column whose rows are arrays. Tensors keep their gradients."""
+    if isinstance(values, Tensor):
+        return values
+    if isinstance(values, list) and values and all(isinstance(row, Tensor) for row in values):
+        return torch.stack(values)
+    try:
+        array = np.asarray(values)
+        return torch.from_numpy(np.array(array.tolist() if array.dtype == object and array.ndim else array, np.float32))
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"latents must be a Motion, tensors or arrays, got {type(values).__name__}: {error}") from error
+
+
+def _for_frames(source: EncodedFrame, levels: list[Tensor], unit: str) -> tuple[Tensor, ...]:
+    frames, count = len(source.pixels), len(levels[0])
+    if 1 not in (frames, count) and frames != count:
+        raise ValueError(f"source has {frames} frames, but the latents have {count} {unit}; expected as many, or one")
+    return tuple(each.expand(max(frames, count), *each.shape[1:]) for each in levels)
