@@ -261,7 +261,7 @@ def _show_results(folder: Path) -> None:
 
     results = Results.read(folder)
     console.table(f"Results of {results.chain}", HEADER, results.rows())
-    for line in (*results.warnings(), *results.notes(), f"{folder}: {RESULTS}, report.html"):
+    for line in filter(None, [results.warning(), *results.notes(), f"{folder}: {RESULTS}, report.html"]):
         console.say(line)
 
 

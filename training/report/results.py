@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Self
@@ -11,7 +10,7 @@ from urllib.parse import quote
 from midway_hub._utils.files.atomic import write_text
 from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.json import read_json, write_json
-from midway_hub.models.storage.cards import CARD
+from midway_hub.models.storage.cards import CARD, is_handwritten
 from midway_hub.models.storage.markdown import markdown_table, markdown_text
 from midway_hub.training.report.page import REPORT_FILE
 from midway_hub.training.report.plots import make_plots
@@ -81,8 +80,10 @@ class Results:
         """Return the reasons why scores are not comparable with the paper's, each once."""
         return list(dict.fromkeys(difference for score in self.scores for difference in score.differences))
 
-    def warnings(self) -> list[str]:
-        return [f"Not comparable: {difference}." for difference in self.differences()]
+    def warning(self) -> str:
+        """Return these reasons in one sentence; empty if there are none."""
+        differences = self.differences()
+        return f"Not comparable with the paper: {'; '.join(differences)}." if differences else ""
 
     def notes(self) -> list[str]:
         """Return the source of the paper's figures, and the notes on the datasets, each once."""
@@ -114,7 +115,7 @@ def write_results(folder: Path, results: Results, runs: Mapping[str, RunRecord])
 
 def _stage_summary(name: str, record: RunRecord) -> dict[str, Any]:
     """Return what the report shows of a stage: its length, the time that validation took, and the validation curves."""
-    facts = {"recipe": record.recipe, "optimizer steps": f"{record.step:,}"}
+    facts = {"optimizer steps": f"{record.step:,}"}
     if hours := record.training_hours(record.step):
         durations = [record.logged(metric).values() for metric in record.series if metric.endswith("/seconds")]
         facts |= {"training hours": f"{hours:.2f}", "validation hours": f"{sum(map(sum, durations)) / 3600:.2f}"}
@@ -122,24 +123,28 @@ def _stage_summary(name: str, record: RunRecord) -> dict[str, Any]:
     validated = replace(record, series={key: record.series[key] for key in PLOTTED_METRICS if key in record.series})
     plots = [plot for section in make_plots(validated).values() for plot in section]
     link = f"{quote(name)}/{REPORT_FILE}"
-    return {"name": name, "facts": facts, "verdict": record.run.get("verdict"), "plots": plots, "link": link}
+    return {"name": name, "record": record, "facts": facts, "plots": plots, "link": link}
 
 
 def add_to_card(export: Path, results: Results) -> None:
-    """Put the results into the model card of an export, before its first section. Its other text stays as it is."""
+    """Put the results into an export's model card, before its first section, unless the user has taken it over."""
+    card = export / CARD
+    if not card.is_file() or is_handwritten(card):
+        return
+
+    warning = results.warning()
     paragraphs = [
         _START,
         "## Results",
-        *(f"> **{markdown_text(warning)}**" for warning in results.warnings()),
         markdown_table(HEADER, results.rows()),
+        warning and f"> {markdown_text(warning)}",
         *map(markdown_text, results.notes()),
         _END,
     ]
-    section = "\n\n".join(paragraphs) + "\n\n"
+    section = "\n\n".join(filter(None, paragraphs)) + "\n\n"
 
-    with suppress(FileNotFoundError):  # the user has deleted it
-        text = (export / CARD).read_text(encoding="utf-8")
-        place = re.search(rf"(?s){_START}.*?{_END}\n*", text) or re.search(r"(?m)^(?=## )|\Z", text)
-        assert place is not None
-        if place[0] != section:
-            write_text(export / CARD, text[: place.start()] + section + text[place.end() :])
+    text = card.read_text(encoding="utf-8")
+    place = re.search(rf"(?s){_START}.*?{_END}\n*", text) or re.search(r"(?m)^(?=## )|\Z", text)
+    assert place is not None
+    if place[0] != section:
+        write_text(card, text[: place.start()] + section + text[place.end() :])

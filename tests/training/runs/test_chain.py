@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 import shlex
 import shutil
 import signal
@@ -23,6 +24,7 @@ from midway_hub.training.migrations import chain_as_begun
 from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.runs.chain import Chain, _stage_folders, configure, read_chain, reproduce
+from midway_hub.training.tasks.config import make_task_plan
 
 TINY = (
     "engine.checkpoint_every_steps=1",
@@ -172,6 +174,17 @@ def test_pack_is_recognised(tmp_path, arguments):
     configs = papers_configs(tmp_path, *(word.format(pack) for word in arguments.split()), without=["videos"])
     assert [config.data.source for config in configs.values()] == ["pack", "files", "files", "files"]
     assert configs["pretrain"].data.path == pack
+
+
+@pytest.mark.parametrize(
+    ("stage", "windows", "passes"), [("segmentation", 15, 1), ("flow", 27, 2), ("both_heads", 15, 1)]
+)
+def test_validation_costs_under_three_percent(tmp_path, stage, windows, passes):
+    """Count forward passes: the windows of an image or a pair on one GPU, against the training on eight."""
+    config = papers_configs(tmp_path)[stage]
+    steps = make_task_plan(config, items=7000, world_size=8).run_length.steps
+    validated = (1 + math.ceil(steps / config.evaluation.every_steps)) * config.evaluation.limit * windows
+    assert validated < 0.03 * passes * steps * config.data.batch_size / 8
 
 
 def test_probe_reads_an_overridden_root(tmp_path):

@@ -66,6 +66,7 @@ def test_disk_is_that_of_the_run():
     with without_plots():
         reproduce(chain, Path("out"), overrides=overrides)
     for stage in forecast.stages:
-        used = sum(file.stat().st_size for file in Path("out", stage.name).rglob("*.safetensors"))
-        assert stage.disk == pytest.approx(used, rel=0.2)
+        files = [*Path("out", stage.name).glob("checkpoints/*/*"), *Path("out", stage.name).glob("export/*")]
+        used = sum(file.stat().st_size for file in files)
+        assert stage.disk == pytest.approx(used, rel=0.1)
     assert {stage.state for stage in forecast_chain(chain, Path("out"), None, overrides).stages} == {"finished"}

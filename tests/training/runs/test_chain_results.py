@@ -1,6 +1,7 @@
 """The paper's chain on a few files in the real layouts: its table, and its validation during training."""
 
 import contextlib
+import re
 import shutil
 import signal
 from pathlib import Path
@@ -133,7 +134,11 @@ def test_finished_chain_gains_its_table(finished):
     remove_scores()
     Path("out/results.json").write_text('{"scores": "mine"}')
     Path("out/report.html").write_text("mine")
-    Path("out/export/README.md").write_text("# Mine\n\n## Notes\n\nmy text\n")
+    card = Path("out/export/README.md")
+    expected = card.read_text(encoding="utf-8") + "my text\n"
+    card.write_text(re.sub(r"(?s)<!-- results.*end of results -->\n\n", "", expected), encoding="utf-8")
+    assert "## Results" not in card.read_text(encoding="utf-8")
+    Path("out/flow/export/README.md").write_text("mine")
     weights = {file: file.stat().st_mtime_ns for file in Path("out").rglob("*.safetensors")}
 
     for _ in range(2):
@@ -142,8 +147,8 @@ def test_finished_chain_gains_its_table(finished):
     assert values() == pytest.approx(finished)
     assert weights == {file: file.stat().st_mtime_ns for file in Path("out").rglob("*.safetensors")}
     assert {file.read_text() for file in Path("out.replaced").rglob("*.*")} == {'{"scores": "mine"}', "mine"}
-    card = Path("out/export/README.md").read_text(encoding="utf-8")
-    assert (card.count("## Results"), card[:8], card[-18:]) == (1, "# Mine\n\n", "## Notes\n\nmy text\n")
+    assert card.read_text(encoding="utf-8") == expected
+    assert Path("out/flow/export/README.md").read_text() == "mine"
 
 
 def test_datasets_may_be_deleted_afterwards(finished_once, finished, caplog):

@@ -66,7 +66,7 @@ stages:
     start: pretrain
     overrides:
       - engine.devices=2
-      - "evaluation={every_steps: 45000, dataset: sintel/subval/clean, limit: 98}"
+      - "evaluation={every_steps: 50000, dataset: sintel/subval/clean, limit: 98}"
     inputs: {sintel: data.roots.sintel, things: data.roots.things, chairs: data.roots.chairs, tartanair: data.roots.tartanair}
     samples: 793052
     benchmarks:   # CroCo v2's splits and overlap, whose protocol the paper follows (App. B.4)
