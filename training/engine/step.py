@@ -18,7 +18,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from midway_hub.models.layers.products import fast_products
-from midway_hub.training.engine.counts import StepCounts
 from midway_hub.training.engine.gradients import average_gradients, check_gradients, refuse_own_layers
 from midway_hub.training.engine.protocol import Batch, Batches, Run, StepOutput
 from midway_hub.training.engine.resources import (
@@ -30,6 +29,7 @@ from midway_hub.training.engine.resources import (
     how_to_save_memory,
 )
 from midway_hub.training.engine.settings import CUDA_GRAPH_MODES, EngineSettings
+from midway_hub.training.engine.whole_batch import WholeBatch
 
 _log = logging.getLogger("midway_hub")
 
@@ -143,7 +143,7 @@ class OptimizerStep:
     Attributes:
         limit: The most samples in one forward pass; the gradients of the parts of a larger micro-batch are accumulated.
             None: no limit. It is lowered if this process runs out of memory.
-        counts_whole_batch: Whether `batch_share` covers all passes and processes.
+        counts_whole_batch: Whether `batch_share` and `batch_draw` cover all passes and processes.
     """
 
     def __init__(self, run: Run) -> None:
@@ -215,12 +215,12 @@ class OptimizerStep:
 
         # Accumulate gradients and metrics.
         micro_batches: list[Batch] = []
-        counts = StepCounts(self.fabric.world_size)
+        whole_batch = WholeBatch(self.fabric.world_size)
         while True:
             try:
                 if self._needs_counts() and (self.accumulate > 1 or self.limit):
-                    self._count(step, self._passes(feed, micro_batches), counts)
-                values, warnings = self._accumulate(step, self._passes(feed, micro_batches), counts, check=check)
+                    self._count(step, self._passes(feed, micro_batches), whole_batch)
+                values, warnings = self._accumulate(step, self._passes(feed, micro_batches), whole_batch, check=check)
                 break
             except torch.OutOfMemoryError as error:
                 self._halve_passes(step, error)
@@ -277,17 +277,16 @@ class OptimizerStep:
     def _needs_counts(self) -> bool:
         return self.trainable.counts_pixels and self.counts_whole_batch
 
-    def _count(self, step: int, passes: Iterator[_Pass], counts: StepCounts) -> None:
+    def _count(self, step: int, passes: Iterator[_Pass], whole_batch: WholeBatch) -> None:
         """Count the pixels of all passes but the first. Some losses choose theirs by the network's output."""
-        counts.forget_passes()
-        with torch.no_grad(), preserved(self.fabric.device):
-            for later in islice(passes, 1, None):
-                with counts.counting():
-                    self._trial_forward(later.inputs)
+        whole_batch.forget_passes()
+        for later in islice(passes, 1, None):
+            with torch.no_grad(), preserved(self.fabric.device), whole_batch.counting():
+                self._trial_forward(later.inputs)
         self._undo_passes(step)
 
     def _accumulate(
-        self, step: int, passes: Iterator[_Pass], counts: StepCounts, *, check: bool
+        self, step: int, passes: Iterator[_Pass], whole_batch: WholeBatch, *, check: bool
     ) -> tuple[dict[str, Tensor], list[str]]:
         """Run the passes forward and backward. Return the sum of their scalars, and the warnings of `check`."""
         values: dict[str, Tensor] = {}
@@ -296,7 +295,7 @@ class OptimizerStep:
             # DDP reduces the gradients during the last backward pass, but a pass that has begun to do so cannot be
             # repeated. Those of a divisible step are therefore averaged afterwards.
             with self.fabric.no_backward_sync(self.forward, enabled=self._is_divisible or not is_last):
-                with counts.dividing(divisor) if self._needs_counts() else nullcontext():
+                with whole_batch.sharing(divisor) if self._needs_counts() else nullcontext():
                     losses, diagnostics = self.forward(inputs)
                 if number == step == 0:
                     refuse_own_layers(losses, self.parameters)

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.dynamics.subpatch import MATCH_SHARPNESS
+from midway_hub.models.heads.all_pairs.head import AllPairsHead
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, Matching
 from midway_hub.models.layers.flow import latent_flow, resize_flow
@@ -25,8 +26,8 @@ from midway_hub.models.outputs import Motion
 from midway_hub.models.processing.validation import lengths
 from midway_hub.models.running.flow import flow_sequence
 from midway_hub.training.configuration.settings import Settings
-from midway_hub.training.engine.counts import batch_share
 from midway_hub.training.engine.protocol import RunLength, StepOutput
+from midway_hub.training.engine.whole_batch import batch_draw, batch_share
 from midway_hub.training.methods.losses import prediction_loss
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
@@ -150,6 +151,9 @@ class FlowNetwork(TaskNetwork):
             submodules[name].requires_grad_(False)
         if model.config.has_warp_dynamics:  # pretraining fits these to the encoder, which is frozen
             model.dynamics.positions.requires_grad_(False)
+
+        if isinstance(head, AllPairsHead):
+            head.draw = batch_draw  # type: ignore[method-assign]
 
         self.settings = settings
         self.done = 0.0

@@ -15,7 +15,7 @@ from torch.autograd import Function
 from torch.autograd.function import once_differentiable
 
 from midway_hub.models.layers.flow import constant, occluded, places, resize_flow, splat, warp
-from midway_hub.training.engine.counts import batch_share
+from midway_hub.training.engine.whole_batch import batch_share
 
 Occlusion = Literal["none", "brox", "wang"]
 RADIUS = 3  # of the census transform: 7x7 neighbours

@@ -17,8 +17,8 @@ from midway_hub.segmentation.crops import crop_loss
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.segmentation import coco_panoptic
 from midway_hub.training.data.segmentation.classes import COCO_OFFICIAL, COCO_PANOPTIC, COCO_STUFF
-from midway_hub.training.engine.counts import batch_share
 from midway_hub.training.engine.protocol import RunLength, StepOutput
+from midway_hub.training.engine.whole_batch import batch_share
 from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 

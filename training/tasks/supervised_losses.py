@@ -15,7 +15,7 @@ from midway_hub.models.heads.flow import Matching, bounded_scale
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.processing.validation import lengths
 from midway_hub.models.running.windows import pad_to, round_up
-from midway_hub.training.engine.counts import batch_share
+from midway_hub.training.engine.whole_batch import batch_share
 from midway_hub.training.methods.losses import at_least_float32
 
 MAX_FLOW = 10_000.0  # pixels; larger ground-truth flow is excluded from the losses
@@ -164,7 +164,7 @@ def _sample_at_cells(maps: Tensor, level: Tensor) -> tuple[Tensor, int]:
 def _shares_by_cell_size(mask: Tensor, stride: int = 1) -> dict[int, Tensor]:
     """Return the `batch_share` of every `stride`-th cell in a mask (B, 1, H, W), by the side of a cell in pixels.
 
-    All sides are counted, because a head may choose its pyramid levels at random in each pass.
+    All sides are counted, because a head may choose its pyramid levels at random, and otherwise when it only counts.
     """
     mask = mask.float()
     sizes = [2**level for level in range(round(math.log2(mask.shape[-1])) + 1)]

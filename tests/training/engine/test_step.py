@@ -8,15 +8,17 @@ import random
 import signal
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import safetensors.torch
 import torch
-from engine_job import Job, Net, Started, TinyTask, no_process_stays, run  # noqa: F401
+from engine_job import Job, Net, Started, TinyBatches, TinyRun, TinyTask, no_process_stays, run  # noqa: F401
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from midway_hub.training.data.loader import start_worker
+from midway_hub.training.engine import loop
 from midway_hub.training.engine import step as one_step
 from midway_hub.training.engine.processes import Interrupt, choose_precision, make_fabric
 from midway_hub.training.engine.protocol import StepOutput
@@ -81,6 +83,36 @@ def test_ddp_reduces_after_last_pass(job, monkeypatch):
     monkeypatch.setattr("lightning_fabric.Fabric.no_backward_sync", no_backward_sync)
     run(replace(job, steps=2, engine={"accumulate": 4}))
     assert held_back == 2 * [True, True, True, False]
+
+
+@pytest.mark.parametrize("independent", [False, True])
+def test_divisible_step_averages_gradients_itself(job, monkeypatch, independent):
+    calls = []
+    monkeypatch.setattr("lightning_fabric.Fabric.world_size", 2)
+    monkeypatch.setattr(torch.distributed, "all_reduce", lambda *_: None)
+    monkeypatch.setattr(one_step, "average_gradients", calls.append)
+    tiny = TinyRun(job)
+    tiny.trainable = TinyTask(replace(job, independent=independent))
+    tiny.batches = TinyBatches(job, rank=0, size=2, accumulate=1)
+    stepper = OptimizerStep(tiny)
+    stepper.wrap(False)
+    stepper.take(0, Feed(tiny.batches, 0, 1), stop=False, save=False, read=False)
+    assert len(calls) == independent
+
+
+def test_loss_scale_leaves_gradients_unchanged(job):
+    run(replace(job, steps=1))
+    scaled = elsewhere(job, steps=1, engine={"precision": "fp16"})
+    run(scaled)
+    assert scaled.metrics()[0]["grad_norm"] == pytest.approx(job.metrics()[0]["grad_norm"], rel=0.01)
+
+
+def test_skipped_step_restores_buffers(job, monkeypatch):
+    forward = Net.forward
+    monkeypatch.setattr(Net, "forward", lambda self, batch: (self.centre.add_(1), forward(self, batch))[1])
+    job = replace(job, steps=1, nan_steps=(0,))
+    run(job)
+    assert not job.weights()["centre"].any()
 
 
 def samples_per_pass(job):
@@ -409,6 +441,17 @@ def test_random_state_round_trip():
     first = draw()
     RandomState.from_tensors(safetensors.torch.load(stored)).restore()
     assert draw() == first
+
+
+@pytest.mark.parametrize(("alike", "expected"), [(1, [0, 1, 2, 3]), (2, [0, 1, 0, 1]), (8, [0, 0, 0, 0])])
+def test_groups_of_ranks_share_seeds(job, monkeypatch, alike, expected):
+    seeded = []
+    monkeypatch.setattr(loop, "seed_all", lambda seed, rank: seeded.append(rank))
+    tiny = TinyRun(job)
+    tiny.alike = alike
+    for rank in range(4):
+        loop._Loop(tiny, None, SimpleNamespace(rank=rank, size=4), steps_done=0)._load_random_state(None)
+    assert seeded == expected
 
 
 def test_ranks_get_different_seeds():

@@ -1,11 +1,19 @@
 """Every method trains alike on one and on two processes."""
 
+import json
+
+import golden_step
+import numpy as np
 import pytest
 import torch
+from authors_checkpoint import build_authors_checkpoint
+from locations import TESTS
+from processes import Python, torchrun_environments
 from safetensors.torch import load_file
 from small_methods import tiny_overrides
 from training_runs import finish
 
+from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.training.methods import METHODS
 
 pytestmark = pytest.mark.slow
@@ -34,3 +42,13 @@ def test_two_processes_match_one(name, tmp_path):
     assert states or name in ("croco", "dynamo_window", "latent_dynamics", "projected_dynamics")
     for key in states:
         torch.testing.assert_close(one[key].float(), two[key].float(), rtol=5e-2, atol=5e-3)
+
+
+def test_two_processes_match_golden_losses(tmp_path):
+    build_authors_checkpoint(tmp_path / "authors.pth", arch="vit_small", args="omegaconf-like")
+    convert_checkpoint(tmp_path / "authors.pth", tmp_path / "net")
+    ranks = [Python(golden_step.__file__, tmp_path / "net", env=ranked) for ranked in torchrun_environments(2)]
+    expected = np.load(TESTS / "data/golden/midway_vits_golden.npz")["vit_small.motion_losses"]
+    for rank in ranks:
+        assert rank.wait() == 0, rank.stderr
+        assert json.loads(rank.stdout.splitlines()[-1]) == pytest.approx(expected.tolist(), rel=1e-4)

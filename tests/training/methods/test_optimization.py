@@ -322,3 +322,8 @@ def test_muon_updates_weights_of_one_shape_independently(shape):
         return weights
 
     torch.testing.assert_close(trained([0, 1, 2]), [*trained([0]), *trained([1]), *trained([2])])
+
+
+def test_weight_decay_follows_its_schedule():
+    method = midway(RunLength(steps=100, steps_per_epoch=10, batch_size=4, visits_per_step=4))
+    assert max(weight_decays(method, 50).values()) == pytest.approx((0.04 + 0.4) / 2)

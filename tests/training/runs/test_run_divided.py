@@ -41,6 +41,10 @@ LINES = {
         f"flow paper/flow_vits {FINETUNING} data.parts=[{{{{'name':folder}}}}] data.roots.folder={{data}}/pairs "
         "data.crop=[32,32] task.head.layer_dims=[8,8,8,8] task.head.feature_dim=8 task.head.last_dim=8"
     ),
+    "all pairs": (
+        f"flow paper/flow_mixture {FINETUNING} start.weights=midway_pico_flow_v3 data.crop=[32,32] "
+        "data.parts=[{{'name':folder}}] data.roots.folder={data}/pairs"
+    ),
     "linear head": LINEAR,
     "linear head over labelled pixels": f"{LINEAR} task.mean_over=valid",
 }

@@ -615,3 +615,13 @@ def test_layer_decay_of_another_library():
     new.load_state_dict(regroup_state(net, new, old.state_dict()))
     for parameter in net.parameters():
         torch.testing.assert_close(new.state[parameter], old.state[parameter])
+
+
+def test_schedule_follows_step_and_layer():
+    optimization = OptimizationSettings(lr=1.0, warmup_epochs=None, warmup_steps=0, layer_decay=0.5)
+    task = FlowTask(make_tiny_net(flow_head=FLOW_HEAD), FlowSettings(optimization=optimization), LINE)
+    optimizer = task.make_optimizer()
+    task.schedule(optimizer, LINE.steps // 2)  # halfway along the cosine
+    rates = sorted({group["lr"] for group in optimizer.param_groups}, reverse=True)
+    assert rates[:3] == pytest.approx([0.5, 0.25, 0.125], rel=1e-3)
+    assert task.network.done == 0.5

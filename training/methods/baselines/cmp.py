@@ -23,8 +23,8 @@ from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.processing.validation import lengths
 from midway_hub.training.configuration.settings import Oddities
 from midway_hub.training.data.needs import Crops, Frames, Needs, Positive, ShareRange, Views, ViewSize
-from midway_hub.training.engine.counts import batch_share
 from midway_hub.training.engine.protocol import StepOutput
+from midway_hub.training.engine.whole_batch import batch_share
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.baselines.backbone import Backbone, BackboneMethod, make_backbone
 from midway_hub.training.methods.initial import BaselineInitial

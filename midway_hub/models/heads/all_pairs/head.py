@@ -131,6 +131,11 @@ class AllPairsHead(RecurrentHead):
         self.refinement = RefinementNetwork(config.refine_dim)
         self.tokens = TokenReader(network.embed_dim, len(self.layers), config.hidden_dim) if config.dynamics else None
 
+    @staticmethod
+    def draw() -> float:
+        """Return the random number that chooses the matched level in training. All passes of a step share one."""
+        return torch.rand((), device="cpu").item()
+
     def max_displacement(self, short_side: int | None = None, tile: Tile = "default") -> float:
         return DISPLACEMENT_SHARE * (short_side or min(self.config.tile))
 
@@ -166,7 +171,7 @@ class AllPairsHead(RecurrentHead):
     ) -> FlowSequence:
         """Match at the coarsest level, and refine from there to the finest."""
         levels = list(zip(_top_down(source.top), _top_down(target.top), strict=True))
-        if self.training and torch.rand((), device="cpu") >= COARSER_IN_TRAINING:
+        if self.training and self.draw() >= COARSER_IN_TRAINING:
             levels = levels[1:]
 
         # Match all pairs of cells

@@ -1,6 +1,5 @@
 """Losses over labelled pixels are those of the whole batch, however a step is divided into passes."""
 
-import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -9,11 +8,12 @@ import torch.nn.functional as F
 from small_heads import ALL_PAIRS, CORRELATION
 from tiny_networks import make_minimal_net
 
-from midway_hub.training.engine.counts import StepCounts, batch_share
+from midway_hub.training.engine.gradients import average_gradients
 from midway_hub.training.engine.processes import make_fabric
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.engine.settings import EngineSettings
 from midway_hub.training.engine.step import Feed, OptimizerStep
+from midway_hub.training.engine.whole_batch import WholeBatch, batch_draw, batch_share
 from midway_hub.training.methods import METHODS
 from midway_hub.training.methods.baselines.cmp import bin_loss
 from midway_hub.training.tasks.flow import FlowSettings, FlowTask
@@ -78,6 +78,7 @@ def take_step(task, batch, *, accumulate=1, limit=None):
     stepper = OptimizerStep(SimpleNamespace(trainable=task, batches=batches, engine=engine, fabric=make_fabric(engine)))
     stepper.wrap(False)
     stepper.limit = limit
+    torch.manual_seed(0)
 
     gradients = []
     task.before_update = lambda step: gradients.extend(each.grad.flatten().clone() for each in stepper.parameters) or {}
@@ -87,8 +88,7 @@ def take_step(task, batch, *, accumulate=1, limit=None):
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_passes_equal_the_whole_batch(name, monkeypatch):
-    monkeypatch.setattr("midway_hub.models.heads.all_pairs.head.COARSER_IN_TRAINING", 1)
+def test_passes_equal_the_whole_batch(name):
     losses, gradient = take_step(*CASES[name]())
     for division in ({"accumulate": 2, "limit": 1}, {"limit": 3}):
         divided_losses, divided_gradient = take_step(*CASES[name](), **division)
@@ -96,12 +96,15 @@ def test_passes_equal_the_whole_batch(name, monkeypatch):
         assert (divided_gradient - gradient).norm() < 1e-3 * gradient.norm()
 
 
-@pytest.mark.parametrize("supervision", ["labels", "unsupervised"])
-def test_passes_may_choose_other_levels(supervision, monkeypatch):
-    task, batch = flow_case(ALL_PAIRS, supervision=supervision, unsupervised={"recolor": False, "self_supervision": 0})
-    draws = itertools.cycle([0.0, 1.0])
-    monkeypatch.setattr(torch, "rand", lambda *shape, device: next(draws))
-    assert take_step(task, batch, accumulate=2)[1].isfinite().all()
+def test_passes_share_their_draws():
+    torch.manual_seed(0)
+    expected = [torch.rand(()).item() for _ in range(3)]
+    torch.manual_seed(0)
+    batch = WholeBatch(world_size=1)
+    for _ in range(3):
+        with batch.sharing(3):
+            assert [batch_draw(), batch_draw()] == expected[:2]
+    assert batch_draw() == expected[2]
 
 
 @pytest.mark.parametrize(("mean_over", "pixels"), [("valid", 1024 + 512 + 64), ("all", 4096)])
@@ -114,12 +117,12 @@ def test_cross_entropy_divides_by_its_pixels(mean_over, pixels):
 
 def test_bin_loss_counts_all_passes():
     logits, flow = random(4, 2, 5, 32, 32), random(4, 2, 32, 32)
-    counts = StepCounts(world_size=1)
+    counts = WholeBatch(world_size=1)
     with counts.counting():
         bin_loss(logits[1:], flow[1:], LABELLED[1:], largest=2)
     total = 0
     for part in (slice(1), slice(1, 4)):
-        with counts.dividing(1):
+        with counts.sharing(1):
             total += bin_loss(logits[part], flow[part], LABELLED[part], largest=2)
     torch.testing.assert_close(total, bin_loss(logits, flow, LABELLED, largest=2))
     assert METHODS["cmp"].counts_pixels
@@ -141,3 +144,15 @@ def test_repeated_step_keeps_its_counts():
 
     task.network.forward = small_card
     torch.testing.assert_close(take_step(task, batch), take_step(*segmentation_case()))
+
+
+def test_processes_share_counts_and_gradients(monkeypatch):
+    """The other of two processes has 30 labelled pixels, and the gradient 6."""
+    others = iter([30.0, 6.0 / 2])
+    monkeypatch.setattr(torch.distributed, "all_reduce", lambda tensor: tensor.add_(next(others)))
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2)
+    weight = torch.ones((), requires_grad=True)
+    with WholeBatch(world_size=2).sharing(1):
+        (8 * weight * batch_share(torch.tensor(10))).backward()
+    average_gradients([weight])
+    assert weight.grad.item() == (8 * 10 / 20 + 6) / 2
