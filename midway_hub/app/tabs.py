@@ -401,7 +401,7 @@ def _live(context: Context, models: Models, first: Model, options: LiveOptions) 
     def command_for(settings: Settings, compared: str, flow: bool) -> str:
         if settings.clip.stretched:  # the command cannot stretch the contrast
             return ""
-        chosen = {"compare": None if compared == NONE else compared, "no_flow": not flow}
+        chosen: dict[str, Any] = {"compare": None if compared == NONE else compared, "no_flow": not flow}
         size = None if options.size == INPUT_SIDE else options.size
         return html.commands(settings.command("live", headless=True, **chosen, method=options.method, size=size))
 

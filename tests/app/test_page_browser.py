@@ -445,7 +445,10 @@ def test_portrait_objects_keep_their_size(cached_sam, page, portrait, tmp_path):
     assert fits_the_screen(page, "#mw-objects-source img", "#mw-objects-clear")
     page.screenshot(path=tmp_path / "objects.png", full_page=True)
 
-    download_all(page, "objects", tmp_path)
+    for name in ("coco.json", "cutout.webm"):
+        with page.expect_download() as download:
+            page.click(f"#mw-objects a[download='{name}']")
+        download.value.save_as(tmp_path / name)
     image = json.loads((tmp_path / "coco.json").read_text(encoding="utf-8"))["images"][0]
     with open_video(tmp_path / "cutout.webm") as cutout:
         assert (cutout.width, cutout.height) == (image["width"], image["height"]) == PORTRAIT
