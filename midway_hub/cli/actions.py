@@ -19,7 +19,9 @@ def classify(
         Option(help="A folder with one subfolder of example clips per class, or a .csv or .txt list with labels."),
     ] = None,
     save_classifier: Annotated[Path | None, Option(help="Save the classifier as this .safetensors file.")] = None,
-    classifier: Annotated[Path | None, Option(help="A saved classifier, in place of --examples.")] = None,
+    classifier: Annotated[
+        Path | None, Option(help="A saved classifier, or the folder of a trained one, in place of --examples.")
+    ] = None,
     window: Annotated[
         float | None,
         Option(help="Make a timeline of windows of this length; use about that of the examples.", metavar="SECONDS"),
@@ -62,7 +64,7 @@ def classify(
     for path in outputs:
         ClassificationResult.check_suffix(path, is_one_video=len(clips.entries) == 1)
 
-    saved = None if classifier is None else ClipClassifier.load(classifier)
+    saved = None if classifier is None else ClipClassifier.load(classifier, offline=runtime.offline)
     name, net = runtime.model_for(model, StoredModel(saved.model) if saved else None)
     with console.step_bars() as bars:
         result = functions.classify(

@@ -20,12 +20,13 @@ from midway_hub._utils.files.hashes import fingerprint_files
 from midway_hub._utils.files.reuse import cached
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.inference.actions.descriptor import DESCRIPTOR
-from midway_hub.inference.actions.embedding import ClipEncoder, open_video_clip, sample_frames, square_processor
+from midway_hub.inference.actions.embedding import ClipEncoder, open_video_clip, sample_frames
 from midway_hub.inference.actions.examples import find_examples
 from midway_hub.inference.actions.ridge import fit_ridge
 from midway_hub.media.clip import ALL_FRAMES, Clip
 from midway_hub.media.identity import files_identity
 from midway_hub.models.layers.clip_pooling import GRID, WEIGHTS, flow_statistics
+from midway_hub.models.processing.clip_sampling import square_processor
 from midway_hub.models.running.flow_baselines import FlowPeer, is_peer, make_peer
 from midway_hub.models.storage.identity import network_identity, network_request
 
@@ -58,7 +59,8 @@ class ClipMethod:
 
 @torch.inference_mode()
 def _mean_embedding(net: MidwayNetwork, clip: Clip) -> np.ndarray:
-    frames = square_processor(net, GRID * net.patch_size)([frame.rgb for frame in sample_frames(clip)])["pixel_values"]
+    processor = square_processor(GRID * net.patch_size, net.patch_size, net.image_processor.normalisation)
+    frames = processor([frame.rgb for frame in sample_frames(clip)])["pixel_values"]
     return net.encode(frames[None].to(net.device)).cls[0].mean(0).numpy(force=True)
 
 

@@ -1,4 +1,4 @@
-"""A fitted classifier of clips, and its safetensors file."""
+"""A fitted classifier of clips, its safetensors file, and reading a trained one."""
 
 import json
 import logging
@@ -11,13 +11,14 @@ from typing import Any, Self
 import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
-from scipy.special import softmax
+from scipy.special import expit, softmax
 
 from midway_hub._utils.files.atomic import need_folder, whole_file
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.urls import redact_urls
+from midway_hub.hub.weight_files import CONFIG, read_object
 from midway_hub.inference.actions.collection import read_collection
 from midway_hub.inference.actions.copies import find_originals
 from midway_hub.inference.actions.descriptor import DESCRIPTOR
@@ -30,7 +31,9 @@ from midway_hub.inference.core.models import model_name
 from midway_hub.inference.core.sizes import Size, short_side
 from midway_hub.inference.core.stored_models import located_model, name_to_store
 from midway_hub.media.clip import Reading
+from midway_hub.models.auto.video_classification import MidwayForVideoClassification
 from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.processing.clip_sampling import NUM_FRAMES
 from midway_hub.models.storage.parts import Trunk, mismatches
 
 SHOWN_CONFUSIONS = 3
@@ -51,6 +54,8 @@ class ClipClassifier:
         model: Name or path of the network that it was fitted on. A path is where that network was loaded from.
         size: Side of the frames for that network.
         reads: Hashes of that network's encoder and dynamics.
+        num_frames: Frames that are sampled from each section of a clip.
+        problem_type: As in transformers, if it was trained there; None if `classify` fitted it.
     """
 
     names: list[str]
@@ -58,6 +63,8 @@ class ClipClassifier:
     model: str
     size: Size
     reads: dict[str, list[str]]
+    num_frames: int = NUM_FRAMES
+    problem_type: str | None = None
 
     @classmethod
     def from_examples(
@@ -86,14 +93,20 @@ class ClipClassifier:
         )
 
     @classmethod
-    def load(cls, path: str | os.PathLike[str]) -> Self:
-        """Read a file that `save` wrote.
+    def load(cls, path: str | os.PathLike[str], *, offline: bool = False) -> Self:
+        """Read a file that `save` wrote, or the folder of a `MidwayForVideoClassification`.
+
+        Args:
+            path: The file or folder.
+            offline: Use cached files only, for the encoder that a folder names.
 
         Raises:
             FileNotFoundError: There is no such file.
             ValueError: It is damaged, or is not a classifier.
         """
         file = Path(path).expanduser()
+        if file.is_dir():
+            return cls._from_folder(file, offline)
         if not file.is_file():
             raise FileNotFoundError(
                 f"there is no classifier {redact_urls(str(file))}; write one with --save-classifier (save_classifier=)"
@@ -104,6 +117,30 @@ class ClipClassifier:
             return cls(fit=RidgeFit(**load(file.read_bytes())), **fields)
         except (AttributeError, KeyError, TypeError, ValueError, SafetensorError) as error:
             raise ValueError(f"{file} is damaged or not a clip classifier; fit it again from its examples") from error
+
+    @classmethod
+    def _from_folder(cls, folder: Path, offline: bool) -> Self:
+        config = read_object(folder / CONFIG) if (folder / CONFIG).is_file() else {}
+        if config.get("labels_of") != MidwayForVideoClassification.labels_of:
+            raise ValueError(
+                f"{folder} is not a saved video classifier. Pass a folder of clips as --examples (examples=). Save a "
+                "model of AutoModelForVideoClassification with save_pretrained, after merge_and_unload() under PEFT"
+            )
+        if config.get("problem_type") == "regression":
+            raise ValueError(f"{folder} was trained for regression, and has no classes; run it with transformers")
+
+        model = MidwayForVideoClassification.from_pretrained(folder.absolute(), local_files_only=offline)
+        weight, bias = model.classifier.folded()
+        no_counts = np.zeros((len(bias), len(bias)), np.int64)
+        return cls(
+            names=[*model.config.label_names],
+            fit=RidgeFit(weight.numpy(), bias.numpy(), confusion=no_counts, scene_confusion=no_counts),
+            model=_source_of(model),
+            size=model.video_processor.size,
+            reads=_hashes(model),
+            num_frames=model.config.num_frames,
+            problem_type=model.config.problem_type or "single_label_classification",
+        )
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write it as a .safetensors file, and return the path; the errors are those of `check_path`."""
@@ -145,11 +182,12 @@ class ClipClassifier:
                 f"the classifier was fitted on other weights ({self.model}) than those of {name}; pass that model, or "
                 "fit it again"
             )
-        return ClipEncoder(net, self.size)
+        return ClipEncoder(net, self.size, num_frames=self.num_frames)
 
     def probabilities(self, embeddings: np.ndarray) -> np.ndarray:
         """Map results (..., C) of `embed_clip` with its `model` and `size` to probabilities (..., K) of `names`."""
-        return softmax(self.fit.logits(np.asarray(embeddings)), axis=-1)
+        logits = self.fit.logits(np.asarray(embeddings))
+        return expit(logits) if self.problem_type == "multi_label_classification" else softmax(logits, axis=-1)
 
     @property
     def accuracy(self) -> float | None:
@@ -172,6 +210,8 @@ class ClipClassifier:
 
     def summary(self) -> str:
         """Describe the cross-validated accuracy, and the classes that were confused most often."""
+        if self.problem_type is not None:
+            return "The classifier was trained with transformers, and has no cross-validated accuracy."
         confusion = self.fit.confusion * self._is_validated[:, None]
         if self._is_doubtful:
             return DOUBTFUL

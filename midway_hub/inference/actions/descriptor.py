@@ -16,7 +16,7 @@ from midway_hub._utils.iterators import with_keys
 from midway_hub.inference.features.stages import input_sizes
 from midway_hub.inference.features.stream import MotionEncoder, MotionFrames
 from midway_hub.models.batching import Batcher, Marked, Row
-from midway_hub.models.layers.clip_pooling import PAIRS, pair_descriptors, pool_frames  # noqa: F401
+from midway_hub.models.layers.clip_pooling import pair_descriptors, pool_frames
 from midway_hub.models.network import MidwayNetwork
 
 DESCRIPTOR = "clip-1"

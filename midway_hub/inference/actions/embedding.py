@@ -6,27 +6,31 @@ import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from itertools import chain, pairwise
+from itertools import chain
 from numbers import Real
 from pathlib import Path
 from typing import Any, Literal, cast
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from midway_hub.inference.actions.collection import ClipEntry
-from midway_hub.inference.actions.descriptor import PAIRS, FrameDescriptor, describe, frame_features
+from midway_hub.inference.actions.descriptor import FrameDescriptor, describe, frame_features
 from midway_hub.inference.core.inputs import cut_segment, open_clip, open_frame_folder
 from midway_hub.inference.core.sizes import Size, of_one_clip, short_side
 from midway_hub.media.clip import Clip, Frame, Reading, size_of
 from midway_hub.media.video import VideoError
 from midway_hub.models.batching import Batcher, Marked, check_batch
+from midway_hub.models.layers.clip_pooling import join_sections
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.processing import MidwayImageProcessor
+from midway_hub.models.processing.clip_sampling import (
+    NUM_FRAMES,
+    sample_positions,
+    section_slices,
+    square_processor,
+    window_slices,
+)
 from midway_hub.models.processing.validation import need_finite
-
-MAX_SECONDS = 5.0  # that the sampled frames span; a longer clip is the mean of several sections
 
 Part = Literal["both", "appearance", "motion"]
 
@@ -51,11 +55,13 @@ class ClipEncoder:
         net: The network, in eval mode.
         size: Side of the square that frames are resized to, as for `midway_hub.embed_clip`.
         batch: Frames per forward pass; default: as many as suit the device.
+        num_frames: Frames that are sampled from each section of a clip.
     """
 
     net: MidwayNetwork
     size: Size = None
     batch: int | None = None
+    num_frames: int = NUM_FRAMES
 
     def __post_init__(self) -> None:
         self.net.dynamics_layers()
@@ -89,13 +95,14 @@ class ClipEncoder:
         batcher = Batcher(net.device, self.batch, read_ahead=read_ahead)
 
         def resize(images: Tensor) -> Tensor:
-            return square_processor(net, short_side(self.size) or min(size_of(images)))(images)["pixel_values"]
+            side = short_side(self.size) or min(size_of(images))
+            return square_processor(side, net.patch_size, net.image_processor.normalisation)(images)["pixel_values"]
 
         def encode(frames: Iterable[Marked[Frame]]) -> Iterator[FrameDescriptor]:
             sections = ((cast(_Sample, frame).starts_section, frame) for _, frame in frames)
             return frame_features(net, batcher, batcher.load(resize, sections))
 
-        with closing(batcher.map_clips(encode, map(_samples_of, videos))) as encoded:
+        with closing(batcher.map_clips(encode, (_samples_of(each, self.num_frames) for each in videos))) as encoded:
             for frames in encoded:
                 yield self._pooled(cast(Iterator[tuple[_Sample, FrameDescriptor]], frames), part)
 
@@ -104,31 +111,26 @@ class ClipEncoder:
     ) -> Iterator[tuple[Clip, np.ndarray]]:
         """Describe every section, and yield the mean of each window."""
         section = []
-        total: Any = 0
+        sections = []
         for sample, features in frames:
             section.append(features)
             if sample.ends_section:
-                total = total + torch.cat(describe(section, with_latents=not self.net.config.has_warp_dynamics))
+                appearance, motion = describe(section, with_latents=not self.net.config.has_warp_dynamics)
+                sections.append({"both": (appearance, motion), "appearance": (appearance,), "motion": (motion,)}[part])
                 section = []
             if sample.ends_window:
-                yield sample.window, self._normalised(np.asarray(total), part)
-                total = 0
-
-    def _normalised(self, total: np.ndarray, part: Part) -> np.ndarray:
-        appearance, motion = np.split(total, [self.appearance_dim])
-        chosen = {"both": (appearance, motion), "appearance": (appearance,), "motion": (motion,)}[part]
-        embedding = np.concatenate([each / max(float(np.linalg.norm(each)), 1e-2) for each in chosen])
-        need_finite(embedding, "the embedding")
-        return embedding / math.sqrt(len(chosen))
+                embedding = join_sections(sections).numpy()
+                need_finite(embedding, "the embedding")
+                yield sample.window, embedding
+                sections = []
 
 
-def _samples_of(windows: Iterable[Clip]) -> Iterator[_Sample]:
+def _samples_of(windows: Iterable[Clip], num_frames: int) -> Iterator[_Sample]:
     """Divide every window into sections, and read some frames of each."""
     for window in windows:
-        duration = window.times[-1]
-        sections = split_windows(window, duration / math.ceil(duration / MAX_SECONDS))
+        sections = [*map(window.part, section_slices(window.times))]
         for section in sections:
-            frames = list(of_one_clip(sample_frames(section)))
+            frames = list(of_one_clip(sample_frames(section, num_frames)))
             for frame in frames:
                 yield _Sample(
                     frame.origin,
@@ -140,32 +142,15 @@ def _samples_of(windows: Iterable[Clip]) -> Iterator[_Sample]:
                 )
 
 
-def square_processor(net: MidwayNetwork, side: int) -> MidwayImageProcessor:
-    """Return a processor that resizes frames to a square of whole patches, so that all videos cost the same."""
-    side = max(1, round(side / net.patch_size)) * net.patch_size
-    normalisation: dict[str, Any] = net.image_processor.normalisation.to_dict()
-    return MidwayImageProcessor(fit="resize", size=(side, side), multiple=net.patch_size, **normalisation)
-
-
-def sample_frames(clip: Clip) -> list[Frame]:
-    """Read ten frames at equal intervals of time, or all frames of a shorter clip."""
-    times = clip.times[:-1]
-    positions = np.interp(np.linspace(0, times[-1], PAIRS + 1), times, np.arange(len(times)))
-    chosen = sorted({0, *positions.round().astype(int).tolist()})
+def sample_frames(clip: Clip, num_frames: int = NUM_FRAMES) -> list[Frame]:
+    """Read the frames at `sample_positions`."""
+    chosen = sample_positions(clip.times, num_frames)
     return [*map(clip.frame, chosen, clip.read([clip.numbers[position] for position in chosen]))]
 
 
 def split_windows(clip: Clip, seconds: float | None) -> list[Clip]:
-    """Cut a clip into consecutive windows of at least two frames; a rest of less than half a window joins the last."""
-    if seconds is None:
-        return [clip]
-    times = clip.times
-    count = len(clip.numbers)
-    starts = [0]
-    for start in np.searchsorted(times, seconds * np.arange(1, int(times[-1] / seconds + 0.5)) - 1e-6).tolist():
-        if starts[-1] + 2 <= start <= count - 2:
-            starts.append(start)
-    return [clip.part(slice(start, end)) for start, end in pairwise([*starts, count])]
+    """Cut a clip at `window_slices`; without `seconds`, it is one window."""
+    return [clip] if seconds is None else [*map(clip.part, window_slices(clip.times, seconds))]
 
 
 def open_video_clip(source: Any, reading: Reading) -> Clip:

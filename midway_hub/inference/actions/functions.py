@@ -132,7 +132,8 @@ def classify(
             class of its folder. The embeddings of files are cached on disk. With `progress=True`, the cross-validated
             accuracy is printed.
         save_classifier: A .safetensors file to save the classifier to.
-        classifier: Such a file, or the `classifier` of an earlier result, in place of `examples`.
+        classifier: In place of `examples`: such a file, the `classifier` of an earlier result, or the folder of a
+            trained `AutoModelForVideoClassification`.
         window: Classify windows of this many seconds, for a timeline. Use about the length of the examples.
         model: Default: that of `classifier`, or else that of `embed_clip`, whose vectors a classifier reads.
 
@@ -181,8 +182,8 @@ def classify(
     if clips.is_single and isinstance(first, str | os.PathLike) and not Path(first).expanduser().is_dir():
         open_video_clip(first, reading).close()
     labelled = None if examples is None else read_examples(examples)
-    if classifier is not None:
-        classifier = classifier if isinstance(classifier, ClipClassifier) else ClipClassifier.load(classifier)
+    if classifier is not None and not isinstance(classifier, ClipClassifier):
+        classifier = ClipClassifier.load(classifier, offline=offline)
     stored = None if classifier is None else StoredModel(classifier.model)
     net, name = model_for(model, stored, device=device, dtype=dtype, offline=offline)
 

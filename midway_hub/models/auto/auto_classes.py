@@ -22,6 +22,12 @@ _OF_AUTO_CLASSES = ("trust_remote_code", "code_revision", "use_fast", "backend",
 _HUB_LOOKUPS = ("resolve_revision", "find_adapter_config_file")
 """What `pipeline` calls with the name of a model before any Auto class sees it."""
 
+_PIPELINE_MODELS = (
+    ("image_segmentation", "MODEL_FOR_SEMANTIC_SEGMENTATION_MAPPING_NAMES", "MidwayForSemanticSegmentation"),
+    ("video_classification", "MODEL_FOR_VIDEO_CLASSIFICATION_MAPPING_NAMES", "MidwayForVideoClassification"),
+)
+"""The module of a pipeline, its table of supported models, and our entry."""
+
 
 def _register_config(auto: ModuleType) -> None:
     from midway_hub.models.config import MidwayConfig
@@ -33,14 +39,17 @@ def _register_config(auto: ModuleType) -> None:
 def _register_models(auto: ModuleType) -> None:
     from midway_hub.models.auto.backbone import MidwayBackbone
     from midway_hub.models.auto.segmentation import MidwayForSemanticSegmentation
+    from midway_hub.models.auto.video_classification import MidwayForVideoClassification
     from midway_hub.models.config import MidwayConfig
     from midway_hub.models.network import MidwayNetwork
 
     auto.AutoModel.register(MidwayConfig, MidwayNetwork, exist_ok=True)
     auto.AutoBackbone.register(MidwayConfig, MidwayBackbone, exist_ok=True)
     auto.AutoModelForSemanticSegmentation.register(MidwayConfig, MidwayForSemanticSegmentation, exist_ok=True)
+    auto.AutoModelForVideoClassification.register(MidwayConfig, MidwayForVideoClassification, exist_ok=True)
     _open_by_name(auto.AutoModel, MidwayNetwork, _from_auto=True)
     _open_by_name(auto.AutoBackbone, MidwayBackbone, _from_auto=True)
+    _open_by_name(auto.AutoModelForVideoClassification, MidwayForVideoClassification, _from_auto=True)
     for segmenter in (auto.AutoModelForImageSegmentation, auto.AutoModelForSemanticSegmentation):  # the pipeline's two
         _open_by_name(segmenter, MidwayForSemanticSegmentation, _from_auto=True)
 
@@ -53,40 +62,45 @@ def _register_processor(auto: ModuleType) -> None:
     _open_by_name(auto.AutoImageProcessor, MidwayImageProcessor)
 
 
-class _MissingComponent:
-    """Answers for registry names, so that pipelines do not ask the Hub for their optional components."""
+class _MissingTokenizer:
+    """Answers for registry names, so that pipelines do not ask the Hub for an optional tokenizer."""
 
     @staticmethod
     def from_pretrained(name: str, *args: Any, **kwargs: Any) -> Any:
-        raise OSError(f"{name} has no tokenizer and no video processor; use AutoImageProcessor")
+        raise OSError(f"{name} has no tokenizer; use AutoImageProcessor or AutoVideoProcessor")
 
 
 def _register_tokenizer(auto: ModuleType) -> None:
-    _open_by_name(auto.AutoTokenizer, _MissingComponent)
+    _open_by_name(auto.AutoTokenizer, _MissingTokenizer)
 
 
 def _register_video_processor(auto: ModuleType) -> None:
-    _open_by_name(auto.AutoVideoProcessor, _MissingComponent)
+    from midway_hub.models.config import MidwayConfig
+    from midway_hub.models.processing.video_processor import MidwayVideoProcessor
+
+    auto.AutoVideoProcessor.register(MidwayConfig, MidwayVideoProcessor, exist_ok=True)
+    _open_by_name(auto.AutoVideoProcessor, MidwayVideoProcessor)
 
 
 def _register_pipelines(pipelines: ModuleType) -> None:
-    """Keep `pipeline` from looking for registry names on the Hub, and make it accept our segmentation model."""
+    """Keep `pipeline` from looking for registry names on the Hub, and make it accept our models with a head."""
     for lookup in _HUB_LOOKUPS:
         if hasattr(pipelines, lookup):
             setattr(pipelines, lookup, _skipping_names(getattr(pipelines, lookup)))
 
     # It logs an error for a model that is only registered. A copy, since Auto classes look for these in transformers.
-    segmentation = import_module("transformers.pipelines.image_segmentation")
-    key = "MODEL_FOR_SEMANTIC_SEGMENTATION_MAPPING_NAMES"
-    if hasattr(segmentation, key):
-        setattr(segmentation, key, {**getattr(segmentation, key), "midway": "MidwayForSemanticSegmentation"})
+    for name, key, model in _PIPELINE_MODELS:
+        task = import_module(f"transformers.pipelines.{name}")
+        if hasattr(task, key):
+            setattr(task, key, {**getattr(task, key), "midway": model})
 
     _batch_any_sizes(pipelines.ImageSegmentationPipeline)
     _batch_any_sizes(pipelines.ImageFeatureExtractionPipeline)
+    _batch_any_sizes(pipelines.VideoClassificationPipeline)
 
 
 def _batch_any_sizes(pipeline_class: Any) -> None:
-    """Let a pipeline with our network batch images of different sizes, which it then runs one by one.
+    """Let a pipeline with our network batch images or clips of different sizes, which it then runs one by one.
 
     Padding them to one size would make an image's result depend on the others in its batch.
     """

@@ -157,10 +157,13 @@ def _camera_motion(flow: Tensor, grid: tuple[int, int]) -> Tensor:
     """Return the mean shift in x and y, zoom and roll (4,), from medians that ignore a small subject."""
     shift = flow.median(1, keepdim=True).values
     positions = grid_places(grid, flow.device).flip(1).to(flow)
-    positions = torch.complex(*(positions - positions.mean(0)).unbind(1))
-    radii = positions.abs().clamp_min(0.5)
-    turns = torch.complex(*(flow - shift).unbind(2)) * positions.conj() * radii.max() / radii.square()
-    return torch.cat([shift[:, 0], torch.view_as_real(turns).median(1).values], 1).mean(0)
+    positions = positions - positions.mean(0)
+    radii = positions.norm(dim=1, keepdim=True).clamp_min(0.5)
+
+    # The flow along and across the direction from the centre
+    (x, y), (u, v) = positions.unbind(1), (flow - shift).unbind(2)
+    turns = torch.stack([u * x + v * y, v * x - u * y], 2) * radii.max() / radii.square()
+    return torch.cat([shift[:, 0], turns.median(1).values], 1).mean(0)
 
 
 def _pose_statistics(subject: Tensor) -> dict[str, Tensor]:

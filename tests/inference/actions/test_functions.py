@@ -103,7 +103,7 @@ def test_examples_are_encoded_once(monkeypatch, falling):
     encoded = []
     monkeypatch.setattr(
         "midway_hub.inference.actions.embedding.sample_frames",
-        lambda clip: encoded.append(clip.path.name) or sample_frames(clip),
+        lambda clip, count: encoded.append(clip.path.name) or sample_frames(clip, count),
     )
     write_video("train/down/1.mp4", falling[2], fps=4)
     mh.classify("both.mp4", examples="train", **TOY)

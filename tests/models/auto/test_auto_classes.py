@@ -107,17 +107,15 @@ def test_the_backbone_gives_hidden_states_of_every_block(saved):
     net, folder = saved
     images = torch.randn(1, 3, 32, 32)
     output = MidwayBackbone.from_pretrained(folder, out_features=["stage1"]).eval()(images, output_hidden_states=True)
-    assert len(output.hidden_states) == 12
+    assert len(output.hidden_states) == 13
     assert len(output.feature_maps) == 1
     torch.testing.assert_close(
-        output.hidden_states[5], net.encode(images, layers=[5], output_format="tokens").layers[0]
+        net.encoder().norm(output.hidden_states[6]), net.encode(images, layers=[5], output_format="tokens").layers[0]
     )
 
 
-def test_the_backbone_refuses_the_stem_and_frames_off_the_grid(saved):
+def test_backbone_refuses_partial_patches(saved):
     _, folder = saved
-    with pytest.raises(ValueError, match="the stem has no feature map"):
-        MidwayBackbone.from_pretrained(folder, out_features=["stem", "stage12"])
     with pytest.raises(ValueError, match="32×32 or 48×48"):
         MidwayBackbone.from_pretrained(folder)(torch.zeros(1, 3, 40, 40))
 

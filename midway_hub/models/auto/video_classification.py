@@ -1,0 +1,248 @@
+"""`MidwayForVideoClassification`: the embedding of `midway_hub.embed_clip`, and a linear layer that is trained."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Iterator
+from itertools import accumulate, pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from transformers.loss.loss_utils import ForSequenceClassificationLoss
+from transformers.modeling_outputs import ImageClassifierOutput
+from transformers.utils import VIDEO_PROCESSOR_NAME
+
+from midway_hub.media.clip import check_integer
+from midway_hub.models.config import DEFAULT_LABELS, MidwayConfig
+from midway_hub.models.encoders.frozen import AnyEncoder
+from midway_hub.models.layers.clip_pooling import embedding_dim, join_sections, pair_descriptors, pool_frames
+from midway_hub.models.layers.modes import exact_gradients
+from midway_hub.models.network import MidwayNetwork
+from midway_hub.models.processing.clip_sampling import NUM_FRAMES
+from midway_hub.models.running.encoded_frame import EncodedFrame
+from midway_hub.registry import DEFAULT_SIDE
+
+if TYPE_CHECKING:
+    from midway_hub.models.processing.video_processor import MidwayVideoProcessor
+
+APPEARANCE_SCALE = 0.1  # relative to motion; at full scale, training recognises where a class was filmed
+
+
+class ClipLinear(nn.Module):
+    """A linear layer on clip embeddings, parametrised so that Adam fits it in a few epochs at usual learning rates.
+
+    It subtracts the mean of the embeddings that it was trained on, and scales them from unit length to values near 1.
+    It is no `nn.Linear`, since adapters and quantisers would bypass these steps.
+    """
+
+    mean: Tensor
+    count: Tensor
+
+    def __init__(self, config: MidwayConfig) -> None:
+        super().__init__()
+        self.in_features = embedding_dim(config)
+        self.out_features = config.num_labels
+        self.appearance_dim = 2 * config.embed_dim
+        self.weight = nn.Parameter(torch.empty(self.out_features, self.in_features))
+        self.bias = nn.Parameter(torch.empty(self.out_features))
+        self.register_buffer("mean", torch.zeros(self.in_features))
+        self.register_buffer("count", torch.zeros((), dtype=torch.long))
+
+    def forward(self, embeddings: Tensor) -> Tensor:
+        """Map embeddings (B, C) to logits (B, K)."""
+        if self.training and torch.is_grad_enabled() and self.weight.requires_grad:
+            with torch.no_grad():  # a step that overflows in half precision is skipped, and must leave no trace
+                self.count += len(embeddings)
+                self.mean += (embeddings - self.mean).nan_to_num(0, 0, 0).sum(0) / self.count
+        return F.linear(self._scaled(embeddings - self.mean).to(self.weight.dtype), self.weight, self.bias)
+
+    def folded(self) -> tuple[Tensor, Tensor]:
+        """Return the weight (K, C) and the bias (K,) of the plain linear layer that gives the same logits."""
+        weight = self._scaled(self.weight.detach().float())
+        return weight, self.bias.detach().float() - weight @ self.mean.float()
+
+    def _scaled(self, values: Tensor) -> Tensor:
+        appearance, motion = values.tensor_split([self.appearance_dim], -1)
+        return math.sqrt(self.in_features) * torch.cat([APPEARANCE_SCALE * appearance, motion], -1)
+
+
+class MidwayForVideoClassification(MidwayNetwork):
+    """A `MidwayNetwork` whose `forward` classifies clips, for `AutoModelForVideoClassification` and the pipeline.
+
+    `from_pretrained(NAME, id2label=...)` adds `classifier`, a new layer for your own classes, which `Trainer` can
+    train. The dynamics and the checkpoint's heads are kept, and start frozen. `config.num_frames` is the number of
+    frames that are read from every five seconds of a video.
+
+    Raises:
+        ValueError: The checkpoint has no dynamics, or `config.num_frames` is less than 2.
+
+    Examples:
+        >>> transformers.pipeline("video-classification", model="my-classifier")("clip.mp4")[0]["label"]
+        'wave'
+    """
+
+    labels_of = "video"
+    input_modalities = "video"
+    _frame_size = DEFAULT_SIDE
+
+    def __init__(self, config: MidwayConfig, encoder: AnyEncoder | None = None) -> None:
+        if config.labels_of != self.labels_of:
+            config = copy.copy(config)  # other networks may share it
+            config.labels_of = self.labels_of
+            if config.label_names == config.head_labels:
+                config.set_labels(DEFAULT_LABELS)
+        if config.num_frames is None:
+            config.num_frames = NUM_FRAMES
+        check_integer("num_frames", config.num_frames, minimum=2)
+
+        super().__init__(config, encoder)
+        self.dynamics_layers()
+        self.classifier = ClipLinear(config)
+        self.post_init()
+
+    def forward(  # type: ignore[override]
+        self,
+        pixel_values: Tensor,
+        labels: Tensor | None = None,
+        *,
+        section_lengths: Tensor | None = None,
+        output_hidden_states: bool | None = None,
+        output_attentions: bool | None = None,
+        return_dict: bool | None = None,
+    ) -> ImageClassifierOutput:
+        """Classify clips.
+
+        Args:
+            pixel_values: (B, T, 3, H, W) with T ≥ 2, normalised; H and W multiples of the patch size.
+            labels: Class ids (B,), or floats (B, K) for `config.problem_type` `"multi_label_classification"` and
+                `"regression"`. Without a `problem_type`, it is inferred from them as in transformers.
+            section_lengths: (B, S), the number of frames in each of a clip's consecutive sections, which are pooled
+                separately and averaged. Later frames are padding. Default: all frames are one section.
+            output_hidden_states: As for `MidwayNetwork.forward` on the B·T frames.
+            output_attentions: Likewise.
+            return_dict: Likewise.
+
+        Returns:
+            `logits` (B, K), whose classes `config.id2label` names; with `labels`, also the `loss`.
+
+        Raises:
+            ValueError: The clips are invalid, or `section_lengths` does not fit them.
+        """
+        clips = self._checked(pixel_values, "pixel_values", axes=(5,))
+        sections = [*_sections(section_lengths, *clips.shape[:2])]
+        frames = EncodedFrame(self, clips.flatten(0, 1))
+        traced = self._traced(frames, output_hidden_states, output_attentions)
+
+        logits = self.classifier(self._embed(frames, sections))
+        loss = None if labels is None else ForSequenceClassificationLoss(labels, logits.float(), self.config)
+        if self.training:
+            self._frame_size = min(frames.size)
+        output = ImageClassifierOutput(loss=loss, logits=logits, **traced)  # type: ignore[arg-type]
+        return self._as_requested(output, return_dict)
+
+    def _embed(self, frames: EncodedFrame, sections: list[list[slice]]) -> Tensor:
+        """Return the embeddings (B, C) of clips, given the rows of `frames` that each of their sections has."""
+        layers = self.dynamics_layers()
+        last = frames.tokens("teacher", layers)[self.config.depth - 1]
+        student = frames.pair_tokens("student", layers)
+        teacher = frames.pair_tokens("teacher", layers)
+        both_ways = not self.config.has_warp_dynamics
+
+        def pool(rows: slice) -> tuple[Tensor, Tensor]:
+            earlier = {block: tokens[rows][:-1] for block, tokens in teacher.items()}
+            later = {block: tokens[rows][1:] for block, tokens in teacher.items()}
+            source = {block: tokens[rows][:-1] for block, tokens in student.items()}
+            target = later
+            if both_ways:
+                source = {block: torch.cat([source[block], student[block][rows][1:]]) for block in layers}
+                target = {block: torch.cat([later[block], earlier[block]]) for block in layers}
+            motion = self.dynamics(source, target, frames.grid)
+            pairs = pair_descriptors(self.config, motion, earlier, later, both_ways=both_ways)
+            return pool_frames(last[rows, 0], last[rows, 1:].unflatten(1, frames.grid), *pairs)
+
+        with exact_gradients(frames.pixels):
+            return torch.stack([join_sections([*map(pool, clip)]) for clip in sections])
+
+    @property
+    def video_processor(self) -> MidwayVideoProcessor:
+        """A new video processor for this model: with `config.num_frames`, and the size that it was last trained at.
+
+        `save_pretrained` saves it. To change both settings, assign another processor.
+        """
+        from midway_hub.models.processing.video_processor import MidwayVideoProcessor
+
+        normalisation: dict[str, Any] = self.image_processor.normalisation.to_dict()
+        sampling: dict[str, Any] = {"size": self._frame_size, "num_frames": self.config.num_frames}
+        return MidwayVideoProcessor(multiple=self.patch_size, **sampling, **normalisation)
+
+    @video_processor.setter
+    def video_processor(self, processor: MidwayVideoProcessor) -> None:
+        self._take_size(processor)
+        self.config.num_frames = processor.num_frames
+
+    def _take_size(self, processor: MidwayVideoProcessor) -> None:
+        if processor.normalisation != self.image_processor.normalisation:
+            raise ValueError(
+                f"the video processor has {processor.normalisation.to_dict()}, but the image processor has "
+                f"{self.image_processor.normalisation.to_dict()}; give both the same image_mean and image_std"
+            )
+        self._frame_size = processor.size
+
+    @classmethod
+    def from_pretrained(cls, pretrained_model_name_or_path: str | Path, *model_args: Any, **kwargs: Any) -> Any:
+        """Load a checkpoint as `MidwayNetwork.from_pretrained` does, and the size of its video processor.
+
+        `num_labels`, `id2label` and `label2id` are those of `classifier`. `num_frames` overrides the configuration's.
+        """
+        from midway_hub.models.processing.video_processor import MidwayVideoProcessor
+
+        loaded: Any = super().from_pretrained(pretrained_model_name_or_path, *model_args, **kwargs)
+        model = loaded[0] if isinstance(loaded, tuple) else loaded
+        if (file := model.load_report.directory / VIDEO_PROCESSOR_NAME).is_file():
+            model._take_size(MidwayVideoProcessor.from_json_file(file))
+        return loaded
+
+    def _save_extras(self, folder: Path) -> None:
+        self.video_processor.save_pretrained(folder)
+
+    def _apply_labels(self) -> None:
+        names = self.config.label_names
+        if len(names) != self.classifier.out_features:
+            raise ValueError(
+                f"config.id2label has {len(names)} names, but the classifier has {self.classifier.out_features} "
+                "outputs. For other classes, call from_pretrained(..., id2label=...)"
+            )
+        self.config.set_labels(names)
+
+    def _unused_parts(self) -> list[nn.Module]:
+        """Include the dynamics: the loss does not reach their predictor, and the heads depend on their weights."""
+        unused = ("dynamics", "pair_decoder", "flow_head", "segmentation_head")
+        student = () if self.config.has_one_encoder else ("student",)
+        return [part for name, part in self.named_children() if name in (*unused, *student)]
+
+    @torch.no_grad()
+    def _init_weights(self, module: nn.Module) -> None:
+        if not isinstance(module, ClipLinear):
+            super()._init_weights(module)
+            return
+        nn.init.normal_(module.weight, std=self.config.initializer_range / math.sqrt(module.in_features))
+        for tensor in (module.bias, module.mean, module.count):
+            nn.init.zeros_(tensor)
+
+
+def _sections(section_lengths: Tensor | None, batch: int, length: int) -> Iterator[list[slice]]:
+    """Yield the sections of each clip, as rows among the B·T frames."""
+    if length < 2:
+        raise ValueError(f"pixel_values contains clips of {length} frame, but motion needs at least 2")
+    if section_lengths is not None and (section_lengths.ndim != 2 or len(section_lengths) != batch):
+        raise ValueError(f"section_lengths must have the shape ({batch}, S), got {tuple(section_lengths.shape)}")
+
+    for index, row in enumerate([[length]] * batch if section_lengths is None else section_lengths.tolist()):
+        lengths = [each for each in row if each]
+        if min(lengths, default=0) < 2 or sum(lengths) > length:
+            raise ValueError(f"section_lengths must be at least 2 each, and at most {length} in all; got {row}")
+        yield [slice(*ends) for ends in pairwise(accumulate(lengths, initial=index * length))]
