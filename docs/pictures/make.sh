@@ -224,13 +224,17 @@ image.crop(ImageChops.difference(image, background).getbbox()).save(sys.argv[1],
 PY
 }
 
+draw_forecast() {
+  python "$here/forecast.py"
+}
+
 # The README's animations, by its first lines of Python.
 draw_first() {
   awk '/^```python/ { inside = 1; next } inside && /^```/ { exit } inside' "$here/../../README.md" | python -
   cp flow.gif classes.gif "$here"
 }
 
-[ $# -gt 0 ] || set -- first flow segmentation tracks field objects cutout correspondence pca latents moving
+[ $# -gt 0 ] || set -- first flow segmentation tracks field objects cutout correspondence pca latents moving forecast
 for name in "$@"; do
   "draw_$name"
 done
