@@ -21,6 +21,8 @@ from midway_hub.media.samples import sample_clip
 from midway_hub.media.tiff import is_tiff_stack
 from midway_hub.media.video import VideoError, open_images, open_video
 from midway_hub.media.video.depth import evenly_spaced
+from midway_hub.media.video.images import ImageReader
+from midway_hub.media.video.sound import Sound
 from midway_hub.media.video.writer import write_video
 
 SHORT_SIDE = 720  # larger frames are reduced to this short side in pixels
@@ -67,6 +69,10 @@ class Clip:
         scale = min(1.0, SHORT_SIDE / min(own_size))
         self.size = (max(1, round(own_size[0] * scale)), max(1, round(own_size[1] * scale)))
 
+    def sound(self, numbers: range) -> Sound | None:
+        """Return the sound of some frames, if they are consecutive frames of a video."""
+        return None
+
     @property
     def remark(self) -> str:
         """What to append to a description of the clip."""
@@ -100,6 +106,7 @@ class VideoClip(Clip):
             super().__init__(name, times, (video.width, video.height))
             self.fps, self.stretched = video.fps, video.has_narrow_range()
             self.pixel_aspect = video.index.pixel_aspect
+            self._start_time = None if isinstance(video, ImageReader) else video.start_time
             if video.index.cut:
                 self.note = f"{name}: only the first {len(video)} frames can be read: {video.index.cut}."
         self.path = path
@@ -112,6 +119,12 @@ class VideoClip(Clip):
                 batches = (video.get_frames([number]) for number in numbers)
             for frames in batches:
                 yield from map(Image.fromarray, frames)
+
+    def sound(self, numbers: range) -> Sound | None:
+        if self._start_time is None or numbers.step != 1:
+            return None
+        start = self.times[numbers[0]]
+        return Sound(self.path, start=self._start_time + start, duration=self.times[numbers[-1] + 1] - start)
 
     def liveliest(self, length: int) -> int:
         """Return the start of a part of `length` frames with much motion, though not the most, and no cut inside."""

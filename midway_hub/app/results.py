@@ -166,7 +166,9 @@ def objects(session: Session, progress: Progress, length: float) -> str:
         cutout = folder / "cutout.webm"
         times = [clip.times[min(number, len(clip))] for number in (*numbers, numbers[-1] + numbers.step)]
         fps = len(numbers) / (times[-1] - times[0])
-        with video_writer(cutout, fps=fps, shown_at=times, pixel_aspect=clip.pixel_aspect, transparent=True) as add:
+        with video_writer(
+            cutout, fps=fps, shown_at=times, pixel_aspect=clip.pixel_aspect, transparent=True, sound=clip.sound(numbers)
+        ) as add:
             figures.write_film(video, images(add), clip, numbers)
         for writer in writers:
             writer.write()
