@@ -372,7 +372,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
 
     def post_init(self) -> None:
         """Initialise weights and choose between fused and eager attention (`attn_implementation="eager"`)."""
-        if stored := vars(self.config).pop("stored_weights", None):
+        if stored := self.config.__dict__.pop("stored_weights", None):
             stored.check(self)
         with TRANSFORMERS_LOCK:
             super().post_init()

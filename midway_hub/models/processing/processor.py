@@ -161,7 +161,7 @@ class MidwayImageProcessor(BaseImageProcessor):
         if not isinstance(settings["do_reduce_labels"], bool):
             raise ValueError(f"do_reduce_labels must be True or False, got {settings['do_reduce_labels']!r}")
         checked = normalisation(settings["image_mean"], settings["image_std"])
-        vars(self).update(
+        self.__dict__.update(
             fit=fit,
             size=_target_size(size, fit),
             multiple=int(settings["multiple"]),
@@ -208,22 +208,18 @@ class MidwayImageProcessor(BaseImageProcessor):
         """
         from midway_hub.hub.preprocessing import find_preprocessor
 
-        options: dict[str, Any] = {"local_files_only": local_files_only, "token": token}
+        options: dict[str, Any] = {"cache_dir": cache_dir, "local_files_only": local_files_only, "token": token}
         if force_download or kwargs.get("subfolder"):  # transformers' own ways, for repositories and folders
             options |= {"force_download": force_download, "revision": revision or "main"}
-            return super().from_pretrained(pretrained_model_name_or_path, cache_dir, **options, **kwargs)
+            return super().from_pretrained(pretrained_model_name_or_path, **options, **kwargs)
         if is_encoder(pretrained_model_name_or_path):  # only its own library knows its patches and normalisation
             from midway_hub import MidwayNetwork
 
-            net = MidwayNetwork.from_pretrained(
-                str(pretrained_model_name_or_path), cache_dir=cache_dir, revision=revision, **options
-            )
+            net = MidwayNetwork.from_pretrained(str(pretrained_model_name_or_path), revision=revision, **options)
             return cls.from_dict(net.image_processor.to_dict(), **kwargs)
         if kwargs.pop("_from_auto", False) and Path(pretrained_model_name_or_path).exists():
             revision = None  # AutoImageProcessor names one for folders too
-        file, patch_size, entry = find_preprocessor(
-            pretrained_model_name_or_path, revision, cache_dir=cache_dir, **options
-        )
+        file, patch_size, entry = find_preprocessor(pretrained_model_name_or_path, revision, **options)
         otherwise = Normalisation() if entry is None else Normalisation(entry.mean, entry.std)
         made = read_processor(file, patch_size=patch_size, normalisation=otherwise)
         return cls.from_dict(made.to_dict(), **kwargs)

@@ -221,8 +221,8 @@ def _load_files(
     **kwargs: Any,
 ) -> tuple[Any, dict[str, Any]]:
     """Load a checkpoint's folder with transformers, which never sees an external encoder."""
-    flags = vars(config).pop("trainable", {})
-    stale = vars(config).pop("stale_heads", ())
+    flags = config.__dict__.pop("trainable", {})
+    stale = config.__dict__.pop("stale_heads", ())
     processor = stored_processor(files.directory, config)
     shapes = shapes_of(files.directory, files.variant)
     encoder = _load_encoder_of(config, files, shapes, access)  # first, so that a missing download fails at once

@@ -80,7 +80,7 @@ def _stored_config(config: MidwayConfig, model: Any, directory: Path) -> MidwayC
     config.update({"dtype": model.config.dtype, "architectures": model.config.architectures})
     state = {"trainable": flags_to_store(model, model._frozen_by_default(config)), "stale_heads": model._stale_heads()}
     for name, value in state.items():
-        vars(config).pop(name, None)
+        config.__dict__.pop(name, None)
         config.update({name: value} if value else {})
     if config.encoder is not None:
         config.encoder["source"] = relative_source(config.encoder["source"], directory)
