@@ -181,29 +181,29 @@ class MidwayForVideoClassification(MidwayNetwork):
 
     @video_processor.setter
     def video_processor(self, processor: MidwayVideoProcessor) -> None:
-        self._take_size(processor)
-        self.config.num_frames = processor.num_frames
-
-    def _take_size(self, processor: MidwayVideoProcessor) -> None:
         if processor.normalisation != self.image_processor.normalisation:
             raise ValueError(
                 f"the video processor has {processor.normalisation.to_dict()}, but the image processor has "
                 f"{self.image_processor.normalisation.to_dict()}; give both the same image_mean and image_std"
             )
         self._frame_size = processor.size
+        self.config.num_frames = processor.num_frames
 
     @classmethod
     def from_pretrained(cls, pretrained_model_name_or_path: str | Path, *model_args: Any, **kwargs: Any) -> Any:
-        """Load a checkpoint as `MidwayNetwork.from_pretrained` does, and the size of its video processor.
+        """Load a checkpoint as `MidwayNetwork.from_pretrained` does, with the settings of its video processor.
 
-        `num_labels`, `id2label` and `label2id` are those of `classifier`. `num_frames` overrides the configuration's.
+        `num_labels`, `id2label` and `label2id` are those of `classifier`. `num_frames` overrides the saved value.
         """
         from midway_hub.models.processing.video_processor import MidwayVideoProcessor
 
         loaded: Any = super().from_pretrained(pretrained_model_name_or_path, *model_args, **kwargs)
         model = loaded[0] if isinstance(loaded, tuple) else loaded
         if (file := model.load_report.directory / VIDEO_PROCESSOR_NAME).is_file():
-            model._take_size(MidwayVideoProcessor.from_json_file(file))
+            processor = MidwayVideoProcessor.from_json_file(file)  # which may have been saved after the model
+            if kwargs.get("num_frames") or kwargs.get("config"):
+                processor.num_frames = model.config.num_frames
+            model.video_processor = processor
         return loaded
 
     def _save_extras(self, folder: Path) -> None:
