@@ -11,7 +11,7 @@ from torch import nn
 
 from midway_hub.training.configuration.settings import Compat
 from midway_hub.training.engine.protocol import RunLength
-from midway_hub.training.methods import make_method, optimization
+from midway_hub.training.methods import Method, make_method, optimization
 from midway_hub.training.methods.optimization import (
     DecaySchedule,
     Muon,
@@ -324,6 +324,6 @@ def test_muon_updates_weights_of_one_shape_independently(shape):
     torch.testing.assert_close(trained([0, 1, 2]), [*trained([0]), *trained([1]), *trained([2])])
 
 
-def test_weight_decay_follows_its_schedule():
-    method = midway(RunLength(steps=100, steps_per_epoch=10, batch_size=4, visits_per_step=4))
-    assert max(weight_decays(method, 50).values()) == pytest.approx((0.04 + 0.4) / 2)
+def test_base_schedules_follow_the_step():
+    values = Method.values(midway(RunLength(100, 10, 4, 4)), 50)
+    assert (values["weight_decay"], values["momentum"]) == pytest.approx((0.22, 0.998))
