@@ -66,7 +66,7 @@ def scan_frames(frames: Iterable[tuple[int, float, np.ndarray]], max_gap: float)
                 moving_pairs.append((row - distance, row))
         if recent and _is_clear_change(recent[-1], frame):
             clear_changes.append(row)
-        if recent and not are_related(recent[-1].pixels, frame.pixels, MIN_VIDEO_CORRELATION):
+        if recent and not are_related(recent[-1].pixels, frame.pixels, min_correlation=MIN_VIDEO_CORRELATION):
             new_scenes.append(row)
         change = np.abs(frame.coarse - recent[-1].coarse) if recent else np.array(np.nan)
         changes.append((change.mean(), np.median(change)))

@@ -81,7 +81,7 @@ def check_videos(paths: Sequence[str], **options: Any) -> None:
         except (VideoError, OSError):  # training reports it
             continue
 
-        related = [are_related(*pair, MIN_VIDEO_CORRELATION) for pair in pairwise(frames)]
+        related = [are_related(*pair, min_correlation=MIN_VIDEO_CORRELATION) for pair in pairwise(frames)]
         if len(related) == MIN_PAIRS and np.mean(related) < MIN_RELATED:
             raise ValueError(
                 f"{path} seems to contain unrelated photographs: its frames {first} to {first + MIN_PAIRS} show "
@@ -89,7 +89,7 @@ def check_videos(paths: Sequence[str], **options: Any) -> None:
             )
 
 
-def are_related(first: np.ndarray, second: np.ndarray, min_correlation: float = MIN_CORRELATION) -> bool:
+def are_related(first: np.ndarray, second: np.ndarray, *, min_correlation: float = MIN_CORRELATION) -> bool:
     """Return whether two images (H, W, 3) uint8 may show the same scene. A blank image may show any."""
     small = [np.asarray(Image.fromarray(image).resize(SIZE, Image.Resampling.BOX)) for image in (first, second)]
     before, after = (image - image.mean(axis=(0, 1)) for image in small)
