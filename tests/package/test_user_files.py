@@ -78,7 +78,7 @@ WRITERS = {
     "train evaluate tapvid": (f"{EVALUATION} --trackers still --clip-frames 3", ANOTHER_SCENE),
     "train export": ("run OUT", "--dtype float16"),
     "train flow": (f"flow_synthetic_small {FINETUNING}", "seed=1"),
-    "train init": ("pico_untrained OUT", ""),
+    "train init": ("pico_untrained -o OUT", ""),
     "train pack": ("actions -s processes=1 -o OUT", "-s short_side=32"),
     "train prepare-data": ("complete --coco coco -o OUT", ""),
     "train pretrain": (

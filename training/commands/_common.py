@@ -20,7 +20,6 @@ Overrides = Annotated[
     typer.Argument(help="Any number of section.key=value overrides, e.g. engine.precision=bf16.", show_default=False),
 ]
 RunDir = Annotated[Path, typer.Argument(help="The run directory.", show_default=False)]
-PositionalOut = Annotated[Path | None, typer.Argument(hidden=True)]  # the same as --out
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document instead of tables.")]
 
 Options = Annotated[

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from midway_hub._utils import console
-from midway_hub.training.commands._common import Json, Overrides, PositionalOut, Recipe, RunDir, command
+from midway_hub.training.commands._common import Json, Overrides, Recipe, RunDir, command
 from midway_hub.training.commands._launching import fail_with_other_nodes, resume_command, suggesting_a_command
 from midway_hub.training.commands._preparing import Coco, prepare_manifests
 from midway_hub.training.engine.requeue import EXIT_CODE, exit_on_signal
@@ -481,7 +481,6 @@ def report(
 @command(app, panel="Results")
 def export(
     run_dir: RunDir,
-    folder: PositionalOut = None,
     out: Annotated[
         Path | None,
         typer.Option("--out", "-o", help="Output folder, new or empty. Default: the run's name with -export."),
@@ -500,7 +499,7 @@ def export(
     from midway_hub.training.runs.run import exporter
 
     export_weights = exporter(run_dir)
-    out = out or folder or Path(f"{run_dir.resolve().name}-export")
+    out = out or Path(f"{run_dir.resolve().name}-export")
     written = export_weights(run_dir, out, step=step, dtype=dtype, licence=licence, name=name, best=best)
     console.say(f"{written}: load it with MidwayNetwork.from_pretrained({str(written)!r})")
 
@@ -593,13 +592,12 @@ def init(
     recipe: Annotated[
         str, typer.Argument(help="A recipe of kind init, or a pretraining recipe for its initial weights.")
     ],
-    folder: PositionalOut = None,
     out: Annotated[Path | None, typer.Option("--out", "-o", help="Output folder. Default: the recipe's name.")] = None,
 ) -> None:
     """Write a recipe's untrained checkpoint, with seeded random weights."""
     from midway_hub.training.runs.chain import initialise
 
-    out = out or folder or Path(Path(recipe).stem)
+    out = out or Path(Path(recipe).stem)
     net = initialise(recipe, out)
     count = sum(parameter.numel() for parameter in net.parameters())
     console.say(f"{out}: {count / 1e6:.2f} M parameters, {net.dtype}, untrained")

@@ -162,7 +162,7 @@ def test_trace_prints_a_step_as_a_reading_map():
 
 @pytest.mark.whole
 def test_export_writes_half_precision_with_a_licence(run_dir, tmp_path):
-    code, out, err = command("export", run_dir, tmp_path / "net", "--dtype", "float16", "--license", "cc0-1.0")
+    code, out, err = command("export", run_dir, "-o", tmp_path / "net", "--dtype", "float16", "--license", "cc0-1.0")
     assert code == 0, err
     assert "MidwayNetwork.from_pretrained" in out
     assert MidwayNetwork.from_pretrained(tmp_path / "net")
@@ -185,7 +185,7 @@ def test_report_writes_where_it_is_told(run_dir, tmp_path):
         (("pretrain", "smoke", "engine.presision=bf16"), "did you mean 'engine.precision'?"),
         (("pretrain", "smoke", "data.source=videos", "data.path=nowhere"), "nowhere"),
         (("pretrain", "paper/bdd_vits"), "data.source=videos needs data.path"),
-        (("export", "nowhere", "out"), "nowhere"),
+        (("export", "nowhere", "-o", "out"), "nowhere"),
         (("report", "nowhere"), "nowhere"),
         (("pack", "nowhere.mp4", "-o", "pack"), "nowhere.mp4"),
         (("pack", "x.mp4", "-o", "pack", "-s", "form=gif"), "'jpeg' or 'h264'"),

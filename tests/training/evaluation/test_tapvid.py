@@ -528,7 +528,7 @@ def run(*arguments):
 
 def test_written_pickle_matches_synthetic_dataset(tmp_path):
     file = tmp_path / "worlds.pkl"
-    assert run("write-tapvid", file, *TINY_WORLDS).exit_code == 0
+    assert run("write-tapvid", "-o", file, *TINY_WORLDS).exit_code == 0
     by_python = pickle.loads(file.read_bytes())  # as every other reader of the benchmark does
     assert {(clip["video"].shape, clip["points"].shape) for clip in by_python.values()} == {((7, 32, 48, 3), (6, 7, 2))}
     common = ("--trackers", "still,lk", "--queries", "strided", "--json", "--gap", "0.16")
@@ -545,7 +545,7 @@ def test_written_pickle_matches_synthetic_dataset(tmp_path):
 def test_command_scores_match_reference_loops(tmp_path, mode):
     """Read by Python, queries chosen and scores counted one by one, for points that stay where they were asked."""
     file = tmp_path / "worlds.pkl"
-    assert run("write-tapvid", file, *TINY_WORLDS).exit_code == 0
+    assert run("write-tapvid", "-o", file, *TINY_WORLDS).exit_code == 0
     scores = []
     for clip in pickle.loads(file.read_bytes()).values():
         asked = []

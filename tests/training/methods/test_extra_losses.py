@@ -47,7 +47,7 @@ def test_example_of_the_manual(monkeypatch, tmp_path):
 
     # Without its plugin, the run exports but does not continue.
     extra_losses._losses.clear()
-    assert run_training("export", "changed", "exported").exit_code == 0
+    assert run_training("export", "changed", "-o", "exported").exit_code == 0
     ran = run_training("resume", "changed", "steps=3")
     assert (ran.exit_code, "antisymmetry" in ran.output, Path("changed/export").is_dir()) == (1, True, True)
 

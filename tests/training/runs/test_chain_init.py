@@ -21,7 +21,7 @@ def command(*arguments: str) -> Result:
 
 @pytest.mark.whole
 def test_init_matches_bundled_tensor_layout(tmp_path):
-    ran = command("init", "pico_untrained", str(tmp_path / "made"))
+    ran = command("init", "pico_untrained", "-o", str(tmp_path / "made"))
     assert ran.exit_code == 0, ran.stderr
     assert "7.41 M parameters, torch.float16, untrained" in ran.stdout
     bundled = load_file(str(weights_folder() / "midway_pico_untrained" / "model.safetensors"))
@@ -48,7 +48,7 @@ def test_untrained_checkpoint_matches_registry(tmp_path):
 
 
 def test_unknown_recipe_points_to_the_list(tmp_path):
-    ran = command("init", "pico", str(tmp_path / "made"))
+    ran = command("init", "pico", "-o", str(tmp_path / "made"))
     assert ran.exit_code == 1
     assert "unknown recipe 'pico'" in ran.stderr
     assert "midway_hub.training recipes" in ran.stderr
@@ -88,7 +88,7 @@ def test_invalid_init_recipe_is_explained(tmp_path, text, wanted):
 
 def test_non_empty_folder_is_not_overwritten(tmp_path):
     (tmp_path / "mine").write_text("mine")
-    ran = command("init", "pico_untrained", str(tmp_path))
+    ran = command("init", "pico_untrained", "-o", str(tmp_path))
     assert ran.exit_code == 1
     assert re.search(r"not empty.*another folder", ran.stderr)
     assert [path.name for path in tmp_path.iterdir()] == ["mine"]

@@ -68,7 +68,7 @@ def test_export_does_not_need_initial_weights(flow_run, tmp_path):
     copy = shutil.copytree(flow_run, tmp_path / "run")
     config = (copy / "config.yaml").read_text()
     (copy / "config.yaml").write_text(config.replace("weights: /", "weights: /gone/"))
-    assert command("export", copy, tmp_path / "out", "--dtype", "float16")[0] == 0
+    assert command("export", copy, "-o", tmp_path / "out", "--dtype", "float16")[0] == 0
     again, first = (MidwayNetwork.from_pretrained(folder) for folder in (tmp_path / "out", flow_run / "export"))
     for name, value in first.state_dict().items():
         torch.testing.assert_close(again.state_dict()[name], value, atol=1e-3, rtol=1e-3)
@@ -115,7 +115,7 @@ def test_finetuning_uses_checkpoint_normalisation(otherwise_normalised, tmp_path
     assert code == 0, err
     assert set(used) == {(0.5, 0.4, 0.3)}
     shutil.rmtree(run / "export")
-    assert command("export", run, tmp_path / "again")[0] == 0
+    assert command("export", run, "-o", tmp_path / "again")[0] == 0
     net = MidwayNetwork.from_pretrained(tmp_path / "again")
     assert net.image_processor.image_std == (0.5, 0.25, 0.1)
 

@@ -11,7 +11,7 @@ import typer
 from midway_hub._utils import console
 from midway_hub.cli.options import size_of
 from midway_hub.registry import DEFAULT_SIDE
-from midway_hub.training.commands._common import PositionalOut, command
+from midway_hub.training.commands._common import command
 from midway_hub.training.commands.evaluating.group import app, writing
 from midway_hub.training.commands.evaluating.options import (
     WORLD,
@@ -209,7 +209,6 @@ def _trackers(
 
 @command(writing, panel="Data")
 def write_tapvid(
-    file: PositionalOut = None,
     out: Annotated[Path, typer.Option("--out", "-o", help="Output file.")] = Path("scenes.pkl"),
     dataset: Annotated[str, typer.Option(help=WORLDS_HELP)] = WORLD,
     *,
@@ -223,7 +222,6 @@ def write_tapvid(
     """
     from midway_hub.training.evaluation.tapvid_data import write_world_pickle
 
-    out = file or out
     videos = data.clips(dataset)
     with console.step_bars() as bars:
         write_world_pickle(videos, out, progress=bars)
