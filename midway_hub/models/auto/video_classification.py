@@ -16,6 +16,7 @@ from transformers.loss.loss_utils import ForSequenceClassificationLoss
 from transformers.modeling_outputs import ImageClassifierOutput
 from transformers.utils import VIDEO_PROCESSOR_NAME
 
+from midway_hub.hub.weight_files import CONFIG, read_object
 from midway_hub.media.clip import check_integer
 from midway_hub.models.config import DEFAULT_LABELS, MidwayConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from midway_hub.models.processing.video_processor import MidwayVideoProcessor
 
 APPEARANCE_SCALE = 0.1  # relative to motion; at full scale, training recognises where a class was filmed
+MEAN_WINDOW = 1024  # clips; beyond these, the mean is a moving average, which follows new data and a changing encoder
 
 
 class ClipLinear(nn.Module):
@@ -56,7 +58,7 @@ class ClipLinear(nn.Module):
         """Map embeddings (B, C) to logits (B, K)."""
         if self.training and torch.is_grad_enabled() and self.weight.requires_grad:
             with torch.no_grad():  # a step that overflows in half precision is skipped, and must leave no trace
-                self.count += len(embeddings)
+                self.count.add_(len(embeddings)).clamp_(max=max(MEAN_WINDOW, len(embeddings)))
                 self.mean += (embeddings - self.mean).nan_to_num(0, 0, 0).sum(0) / self.count
         return F.linear(self._scaled(embeddings - self.mean).to(self.weight.dtype), self.weight, self.bias)
 
@@ -201,7 +203,7 @@ class MidwayForVideoClassification(MidwayNetwork):
         model = loaded[0] if isinstance(loaded, tuple) else loaded
         if (file := model.load_report.directory / VIDEO_PROCESSOR_NAME).is_file():
             processor = MidwayVideoProcessor.from_json_file(file)  # which may have been saved after the model
-            if kwargs.get("num_frames") or kwargs.get("config"):
+            if model.config.num_frames != read_object(file.with_name(CONFIG)).get("num_frames"):  # overridden
                 processor.num_frames = model.config.num_frames
             model.video_processor = processor
         return loaded
