@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -14,10 +14,11 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from midway_hub._utils.files.atomic import whole_file
-from midway_hub.checkpoints.prediction import prediction_errors
 from midway_hub.hub.errors import WeightsNotFoundError
 from midway_hub.hub.repository import Repository
 from midway_hub.hub.weight_files import GOLDEN
+from midway_hub.media.samples import sample_clip
+from midway_hub.media.video import open_video
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.storage.identity import weights_digest
@@ -32,6 +33,9 @@ RTOL = 1e-3
 ATOL = 1e-4
 
 MIN_REVERSAL_COST = 1.01  # ratio of prediction errors from which motion latents count as having a direction
+FIRST_FRAMES = (4, 44, 100, 150, 200, 220)  # of the sample clip; no pair spans a cut
+GAP = 12  # frames, about half a second; the paper trains on gaps of 0.5 to 1 s
+SIDE = 224  # pixels, of the central crop; the paper's training size
 
 
 @dataclass(frozen=True)
@@ -210,3 +214,48 @@ def describe_network(network: MidwayNetwork) -> dict[str, Any]:
         "device": str(network.device),
         **network.image_processor.normalisation.to_dict(),
     }
+
+
+class PredictionErrors(NamedTuple):
+    """One minus the cosine of predicted and true features, averaged over patches, levels and pairs."""
+
+    predicted: float  # with the latents of the pair
+    copied: float  # of the earlier frame's features, unchanged
+    reversed: float  # with the latents of the reversed pair
+
+
+@torch.inference_mode()
+def prediction_errors(net: MidwayNetwork) -> PredictionErrors:
+    """Predict the features of later frames of the sample clip, beside two controls.
+
+    This shows without stored outputs whether the dynamics have learned motion, and were loaded as they were trained.
+
+    Raises:
+        ValueError: The network has no dynamics.
+    """
+    with open_video(sample_clip()) as video:
+        errors = [_errors(net, _pixels(net, video.get_frames([first, first + GAP]))) for first in FIRST_FRAMES]
+    return PredictionErrors(*torch.stack(errors).mean(0).tolist())
+
+
+def _pixels(net: MidwayNetwork, frames: np.ndarray) -> Tensor:
+    """Return the normalised central crops (T, 3, S, S) of some frames."""
+    pixels = net.image_processor.with_short_side(SIDE)(clips=frames)["pixel_values"][0]
+    side = min(pixels.shape[-2:])
+    left = (pixels.shape[-1] - side) // 2
+    return pixels[..., left : left + side].to(net.device)
+
+
+def _errors(net: MidwayNetwork, pair: Tensor) -> Tensor:
+    """Return the errors (3,) of the prediction, of copying, and of the prediction with reversed latents."""
+    source, target = (net.encode_frame(frame[None], heads=["motion"]) for frame in pair)
+    motion = net.infer_motion(source, target)
+    earlier, later = (
+        net.prediction_targets(net.dynamics_tokens(frame, "teacher"), motion.grid) for frame in (source, target)
+    )
+    copied = [earlier[level] for level in motion.levels]
+    reversed_prediction = net.predict(source, net.infer_motion(target, source))
+
+    truth = torch.stack([later[level] for level in motion.levels])[:, :, 1:].float()
+    candidates = torch.stack([torch.stack(list(each)) for each in (motion.predicted, copied, reversed_prediction)])
+    return 1 - F.cosine_similarity(candidates[:, :, :, 1:].float(), truth, dim=-1).flatten(1).mean(1)

@@ -12,7 +12,7 @@ from PIL import Image
 
 from midway_hub.inference.masks.printable_names import drawable_names
 from midway_hub.inference.masks.region_names import RegionNamer
-from midway_hub.media.drawing import inset
+from midway_hub.media.drawing import inset, plotted
 from midway_hub.media.labels import IGNORE, LINE, Palette, are_of_worlds, class_legend, label_map, overlay_labels
 from midway_hub.tracking.objects.protocols import object_legend_names, object_palette
 
@@ -25,6 +25,7 @@ NAME_SCALE = 1.2  # font size of the names on regions, relative to the legend's
 MOVING_COLOUR = (255, 64, 64)
 MOVING_OPACITY = 0.45
 OUTLINE_COLOUR = (255, 255, 255)
+ONE_MOTION_COLOUR = (130, 130, 135)
 
 
 @dataclass(frozen=True)
@@ -217,3 +218,17 @@ def overlay_moving(frame: np.ndarray, moving: np.ndarray, opacity: float = MOVIN
         inner = inner & beyond[:-2, 1:-1] & beyond[2:, 1:-1] & beyond[1:-1, :-2] & beyond[1:-1, 2:]
     tinted[moving & ~inner] = OUTLINE_COLOUR
     return Image.fromarray(tinted.round().astype(np.uint8))
+
+
+def plot_explained(frames: Sequence[int], shares: Mapping[str, np.ndarray]) -> Image.Image:
+    """Plot `explained_shares` over frame numbers."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(6.4, 3.4), layout="constrained")
+    axes = figure.subplots()
+    for name, colour in (("one motion", ONE_MOTION_COLOUR), ("masks", MOVING_COLOUR)):
+        axes.plot(frames, 100 * shares[name], color=np.divide(colour, 255), label=f"by {name}")
+    axes.set(xlabel="frame", ylabel="flow explained (% of squared magnitude)", ylim=(None, 100))
+    axes.grid(alpha=0.3)
+    axes.legend()
+    return plotted(figure)

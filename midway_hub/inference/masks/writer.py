@@ -13,8 +13,15 @@ import numpy as np
 from midway_hub._utils.files.atomic import no_empty_folder
 from midway_hub._utils.files.backups import Backup
 from midway_hub.inference.core.writer import Facts, StrPath, joined_notes, optional_path
-from midway_hub.inference.masks.drawing import LISTED, MOVING, Classes, LabelPainter, LabelStyle, Objects
-from midway_hub.inference.masks.explained_flow import plot_explained
+from midway_hub.inference.masks.drawing import (
+    LISTED,
+    MOVING,
+    Classes,
+    LabelPainter,
+    LabelStyle,
+    Objects,
+    plot_explained,
+)
 from midway_hub.inference.masks.outputs import NO_OUTPUTS, MaskOutputs
 from midway_hub.media.checksums import can_replace_label_map, save_label_map
 from midway_hub.media.clip import Clip

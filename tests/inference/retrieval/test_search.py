@@ -3,6 +3,7 @@
 import json
 import shutil
 import signal
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -39,9 +40,9 @@ from midway_hub.training.data.packs import PackSettings, pack
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
 from midway_hub.training.data.synthetic import WorldSettings, held_out_seeds
-from midway_hub.training.data.synthetic.scenes import KNOWN_MOTIONS, render_known_motion
+from midway_hub.training.data.synthetic.scenes import Worlds
 
-MOTIONS = ("pan left", "tilt up", "zoom in", "roll clockwise")
+MOTIONS = {"pan left": {"yaw": -12}, "tilt up": {"pitch": 12}, "zoom in": {"zoom": 0.4}, "roll clockwise": {"roll": 30}}
 WORLD = WorldSettings(size=(96, 96), textures=FEW_TILES)
 
 
@@ -55,13 +56,28 @@ def told(*arguments) -> dict:
     return json.loads(ran.stdout)
 
 
+def camera_clip(seed, yaw=0.0, pitch=0.0, roll=0.0, zoom=0.0):
+    """Four frames of a still scene. The camera turns by these degrees, and zooms by this logarithm, at one speed."""
+    scenes = Worlds(WORLD, [seed], torch.device("cpu"))
+    zeros = {name: np.zeros_like(getattr(scenes.motion, name)) for name in ("camera_shift", "shift", "spin", "growth")}
+    scenes.motion = replace(
+        scenes.motion,
+        **zeros,
+        sway=np.array([1e-3]),
+        strength=np.ones(1),
+        camera_turn=np.radians([[pitch, yaw, roll]]),
+        camera_zoom=np.array([zoom]),
+    )
+    return scenes.clip(4, last=3)[1][0].permute(0, 2, 3, 1).contiguous().numpy()
+
+
 @pytest.fixture(scope="module")
 def world(tmp_path_factory) -> Path:
     """Four motions of four worlds, a copy of one of them at a lower quality, and a still one."""
     folder = tmp_path_factory.mktemp("world")
     for number, seed in enumerate(held_out_seeds(4)):
         for name in MOTIONS:
-            frames = render_known_motion(WORLD, seed, KNOWN_MOTIONS[name], 4)
+            frames = camera_clip(seed, **MOTIONS[name])
             write_video(folder / f"{name}-{number}.mp4", frames, fps=2)
     write_video(folder / "copy.mp4", frames, fps=2, crf=28)
     write_video(folder / "still.mp4", frames[:1].repeat(4, axis=0), fps=2)

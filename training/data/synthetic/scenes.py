@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, fields
 from itertools import pairwise
-from types import MappingProxyType
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import numpy as np
 import torch
@@ -39,7 +38,6 @@ EXTRA_STREAM_LENGTH = 256  # likewise, for each stream of features that were add
 GPU_CHUNK_PIXELS = 1 << 20  # pixels rendered at once; each takes a few hundred bytes per layer
 CPU_CHUNK_PIXELS = 2**14  # larger chunks would not fit in the CPU's cache
 QUERY_FRAMES = 4  # tracked points are sampled in this many evenly spaced frames, starting with the first
-LINEAR_SWAY = 1e-3  # radians from the first frame to the last; small enough for constant velocity
 SHEET_GAP = 4  # pixels between the scenes of a contact sheet
 
 
@@ -430,62 +428,6 @@ def _choose_points(moment: Moment, point_ids: np.ndarray, fractions: np.ndarray)
     width = moment.visible.shape[2]
     x, y = (axis.float()[None, None] for axis in (pixels % width, pixels // width))
     return layers[pixels][None, None], x, y
-
-
-class CameraMotion(NamedTuple):
-    """Camera motion from the first frame of a clip to its last.
-
-    The angles are in degrees; `zoom` is the logarithm of the factor on the focal length.
-    """
-
-    yaw: float = 0.0
-    pitch: float = 0.0
-    roll: float = 0.0
-    zoom: float = 0.0
-
-
-KNOWN_MOTIONS: Mapping[str, CameraMotion] = MappingProxyType(
-    {
-        "pan left": CameraMotion(yaw=-12),
-        "pan right": CameraMotion(yaw=12),
-        "tilt up": CameraMotion(pitch=12),
-        "tilt down": CameraMotion(pitch=-12),
-        "up and left": CameraMotion(yaw=-9, pitch=9),
-        "down and right": CameraMotion(yaw=9, pitch=-9),
-        "zoom in": CameraMotion(zoom=0.4),
-        "zoom out": CameraMotion(zoom=-0.4),
-        "roll clockwise": CameraMotion(roll=30),
-        "roll counter-clockwise": CameraMotion(roll=-30),
-    }
-)
-"""Named camera motions whose flow does not depend on depth."""
-
-
-def render_known_motion(settings: WorldSettings, seed: int, motion: CameraMotion, frames: int) -> np.ndarray:
-    """Render a clip of a static scene with a camera that moves at constant velocity.
-
-    The seed alone determines the scene's appearance, whatever the motion.
-
-    Returns:
-        (frames, H, W, 3) uint8 RGB.
-
-    Raises:
-        ValueError: `frames` is less than 2.
-    """
-    if frames < 2:
-        raise ValueError(f"a motion needs at least 2 frames, got {frames}")
-    scenes = Worlds(settings, [seed], torch.device("cpu"))
-    zeros = {name: np.zeros_like(getattr(scenes.motion, name)) for name in ("camera_shift", "shift", "spin", "growth")}
-    scenes.motion = replace(
-        scenes.motion,
-        **zeros,
-        sway=np.array([LINEAR_SWAY]),
-        strength=np.ones(1),
-        camera_turn=np.radians([[motion.pitch, motion.yaw, motion.roll]]),
-        camera_zoom=np.array([motion.zoom]),
-    )
-    _, images = scenes.clip(frames, last=frames - 1)
-    return images[0].permute(0, 2, 3, 1).contiguous().numpy()
 
 
 def world_sheet(settings: WorldSettings, seeds: Sequence[int], *, columns: int = 2, zoom: int = 1) -> Image.Image:
