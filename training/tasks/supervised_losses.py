@@ -164,7 +164,7 @@ def _sample_at_cells(maps: Tensor, level: Tensor) -> tuple[Tensor, int]:
 def _shares_by_cell_size(mask: Tensor, stride: int = 1) -> dict[int, Tensor]:
     """Return the `batch_share` of every `stride`-th cell in a mask (B, 1, H, W), by the side of a cell in pixels.
 
-    All sides are counted, because a head may choose its pyramid levels at random, and otherwise when it only counts.
+    All sides are counted, because a head that chooses its levels at random may use others while a pass is counted.
     """
     mask = mask.float()
     sizes = [2**level for level in range(round(math.log2(mask.shape[-1])) + 1)]
