@@ -179,11 +179,9 @@ class Segmenter:
             scores = _blend(first, last, span, positions)
             scores = F.interpolate(channels_last(scores), geometry.model_size, mode="bilinear")
             winners = scores[:, : len(classes)].max(1, keepdim=True).indices
-            confidence = None
-            if start.labelling.confidence is not None:
-                confidence = scores[:, -len(classes) :].gather(1, winners)[:, 0]
+            confidence = scores[:, -len(classes) :].gather(1, winners)[:, 0]
             of_batch = replace(geometry, placements=geometry.placements * len(positions))
-            return restore_labellings(classes[winners[:, 0]], confidence, self._net, of_batch)
+            return restore_labellings(classes[winners[:, 0]], confidence, self._net, of_batch, self._options)
 
         return self._batcher.map(carry, range(1, len(span) - 1), lambda _: [*geometry.sizes, geometry.model_size])
 

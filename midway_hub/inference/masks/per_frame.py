@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.scales import rescaled_size
 from midway_hub.inference.core.sizes import Size, short_side
+from midway_hub.inference.masks.drawing import Classes
 from midway_hub.media.clip import size_of
 from midway_hub.models.batching import check_batch, download
 from midway_hub.models.batching.workers import interruptible
@@ -34,6 +36,7 @@ UNLABELLED = 255  # the label of pixels that the processor cropped away
 MAX_DEFAULT_SIDE = 432  # pixels; logits have the size of the input, and take 1.3 GB for a photo of 12 megapixels
 PANORAMA_RATIO = 2.5  # of the sides, above which a frame is not scaled down to fit the head; cinema has 2.4
 WINDOW_STEP = 0.75  # of the side of the windows that it is segmented in instead
+SCORE_STRIDE = 4  # pixels between the probabilities that only scores need; about the resolution of the heads
 
 Slide = tuple[int, int] | Literal["default"] | None
 
@@ -59,7 +62,8 @@ class Labelling(NamedTuple):
     """The classes of a frame at its original size."""
 
     labels: np.ndarray  # (H, W) uint8
-    confidence: np.ndarray | None  # (H, W) float32, the probability of each pixel's class; None if it is not needed
+    uncertainty: np.ndarray  # (H, W) uint8; see `soft_edges`
+    confidence: np.ndarray | None  # (H, W) float32, the probability of each pixel's class, if it was asked for
 
 
 def segmentation_sizes(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> list[tuple[int, int]]:
@@ -103,12 +107,14 @@ def segment_batch(
     with interruptible():
         output = net.segment(inputs["pixel_values"], slide=slide, **as_keyword(classes))
 
-    confidence = None
     if output.probabilities is not None:
-        confidence = output.probabilities.gather(1, output.labels[:, None])[:, 0]
-    elif options.confidence:
-        confidence = output.logits.float().softmax(1).amax(1)
-    return restore_labellings(output.labels, confidence, net, inputs.geometry), output, inputs.geometry
+        confidence = output.probabilities.gather(1, output.labels[:, None])
+    elif options.confidence or Classes(output.classes, output.palette).background is not None:  # for soft edges
+        confidence = output.logits.float().softmax(1).amax(1, keepdim=True)
+    else:
+        sampled = output.logits[..., ::SCORE_STRIDE, ::SCORE_STRIDE].float().softmax(1).amax(1, keepdim=True)
+        confidence = F.interpolate(sampled, size_of(output.logits), mode="bilinear")
+    return restore_labellings(output.labels, confidence[:, 0], net, inputs.geometry, options), output, inputs.geometry
 
 
 def slide_for(net: MidwayNetwork, size: tuple[int, int], options: SegmentOptions) -> Slide:
@@ -131,16 +137,17 @@ def caps_size(net: MidwayNetwork) -> bool:
 
 
 def restore_labellings(
-    labels: Tensor, confidence: Tensor | None, net: MidwayNetwork, geometry: Geometry
+    labels: Tensor, confidence: Tensor, net: MidwayNetwork, geometry: Geometry, options: SegmentOptions
 ) -> list[Labelling]:
     """Bring the labels and their confidence, each (B, h, w), of a model input back to the original size."""
-    restored = restore_labels(labels, net.image_processor, geometry)
-    if confidence is None:
-        return [Labelling(each, None) for each in restored]
-    resized = net.image_processor.undo(confidence, geometry, mode="nearest", fill=0)
-    return [*map(Labelling, restored, download(cast(Tensor, resized).float()))]
+    uncertainty = 255 - (255 * confidence.float()).round()
+    restored = restore_labels(torch.stack([labels.byte(), uncertainty.byte()], 1), net.image_processor, geometry)
+    if not options.confidence:
+        return [Labelling(*each, confidence=None) for each in restored]
+    resized = download(cast(Tensor, net.image_processor.undo(confidence, geometry, mode="nearest", fill=0)).float())
+    return [Labelling(*each, confidence=values) for each, values in zip(restored, resized, strict=True)]
 
 
 def restore_labels(labels: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> list[np.ndarray]:
-    """Bring the labels (B, h, w) of frames of one size back to that size, each (H, W) uint8."""
+    """Bring the labels (B, ..., h, w) of frames of one size back to that size, each (..., H, W) uint8."""
     return download(cast(Tensor, processor.undo(labels.to(torch.uint8), geometry, mode="nearest", fill=UNLABELLED)))

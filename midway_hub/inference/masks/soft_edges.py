@@ -5,17 +5,10 @@ An *uncertainty* is (H, W) uint8: 255 times the probability that a pixel's label
 
 import numpy as np
 
-from midway_hub.tracking.regions import quantised
-
 EDGE_SHARE = 0.008  # of a frame's short side: how far from a mask's outline its edge may be soft
 MIN_EDGE = 2  # pixels
 CONTRAST = 2.0  # opacity per unit of probability, so that 0.25 is transparent and 0.75 is opaque
 BLUR_SHARE = 0.25  # of that distance, the standard deviation of the blur that removes steps from an outline
-
-
-def uncertainty_of(confidence: np.ndarray) -> np.ndarray:
-    """Return the uncertainty of labels, given their probability (H, W)."""
-    return 255 - quantised(confidence)
 
 
 def object_uncertainty(foreground: np.ndarray) -> np.ndarray:

@@ -25,7 +25,6 @@ from midway_hub.inference.masks.drawing import MOVING, Classes
 from midway_hub.inference.masks.keyframes import Segmenter, clip_keyframes
 from midway_hub.inference.masks.per_frame import Labelling, SegmentOptions, Slide
 from midway_hub.inference.masks.result import SegmentationResult
-from midway_hub.inference.masks.soft_edges import uncertainty_of
 from midway_hub.media.bars import CroppedImages, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.sources import StrPath
@@ -135,10 +134,9 @@ def _predict(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterato
     options = replace(options, keyframes=clip_keyframes(net, clip, options.keyframes))
     clip = picture_to_segment(net, clip, options)
     batcher = Batcher.for_frames(clip, net.device, options.batch, [net])
-    is_list = isinstance(options.classes, tuple)  # which has probabilities anyway, as cut-outs and scores need them
-    segmenter = Segmenter(net, replace(options, confidence=options.confidence or not is_list), batcher)
+    segmenter = Segmenter(net, options, batcher)
     labellings = batcher.map_clip(segmenter, segmenter.checked(clip))
-    return _results(segmenter.classes, options, model_name(net), with_workers(labellings, clip, net.device, [net]))
+    return _results(segmenter.classes, model_name(net), with_workers(labellings, clip, net.device, [net]))
 
 
 def picture_to_segment(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Clip:
@@ -158,21 +156,21 @@ def predict_clips(
     compute = partial(map_with_workers, segmenter, net.device, [net])
     with closing(batcher.map_clips(compute, map(segmenter.checked, clips))) as segmented:
         for labellings in segmented:
-            yield _results(segmenter.classes, options, name, labellings)
+            yield _results(segmenter.classes, name, labellings)
 
 
 def _results(
-    class_set: ClassSet, options: SegmentOptions, name: str, labellings: Iterable[tuple[Frame, Labelling]]
+    class_set: ClassSet, name: str, labellings: Iterable[tuple[Frame, Labelling]]
 ) -> Iterator[SegmentationResult]:
     other = class_set.names.index(OTHER) if isinstance(class_set, ListedClasses) else None
     classes = Classes(class_set.names, class_set.palette, other=other, is_semantic=True)
     padding: Literal["constant", "edge"] = "constant" if class_set.names == MOVING.classes else "edge"
-    for picture, (labels, confidence) in labellings:
+    for picture, (labels, uncertainty, confidence) in labellings:
         frame, bars = uncropped(picture)
         yield SegmentationResult(
             labels=bars.pad(labels, padding),  # nothing moves on a bar, and no class stands for one
-            confidence=bars.pad(confidence) if options.confidence and confidence is not None else None,
-            _uncertainty=None if confidence is None else bars.pad(uncertainty_of(confidence)),
+            confidence=None if confidence is None else bars.pad(confidence),
+            _uncertainty=bars.pad(uncertainty),
             model=name,
             _head=classes,
             _source=frame,
