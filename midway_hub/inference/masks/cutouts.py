@@ -29,6 +29,7 @@ Chosen = bool | str | int | Sequence[str | int]
 """What to cut out: True for all but the background, or the names or numbers of classes or objects."""
 
 ICC_COLOUR_SPACE = slice(16, 20)  # bytes of a profile's header (ICC.1, 7.2.6)
+MIN_ENCLOSURE = 0.8  # share of an accessory's outline that has to touch a person for it to be cut out with them
 
 
 def cutout_suffix(path: str | Path) -> str:
@@ -54,7 +55,7 @@ def with_cutouts(
     """
 
     def cut(result: SegmentationResult) -> np.ndarray:
-        mask = np.isin(result.labels, chosen_labels(result._head, chosen))
+        mask = _chosen_pixels(np.asarray(result.labels), result._head, chosen)
         return cut_out(result.frame, mask, result._frame_uncertainty)
 
     if files[0].suffix.lower() in TRANSPARENT_ENDINGS:
@@ -76,6 +77,27 @@ def with_cutouts(
                     backup.move(files[position])
                 save_label_map(image, files[position])
             yield result
+
+
+def _chosen_pixels(labels: np.ndarray, classes: Classes, chosen: Chosen) -> np.ndarray:
+    """Return the mask (H, W) to cut out. Among COCO's groups, a person has the accessories that they enclose."""
+    from scipy import ndimage  # every result imports this module, and flow starts without scipy
+
+    numbers = chosen_labels(classes, chosen)
+    mask = np.isin(labels, numbers)
+    names = classes.classes
+    if classes.background is not None or "accessory" not in names or "person" not in map(names.__getitem__, numbers):
+        return mask
+
+    # Such as a tie, which would leave a hole
+    regions, _ = ndimage.label(labels == names.index("accessory"))
+    for number, (rows, columns) in enumerate(ndimage.find_objects(regions), 1):
+        box = (slice(max(0, rows.start - 1), rows.stop + 1), slice(max(0, columns.start - 1), columns.stop + 1))
+        region = regions[box] == number
+        outline = ndimage.binary_dilation(region) & ~region
+        if np.count_nonzero(mask[box] & outline) > MIN_ENCLOSURE * np.count_nonzero(outline):
+            mask[box] |= region
+    return mask
 
 
 def _sound_of(clip: Clip) -> Sound | None:

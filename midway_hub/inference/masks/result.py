@@ -110,6 +110,7 @@ class SegmentationResult(Result):
             path: The file, or a folder: a path that has no extension or ends with a slash.
             cutout: Write the objects on a transparent background: as .webm, as .mov (ProRes 4444), the first frame as
                 .png, or every frame to a folder. True is all but the background; or give names or numbers.
+                Of the 27 groups, `person` includes the accessories that a person encloses, such as a tie.
             images: For COCO's .json, a folder for the frames that it names. Several videos can share it.
             **style: The drawing options.
 

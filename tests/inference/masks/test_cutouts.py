@@ -56,6 +56,16 @@ def test_doubt_among_classes_adds_no_halo(tmp_path):
     np.testing.assert_array_equal(*(read_rgba(each.save(tmp_path / "a.png", cutout="dog")) for each in (sure, unsure)))
 
 
+def test_person_includes_enclosed_accessories(tmp_path):
+    labels = np.zeros_like(LABELS)
+    labels[:, 20:, 30:90] = 1
+    labels[:, 40:, 55:65] = 2  # a tie, down to the frame's edge
+    labels[:, 40:60, 90:110] = 2  # a bag beside the person
+    result = replace(RESULT, labels=labels, _head=Classes(("sky", "person", "accessory"), RESULT.palette))
+    alpha = read_rgba(result.save(tmp_path / "a.png", cutout="person"))[0, ..., 3]
+    assert alpha[50, [40, 60, 100]].tolist() == [255, 255, 0]
+
+
 def test_unclear_requests_are_refused(tmp_path):
     classes = replace(RESULT, _head=Classes(("sky", "road", "car", "dog"), RESULT.palette))
     for result, name, options, value in (
