@@ -89,7 +89,9 @@ class ObjectFile:
                     "image_id": origin.frame + 1,
                     "category_id": category,
                     "track_id": object_id,
-                    "attributes": {"track_id": object_id},  # where Datumaro and CVAT look for it
+                    # Where Datumaro and CVAT look for it. With `keyframe`, CVAT would make a track of the masks, and
+                    # it cannot open a job that has one.
+                    "attributes": {"track_id": object_id},
                     "segmentation": {"size": [height, width], "counts": encode_coco(mask)},
                     "bbox": [int(value) for value in (*box[:2], *box_extent(box))],
                     "area": area,

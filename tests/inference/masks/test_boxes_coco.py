@@ -58,6 +58,7 @@ def test_datumaro_reads_classes_and_tracks(tmp_path, head):
         assert item.media.data.shape == FRAMES[frame].shape
         for mask in (each for each in item.annotations if each.type == datumaro.AnnotationType.mask):
             key = mask.attributes["track_id"]
+            assert "keyframe" not in mask.attributes  # CVAT would make a track of masks, which it cannot open
             assert (categories[mask.label].name, mask.attributes["score"]) == (result.names[key], 0.8)
             np.testing.assert_array_equal(mask.image, LABELS[frame] == key)
             read.append((frame, key))
