@@ -136,6 +136,8 @@ class LabelJob(FolderJob[LabelTask]):
             "slide": self.options.slide,
             IDENTITY: {"network": network_identity(self.net)},
         }
+        if size is None and (processor := self.net.image_processor).size is not None:
+            request["processor"] = {"size": processor.size, "fit": processor.fit, "multiple": processor.multiple}
         if self.options.keyframes != 1:
             request["keyframes"] = self.options.keyframes
         if self.options.classes is not None:

@@ -165,3 +165,16 @@ def test_the_frame_may_stand_beside_its_classes(tmp_path, run, name):
     else:
         with open_video(tmp_path / name) as video:
             assert (len(video), video.width, video.height) == (3, 2 * WIDTH, HEIGHT)
+
+
+@pytest.mark.parametrize("first", [None, 32])
+def test_other_processor_size_is_refused(tmp_path, tree, first):
+    net = make_minimal_net(segmentation_head={"classes": CLASSES, "palette": PALETTE})
+    job = (find_clips(tree / "b.png").items, tmp_path / "out", SegmentOptions(), Reading())
+    net.image_processor = net.image_processor.with_short_side(first)
+    run_segmentation_job(net, *job)
+    assert len(run_segmentation_job(net, *job).skipped) == 1
+
+    net.image_processor = net.image_processor.with_short_side(48)
+    with pytest.raises(OutputExistsError, match="48"):
+        run_segmentation_job(net, *job)
