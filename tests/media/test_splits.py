@@ -1,5 +1,6 @@
 """Nothing learns from the held-out splits of a dataset."""
 
+import json
 from pathlib import Path
 
 import numpy as np
@@ -9,6 +10,7 @@ from PIL import Image
 from midway_hub.inference.actions.examples import read_examples
 from midway_hub.media.splits import splits_of_folders, without_held_out
 from midway_hub.segmentation.examples import read_examples as read_labelled_images
+from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.flow import FlowMixSettings, build_flow_dataset, build_flow_mix
 from midway_hub.training.data.packs import packing
 from midway_hub.training.data.sources.videos import find_videos
@@ -74,6 +76,38 @@ def test_voc_lists_hold_images_out():
     for split, names in (("train", "a"), ("val", "b"), ("trainval", "a\nb")):
         (lists / f"{split}.txt").write_text(names)
     assert len(read_labelled_images(Path("voc")).images) == 1
+
+
+@pytest.mark.parametrize("pattern", ["annotations/instances_{}2017.json", "{}.json"])
+def test_coco_files_name_splits(pattern):
+    make("coco/images/a.png coco/images/b.png coco/images/c.png")
+    Path("coco/annotations").mkdir()
+    for split, names in (("train", "ab"), ("val", "c")):
+        document = {
+            "images": [{"id": ord(name), "file_name": f"{name}.png", "height": 8, "width": 8} for name in names],
+            "categories": [{"id": 1, "name": "car"}],
+            "annotations": [
+                {"id": ord(name), "image_id": ord(name), "category_id": 1, "segmentation": [[0, 0, 6, 0, 6, 6]]}
+                for name in names
+            ],
+        }
+        Path("coco", pattern.format(split)).write_text(json.dumps(document))
+    assert len(read_labelled_images(Path("coco")).images) == 2
+    assert len(SegmentationData(source="files", dataset="folder", root=Path("coco")).examples()) == 2
+
+
+def test_learning_evaluated_folder_is_refused():
+    for folder, name in (("main", "a"), ("holdout", "b")):
+        make(f"data/{folder}/images/{name}.png data/{folder}/labels/{name}.png")
+    Path("data/classes.txt").write_text("road\ncar\n")
+    data = SegmentationData(source="files", dataset="folder", root=Path("data"))
+    data.check_not_learned(data.examples(), Path("data"))
+    with pytest.raises(ConfigError, match="holdout"):
+        data.check_not_learned(data.examples(), Path("data/holdout"))
+
+    Path("data/holdout").rename("data/val")
+    for folder in ("data/val", "data/main"):
+        data.check_not_learned(data.examples(), Path(folder))
 
 
 def test_flow_learns_only_train():
