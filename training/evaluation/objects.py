@@ -35,6 +35,7 @@ from midway_hub.training.evaluation.loop import (
     network_settings,
     part,
 )
+from midway_hub.training.evaluation.propagation import flow_settings
 
 VIDEO = "clip.mp4"
 BOXES = "boxes.csv"
@@ -121,7 +122,7 @@ def make_tracker(name: str, net: MidwayNetwork) -> BoxTracker:
     if name in ("tracker", "dino"):
         load_sam(net.device, False)
         track = _by_tracker if name == "tracker" else _by_protocol
-        return BoxTracker(name, {"first_mask": SAM, **network_settings(net)}, partial(track, net))
+        return BoxTracker(name, {"first_mask": SAM, **network_settings(net), **flow_settings(net)}, partial(track, net))
     if name == "csrt":
         try:
             from cv2 import TrackerCSRT, __version__, setNumThreads  # type: ignore[attr-defined]

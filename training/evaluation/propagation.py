@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, Self, Unpack
@@ -83,6 +83,7 @@ class MeasuredEncoder:
     keyframes: int = 1  # see `propagate_by_keyframes`
     tracker: MidwayNetwork | None = None  # if set, `propagate` runs with it instead of the protocol
     auxiliary: Release = FIRST_RELEASE  # whose flow links the keyframes
+    flow_settings: Mapping[str, Any] = field(default_factory=dict)  # further `settings`, if that flow is used
 
     def on_keyframes(self, interval: int) -> Self:
         """Return the encoder that runs on keyframes only, as in `midway-hub propagate`."""
@@ -90,7 +91,9 @@ class MeasuredEncoder:
         if interval == 1:
             return self
         name = f"{self.name}, keyframes {interval}"
-        return replace(self, name=name, settings={**self.settings, "keyframes": interval}, keyframes=interval)
+        return replace(
+            self, name=name, settings={**self.settings, **self.flow_settings, "keyframes": interval}, keyframes=interval
+        )
 
 
 def load_encoder(
@@ -132,13 +135,21 @@ def network_encoder(
         settings=settings,
         device=network.device,
         auxiliary=auxiliary_of(network),
+        flow_settings=flow_settings(network),
     )
+
+
+def flow_settings(network: MidwayNetwork) -> dict[str, str]:
+    """Name the flow that runs beside a network, unless a flow head in the network's own settings tells it."""
+    return {} if network.config.flow_head else {"flow": auxiliary_of(network).flow_model}
 
 
 def tracking_encoder(network: MidwayNetwork, *, name: str) -> MeasuredEncoder:
     """Wrap a network for evaluation as `midway_hub.propagate` uses it by default."""
     encoder = network_encoder(network, name=name)
-    return replace(encoder, name=name, settings={**encoder.settings, "tracker": True}, tracker=network)
+    return replace(
+        encoder, name=name, settings={**encoder.settings, **encoder.flow_settings, "tracker": True}, tracker=network
+    )
 
 
 def conv_encoder(network: ConvNetwork, *, name: str, layer: int = -1) -> MeasuredEncoder:
