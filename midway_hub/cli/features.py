@@ -11,7 +11,7 @@ from midway_hub.cli.results import UNFINISHED, counted, exit_after_failures, sho
 from midway_hub.media.sources import CLIPS, FILES
 from midway_hub.registry import DEFAULT_SIDE
 
-Output = Annotated[Path, opt.out_option("Output folder. For a single input, also a .npy or .npz file.")]
+Output = Annotated[str, opt.file_or_folder_option("Output folder. For a single input, also a .npy or .npz file.")]
 Size = Annotated[str | None, opt.size_option(str(DEFAULT_SIDE))]
 Gap = Annotated[
     int | None,
@@ -178,7 +178,7 @@ def embed_clip(
 
 def features(
     inputs: opt.Inputs,
-    out: Output = Path("features"),
+    out: Output = "features",
     model: opt.DefaultEncoder = None,
     layers: Annotated[str, Option(help="Also store these encoder blocks, such as 2,5,8; -1 is the last.")] = "",
     keep: Annotated[str, Option(help="What to store of the last block: last (patch tokens), cls or last,cls.")] = (
@@ -233,9 +233,11 @@ def features(
     from midway_hub.jobs.features import extract_features
     from midway_hub.jobs.file_job import model_of_folder
     from midway_hub.jobs.lerobot import extract_lerobot
+    from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import find_clips
 
     # Check the options before anything is loaded.
+    path = Path(out)
     plain = (layers, keep, output_format, network, table) == ("", "last,cls", "grid", "teacher", None)
     if format == "lerobot" and not (plain and len(inputs) == 1):
         raise ValueError(
@@ -244,9 +246,9 @@ def features(
         )
     if format == "lerobot" and (frames.stretch or frames.start or frames.end):
         raise ValueError("--stretch, --start and --end do not apply to --format lerobot; remove them")
-    if table is not None and out.suffix == ".npy" and not out.is_dir():
-        raise ValueError(f"--table needs timestamps, which {out} cannot store; use -o {out.stem}.npz")
-    if table is not None and table_path(table).resolve().is_relative_to(out.resolve()):
+    if table is not None and output_suffix(out) == ".npy":
+        raise ValueError(f"--table needs timestamps, which {out} cannot store; use -o {path.stem}.npz")
+    if table is not None and table_path(table).resolve().is_relative_to(path.resolve()):
         raise ValueError(f"--table {table} is inside the output folder {out}; choose a path outside it")
     if table is not None and not overwrite:
         check_own_columns(table)
@@ -258,11 +260,11 @@ def features(
     if format != "lerobot":
         inputs = opt.fetched(inputs)
     stored = None
-    if out.is_dir() and not overwrite:
+    if path.is_dir() and not overwrite:
         if format == "lerobot":
-            stored = model_of_files(out.glob("data/*/*.parquet"))
+            stored = model_of_files(path.glob("data/*/*.parquet"))
         else:
-            stored = model_of_folder(out, find_clips(inputs, CLIPS if motion else FILES, parts=True), format)
+            stored = model_of_folder(path, find_clips(inputs, CLIPS if motion else FILES, parts=True), format)
     name, net = runtime.model_for(model, stored)
     processor = feature_processor(net, opt.size_value(size), stored)
 
@@ -287,13 +289,13 @@ def features(
                 **common,
             )
     if table is not None:
-        save_table(out, table)
-    _report(result, out, model=name, unit="frame", as_json=as_json)
+        save_table(path, table)
+    _report(result, path, model=name, unit="frame", as_json=as_json)
 
 
 def motion(
     inputs: opt.Inputs,
-    out: Output = Path("motion"),
+    out: Output = "motion",
     model: opt.DefaultModel = None,
     gap: Gap = None,
     format: Annotated[
@@ -324,8 +326,9 @@ def motion(
     from midway_hub.media.sources import find_clips
 
     inputs = opt.fetched(inputs)
-    resumes = out.is_dir() and not overwrite
-    stored = model_of_folder(out, find_clips(inputs, CLIPS, parts=True), format) if resumes else None
+    path = Path(out)
+    resumes = path.is_dir() and not overwrite
+    stored = model_of_folder(path, find_clips(inputs, CLIPS, parts=True), format) if resumes else None
     name, net = runtime.model_for(model, stored)
     with console.job_bars() as progress:
         result = extract_motion(
@@ -341,7 +344,7 @@ def motion(
             **vars(frames),
             **opt.share_of(shard),
         )
-    _report(result, out, model=name, unit="pair", as_json=as_json)
+    _report(result, path, model=name, unit="pair", as_json=as_json)
 
 
 def _report(result: Any, out: Path, *, model: str, unit: str, as_json: bool, is_table: bool = False) -> None:

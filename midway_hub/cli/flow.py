@@ -23,8 +23,8 @@ def flow(
         Argument(help="Two images, videos, folders of frames or videos, .txt lists of image pairs, or http(s) URLs."),
     ],
     out: Annotated[
-        Path | None,
-        opt.out_option(
+        str | None,
+        opt.file_or_folder_option(
             "For two images: an array (.flo .pfm .flo5 .npy .npz) or a colour image (.png .jpg). For a video: .mp4, "
             ".webm or .gif. For any input: a folder with one file per pair.",
             default="flow.png, flow.mp4 or flow/",
@@ -148,17 +148,18 @@ def flow(
     several = len(sources) > 1
     if out is None:
         needs_folder = several or shard or format != "flo" or (bidirectional and is_video)
-        out = Path("flow" if needs_folder else "flow.mp4" if is_video else "flow.png")
+        out = "flow" if needs_folder else "flow.mp4" if is_video else "flow.png"
     to_folder = not output_suffix(out)
+    path = Path(out)
     if (kitti or preview) and (to_folder or is_video):
         raise ValueError(
             "--kitti and --preview apply only to two images written to a file; otherwise use -o FOLDER with "
             "--format kitti or --format flo,png"
         )
     if shard and not to_folder:
-        raise ValueError(f"-o {out} is one file, but --shard {shard} needs a folder: -o {out.stem}")
+        raise ValueError(f"-o {out} is one file, but --shard {shard} needs a folder: -o {path.stem}")
     if several and not to_folder:
-        raise ValueError(f"-o {out} is one file, but there are several videos or pairs; use a folder: -o {out.stem}")
+        raise ValueError(f"-o {out} is one file, but there are several videos or pairs; use a folder: -o {path.stem}")
     if bidirectional and is_video and not to_folder and compare is None:
         raise ValueError(f"backward flow and occlusions are separate files, but {out} is one video; name a folder")
     changes_layout = bidirectional or kitti or preview or arrows or side_by_side is not None or not legend
@@ -170,7 +171,7 @@ def flow(
     look = FlowStyle(largest=max_flow, arrows=arrows, legend=legend, beside=side_by_side)
 
     # Decide how flow is estimated. Options that are not given keep the values that the output folder was started with.
-    recorded = read_record(out / RECORD).get("request", {}) if to_folder and not overwrite else {}
+    recorded = read_record(path / RECORD).get("request", {}) if to_folder and not overwrite else {}
     name = model or FLOW_MODEL
     others = [] if compare is None else _compared_names(compare, name)
     _check_checkpoint_options([name, *others], runtime, fast=fast)
@@ -192,7 +193,7 @@ def flow(
     )
     reading = frames.reading()
 
-    if model is None and recorded and (stored := model_of_record(out / RECORD)):
+    if model is None and recorded and (stored := model_of_record(path / RECORD)):
         name, net = runtime.model_for(model, stored, default=FLOW_MODEL)
         net = opt.with_flow_head(net)
     elif model is None and not (to_folder or runtime.compiled) and runtime.dtype == "float32":
@@ -211,23 +212,23 @@ def flow(
         formats = [each.strip() for each in format.split(",")]
         with console.job_bars() as progress:
             job: dict[str, Any] = {"formats": formats, "look": look, "overwrite": overwrite, "progress": progress}
-            result = run_flow_job(net, sources, out, options, reading, **job, **opt.share_of(shard))
-        show_job(used, out, result, as_json=as_json)
+            result = run_flow_job(net, sources, path, options, reading, **job, **opt.share_of(shard))
+        show_job(used, path, result, as_json=as_json)
         return
 
     with open_source(source, reading) as clip, console.step_bars(enabled=is_video) as bars:
         if compare is not None:
             comparison = Comparison(nets, options)
             write = partial(comparison.write_video, progress=bars) if is_video else comparison.write_pair
-            facts = write(clip, out, largest=max_flow)
+            facts = write(clip, path, largest=max_flow)
         elif is_video:
             results = midway_hub.flow(clip, model=net, progress=bars, **opt.keywords(options))
             with closing(computed_ahead(results, net, clip, options)) as ahead:
-                facts = write_flow_video(ahead, first_frames(clip, "flow"), out, look)
+                facts = write_flow_video(ahead, first_frames(clip, "flow"), path, look)
         else:
             results = midway_hub.flow(clip, model=net, progress=False, **opt.keywords(options))
             files: dict[str, Any] = {"bidirectional": bidirectional, "kitti": kitti, "preview": preview}
-            facts = write_flow_pair(results, clip.files, out, look, **files)
+            facts = write_flow_pair(results, clip.files, path, look, **files)
 
     compared = None if as_json else facts.pop("compared", None)
     show({**used, **facts}, as_json=as_json)

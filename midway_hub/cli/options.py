@@ -91,6 +91,11 @@ def out_option(text: str, *, default: str | bool = True) -> Any:
     return Option("--out", "-o", help=text, show_default=default, rich_help_panel=OUTPUT_PANEL)
 
 
+def file_or_folder_option(text: str, *, default: str | bool = True) -> Any:
+    """Do as `out_option` for a `str`, since a Path would drop the slash that marks a folder."""
+    return Option("--out", "-o", help=text, show_default=default, metavar="PATH", rich_help_panel=OUTPUT_PANEL)
+
+
 def _checked_shard(text: str | None) -> str | None:
     """Report an invalid --shard as a usage error."""
     if text is not None:

@@ -50,16 +50,11 @@ class MaskOptions:
         return MaskOutputs(self.cutout, self.tracks or (), self.images)
 
 
-def _file_or_folder(text: str, *, default: str | bool = True) -> Any:
-    """Return an --out option for text, since a Path would drop the slash that marks a folder."""
-    return Option("--out", "-o", help=text, show_default=default, metavar="PATH", rich_help_panel=opt.OUTPUT_PANEL)
-
-
 def segment(
     inputs: opt.Inputs,
     out: Annotated[
         str | None,
-        _file_or_folder(
+        opt.file_or_folder_option(
             "The overlay: an image (.png .jpg), a video (.mp4 .webm .gif), or a folder with one file per input.",
             default="segmentation.png, segmentation.mp4 or segmentation/",
         ),
@@ -247,7 +242,7 @@ def propagate(
     ] = None,
     backward: Annotated[bool, Option("--backward", help="Also follow objects back from their first prompts.")] = False,
     out: Annotated[
-        str, _file_or_folder("An .mp4 file, or a folder for overlay.mp4 and label maps.")
+        str, opt.file_or_folder_option("An .mp4 file, or a folder for overlay.mp4 and label maps.")
     ] = "propagation.mp4",
     model: opt.DefaultEncoder = None,
     binary_masks: Annotated[

@@ -19,7 +19,7 @@ from midway_hub.jobs.runner import (
     Report,
     Written,
 )
-from midway_hub.media.sources import Sources
+from midway_hub.media.sources import Sources, StrPath
 from midway_hub.models.processing.validation import need_finite
 
 
@@ -31,7 +31,7 @@ class ArrayJob(FileJob):
         extractor: Extractor,
         settings: Settings,
         sources: Sources,
-        output: Path,
+        output: StrPath,
         *,
         overwrite: bool,
         root: Path | None = None,

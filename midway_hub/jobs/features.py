@@ -107,7 +107,7 @@ def extract_features(
         raise ValueError(f"output_format must be 'grid' or 'tokens', got {output_format!r}")
     if gap is not None and not motion:
         raise ValueError(f"gap={gap!r} (--gap) applies to motion latents; add motion=True (--motion)")
-    if motion and (Path(output).suffix.lower()[1:] if names_a_file(Path(output)) else format) in ("npy", "parquet"):
+    if motion and (Path(output).suffix.lower()[1:] if names_a_file(output) else format) in ("npy", "parquet"):
         raise ValueError(
             f"features and latents differ in their number of rows, so {output} cannot store both as .npy or .parquet; "
             "use safetensors or npz"
@@ -118,7 +118,7 @@ def extract_features(
     options = FeatureOptions(tuple(name for name in KEEPABLE if name in keep), wanted, network, output_format)
     job = _Motion(settings, gap, options) if motion else FeatureExtractor(settings, options)
     sources = find_clips(inputs, CLIPS if motion else FILES, parts=True)
-    return ArrayJob(job, settings, sources, Path(output), overwrite=overwrite).run(**running)
+    return ArrayJob(job, settings, sources, output, overwrite=overwrite).run(**running)
 
 
 def extract_motion(
@@ -174,7 +174,7 @@ def extract_motion(
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     job = _Motion(settings, gap)
     sources = find_clips(inputs, CLIPS, parts=True)
-    return ArrayJob(job, settings, sources, Path(output), overwrite=overwrite).run(**running)
+    return ArrayJob(job, settings, sources, output, overwrite=overwrite).run(**running)
 
 
 @dataclass(frozen=True)

@@ -17,6 +17,7 @@ from midway_hub._utils.files.names import fitting
 from midway_hub._utils.files.reuse import describe_mismatch
 from midway_hub._utils.files.scratch import remove_leftovers
 from midway_hub.inference.core.array_files import FORMATS, read_metadata
+from midway_hub.inference.core.inputs import ImageClip, with_shared_scales
 from midway_hub.inference.core.stored_models import StoredModel, model_of_files
 from midway_hub.jobs.extractors import Settings
 from midway_hub.jobs.provenance import as_metadata
@@ -35,8 +36,10 @@ from midway_hub.jobs.runner import (
 from midway_hub.jobs.sharing import may_be_alone
 from midway_hub.jobs.truncation import inspect_arrays
 from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum
+from midway_hub.media.clip import Reading
 from midway_hub.media.identity import DECODING_REVISION, InputFiles
-from midway_hub.media.sources import Source, Sources
+from midway_hub.media.outputs import output_suffix
+from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.migrations.result_folders import is_input_of_arrays, upgrade_array_request
 from midway_hub.migrations.revisions import revision_of_arrays, was_misread
 
@@ -70,24 +73,24 @@ class FileJob(Job[FileTask]):
         request: Mapping[str, Any],
         settings: Settings,
         sources: Sources,
-        output: Path,
+        output: StrPath,
         *,
         overwrite: bool,
         root: Path | None = None,
     ) -> None:
         self._settings = settings
-        self.sources = sources.items
+        self.sources = with_shared_scales(sources.items, settings.reading)
         self._left_out = sources.left_out
         self.overwrite = overwrite
-        self.backup = partial(Backup, root or output, overwrite=overwrite)
+        self.backup = partial(Backup, root or Path(output), overwrite=overwrite)
         self.request = as_json({**settings.request, **request})
-        self._file = output if names_a_file(output) else None
-        self.folder = output.parent if self._file else output
+        self._file = Path(output) if names_a_file(output) else None
+        self.folder = self._file.parent if self._file else Path(output)
         self.receipts = ReceiptStore(self.folder, self.request)
         if self._file and len(self.sources) != 1:
             raise ValueError(
                 f"the output {output} is one file, but there are {len(self.sources)} inputs; name a folder: "
-                f"-o {output.with_suffix('')}"
+                f"-o {self._file.with_suffix('')}"
             )
 
     def inputs_of(self, source: Source) -> Sequence[Path]:
@@ -111,6 +114,8 @@ class FileJob(Job[FileTask]):
 
     def metadata(self, task: FileTask, **more: Any) -> dict[str, str]:
         """Return the metadata of an output, with further entries. Write it inside `_writing`."""
+        if task.source.scale:
+            more["scale"] = task.source.scale
         return as_metadata(self.request, **{INPUT_CHECKSUM: task.inputs.checksum or ""}, **more)
 
     def _task(self, source: Source) -> FileTask:
@@ -118,7 +123,8 @@ class FileJob(Job[FileTask]):
         inputs = InputFiles(self.inputs_of(source))
         if self._file:  # a file that the user names is replaced, as by every other command
             return FileTask(source, output, None, inputs)
-        receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", inputs, str(DECODING_REVISION))
+        decoding = f"{DECODING_REVISION}{source.scale or ''}"
+        receipt = Receipt(self.receipts, f"{source.name}.{self._settings.format}", inputs, decoding)
         task = FileTask(source, output, receipt, inputs)
         if receipt.is_finished() and (not self.overwrite or read_checksum(output)):
             return task
@@ -141,6 +147,8 @@ class FileJob(Job[FileTask]):
             return replace(task, conflict="the files of its source have changed")
         if was_misread(self.inputs_of(source), revision_of_arrays(metadata)):
             return replace(task, conflict=MISREAD)
+        if not self._has_scale(source, tuple(load_json(metadata.get("scale", "[]"))) or None):
+            return replace(task, conflict="deep frames share one scale, and it was made with another")
 
         can_stay = bool(is_same_input) and (condition == "intact" or not self.overwrite)
         if can_stay and condition in ("intact", "unverified"):
@@ -155,6 +163,13 @@ class FileJob(Job[FileTask]):
             self._check_other_outputs(tasks)
         remove_leftovers(self.folder, warn=len(tasks) == len(self.sources))
         return tasks
+
+    def _has_scale(self, source: Source, stored: tuple[float, ...] | None) -> bool:
+        """Return whether a source is read with a stored scale. None is that of an image by itself."""
+        if stored == source.scale:
+            return True
+        own = ImageClip({0: source.paths[0]}, Reading(stretch=self._settings.reading.stretch)).shared_scale()
+        return (stored or own) == (source.scale or own)
 
     def _check_other_outputs(self, tasks: Sequence[FileTask]) -> None:
         """Refuse to mix int8 with other precisions, or two gaps, in a folder. Since none is mixed, one file tells."""
@@ -213,15 +228,13 @@ def _outputs_below(folder: Path) -> Iterator[Path]:
         yield from (Path(parent, name) for name in files if name.rpartition(".")[2] in FORMATS)
 
 
-def names_a_file(output: Path) -> bool:
+def names_a_file(output: StrPath) -> bool:
     """Return whether an output path means one file of arrays, not a folder.
 
     Raises:
         ValueError: Its extension is that of a file format that is not supported.
     """
-    if output.is_dir():
-        return False
-    suffix = output.suffix.lower()
+    suffix = output_suffix(output)
     if suffix in OTHER_FILE_SUFFIXES:
         supported = " ".join(f".{name}" for name in FILE_FORMATS)
         raise ValueError(f"unsupported extension {suffix} of {output}; use {supported}, or name a folder")

@@ -50,6 +50,7 @@ class Source:
         kind: `"image"`, `"pair"`, or `"video"` for every kind of clip.
         seconds: Start and end of the part of a video that is meant, with which `name` then ends; default: all of it.
         split: What the table that lists it says in its column of splits.
+        scale: For a deep image that is a frame of a clip, the clip's range of values; see `with_shared_scales`.
     """
 
     paths: tuple[Path, ...]
@@ -57,6 +58,7 @@ class Source:
     kind: Kind
     seconds: tuple[float, float] | None = None
     split: str = ""
+    scale: tuple[float, float] | None = None
 
     @property
     def file_name(self) -> str:

@@ -349,3 +349,33 @@ def test_listed_times_select_frames(net, run):
     assert "parts.csv" in err
     Path("part.csv").write_text("path,time_start,time_end\nvideos/b.mp4,0.2,0.4\n")
     assert [each.frame for each in mh.embed("part.csv", model=net, size=32, progress=False).origins] == [2, 3]
+
+
+def write_deep_frames(brightest):
+    Path("frames").mkdir(exist_ok=True)
+    for number, high in enumerate(brightest):
+        values = np.random.default_rng(number).integers(0, high, (32, 32), np.uint16)
+        Image.fromarray(values).save(f"frames/{number}.png")
+
+
+@pytest.mark.parametrize("stretch", [False, True])
+def test_deep_frames_share_their_scale(net, run, stretch):
+    write_deep_frames([1000, 4000, 1000])
+    expected = mh.embed("frames", model=net, size=32, stretch=stretch, progress=False)
+    for command, out in (("embed", TABLE), ("features", "features")):
+        code, _, err = run(command, "frames", "-o", out, *["--stretch"] * stretch)
+        assert code == 0, err
+    np.testing.assert_allclose(column("vector"), expected, atol=1e-4)
+    np.testing.assert_allclose(mh.load_features("features").features, expected, atol=1e-4)
+
+
+def test_scales_are_not_mixed(net):
+    for count in (1, 3, 4):
+        write_deep_frames([1000] * count)
+        assert len(extract_embeddings(net, "frames", TABLE, size=32).done) == (2 if count == 3 else 1)
+
+    write_deep_frames([1000] * 4 + [4000])
+    with pytest.raises(OutputExistsError, match=r"0\.png"):
+        extract_embeddings(net, "frames", TABLE, size=32)
+    extract_embeddings(net, "frames", TABLE, size=32, overwrite=True)
+    np.testing.assert_allclose(column("vector"), mh.embed("frames", model=net, size=32, progress=False), atol=1e-4)

@@ -7,6 +7,7 @@ import os
 import sys
 import tempfile
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -64,6 +65,7 @@ RGBA = 4
 PAIR = 2  # frames
 SIDECAR_SUFFIXES = (".aae", ".csv", ".json", ".txt", ".xml", ".xmp")  # metadata, of which every image may have a file
 LISTED_SIDECARS = 5
+JPEG_SUFFIXES = (".jpg", ".jpeg")  # never deep, so they need not be opened to tell
 TIME_TOLERANCE = 0.5  # seconds by which a trimmed video may differ from its annotation
 
 logger = logging.getLogger("midway_hub")
@@ -170,6 +172,16 @@ class ImageClip(Clip):
         are_counted = len(numbers) > PAIR or np.diff(numbers).tolist() == [1]  # two numbers may be anything
         is_one_folder = len({file.parent for file in self.files}) == 1
         return are_counted and is_one_folder and len({each.shape for each in self._colours(RANGE_SAMPLES)}) == 1
+
+    def shared_scale(self) -> Range | None:
+        """Return the values that become black and white in all images; None if they have 8 bits, or no one scale."""
+        first = next(self._colours(1), None)
+        if first is None or first.dtype == np.uint8 or not self._has_one_scale:
+            return None
+        measured = self._measure_range(first)
+        if self._reading.stretch:
+            return measured
+        return default_range(np.zeros(1, first.dtype), lambda: measured) or (0.0, 1.0)
 
     def _measure_range(self, current: np.ndarray) -> Range:
         """Return the range of values of the clip, whose frame `current` is being read."""
@@ -322,8 +334,26 @@ def read_frame(image: Any, number: int, scale: StreamScale, *, bgr: bool = False
 def open_source(source: Source, reading: Reading) -> Clip:
     """Open what `find_clips` found. Frames are selected only in a video."""
     if source.kind != "video":
-        return ImageClip(dict(enumerate(source.paths)), Reading(stretch=reading.stretch))
+        images = ImageClip(dict(enumerate(source.paths)), Reading(stretch=reading.stretch))
+        images._range = source.scale
+        return images
     return cut_segment(VideoClip.open(source.paths[0], reading), source.seconds)
+
+
+def with_shared_scales(sources: Sequence[Source], reading: Reading) -> tuple[Source, ...]:
+    """Give the deep images of each folder one `scale` if they are numbered frames, as `open_clip` does."""
+    folders = defaultdict(list)
+    for source in sources:
+        if source.kind == "image" and source.paths[0].suffix.lower() not in JPEG_SUFFIXES:
+            folders[source.paths[0].parent].append(source.paths[0])
+
+    scales: dict[Path, Range | None] = {}
+    for files in folders.values():
+        if len(files) > 1:
+            clip = ImageClip(dict(enumerate(files)), Reading(stretch=reading.stretch))
+            clip.are_unrelated = True
+            scales |= dict.fromkeys(files, clip.shared_scale())
+    return tuple(replace(source, scale=scales.get(source.paths[0])) for source in sources)
 
 
 def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:

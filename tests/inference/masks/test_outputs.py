@@ -15,6 +15,9 @@ from midway_hub.media.video.writer import write_video
 COMMANDS = {
     "segment": ["segment", "clip.mp4", "-m", "mine", "--classes", "sky"],
     "propagate": ["propagate", "clip.mp4", "-m", "mine", "--mask", "mask.png", "--size", "32"],
+    "flow": ["flow", "clip.mp4", "-m", "dis"],
+    "features": ["features", "clip.mp4", "-m", "mine", "--size", "32"],
+    "motion": ["motion", "clip.mp4", "-m", "mine", "--size", "32"],
     "track": ["track", "clip.mp4", "-m", "mine", "--grid", "2", "--size", "32", "-o", "out.mp4"],
 }
 
@@ -35,12 +38,15 @@ def _inputs(tmp_path, monkeypatch):
         ("segment", "--cutout", "00001.png"),
         ("segment", "-o", "clip.mp4*"),
         ("propagate", "-o", "overlay.mp4"),
+        ("flow", "-o", "*.flo"),
+        ("features", "-o", "clip.mp4.safetensors"),
+        ("motion", "-o", "clip.mp4.safetensors"),
     ],
 )
 def test_slash_marks_a_folder(command, option, written):
-    ran = run_cli(*COMMANDS[command], option, "run.v2/")
+    ran = run_cli(*COMMANDS[command], option, "run.npz/")
     assert ran.exit_code == 0, ran.output
-    assert [*Path("run.v2").glob(written)]
+    assert [*Path("run.npz").glob(written)]
 
 
 @pytest.mark.parametrize(
