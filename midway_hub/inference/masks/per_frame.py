@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
@@ -142,10 +143,10 @@ def restore_labellings(
     """Bring the labels and their confidence, each (B, h, w), of a model input back to the original size."""
     uncertainty = 255 - (255 * confidence.float()).round()
     restored = restore_labels(torch.stack([labels.byte(), uncertainty.byte()], 1), net.image_processor, geometry)
-    if not options.confidence:
-        return [Labelling(*each, confidence=None) for each in restored]
-    resized = download(cast(Tensor, net.image_processor.undo(confidence, geometry, mode="nearest", fill=0)).float())
-    return [Labelling(*each, confidence=values) for each, values in zip(restored, resized, strict=True)]
+    exact: Sequence[np.ndarray | None] = [None] * len(restored)
+    if options.confidence:
+        exact = download(cast(Tensor, net.image_processor.undo(confidence, geometry, mode="nearest", fill=0)).float())
+    return [Labelling(planes[0], planes[1], values) for planes, values in zip(restored, exact, strict=True)]
 
 
 def restore_labels(labels: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> list[np.ndarray]:
