@@ -350,9 +350,8 @@ class MidwayPreTrainedModel(PreTrainedModel):
         """The checkpoint's image processor, or the default one if it has none.
 
         `net.image_processor.with_short_side(224)` returns a copy for another frame size. If the network was trained
-        with different preprocessing, assign to this property or to its settings.
-        `save_pretrained` saves it, and its `size`
-        is the default of `midway_hub.segment`.
+        with different preprocessing, assign to this property or to its settings. `save_pretrained` saves it, and its
+        `size` is the default of `midway_hub.segment`.
         """
         return self._image_processor or self._default_processor
 

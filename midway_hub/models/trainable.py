@@ -67,6 +67,7 @@ def shared_copy(net: Net, network: Network) -> Net:
     shared.load_state_dict(state)
     shared.image_processor = net.image_processor
     shared.origins = net.origins
+    shared._start_histories(net._stale_heads())
     return shared.train(net.training)
 
 

@@ -98,6 +98,7 @@ def fit_examples(
         head = GuidedHead(config, network.config.feature_info)
         fitted = copy.deepcopy(network).eval()
         fitted.set_head(head)
+        fitted.image_processor = network.image_processor.with_short_side(None, pad=True)  # the head chooses its size
         encoded = _encode(fitted, labelled, progress)
         _initialise(head.cpu().float(), labelled)
         _fit(head, encoded)

@@ -140,3 +140,12 @@ def test_shuffling_encoder_is_refused(tmp_path):
 def test_missing_head_advice():
     with pytest.raises(RuntimeError, match=r'examples=.*from_pretrained\("midway_dinov2_v3"\)'):
         make_tiny_net().segment(IMAGES)
+
+
+def test_reentrant_checkpointing_trains_an_external_encoder(tmp_path):
+    sizes = {"hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "patch_size": 8, "image_size": 16}
+    transformers.Dinov2Model(transformers.Dinov2Config(**sizes)).save_pretrained(tmp_path)
+    net = MidwayNetwork.from_pretrained(f"transformers:{tmp_path}").unfreeze_encoder(1).train()
+    net.gradient_checkpointing_enable({"use_reentrant": True})
+    net.encode(torch.randn(1, 3, 16, 16)).last.square().sum().backward()
+    assert all(each.grad is not None for each in net.parameters() if each.requires_grad)

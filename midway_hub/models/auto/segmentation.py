@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
 from transformers.modeling_outputs import SemanticSegmenterOutput
 
 from midway_hub._utils.warnings import warn_user
@@ -22,8 +22,7 @@ CHECKED_BATCHES = 4  # at the start of training, whose labels have to name more 
 class MidwayForSemanticSegmentation(MidwayNetwork):
     """A `MidwayNetwork` whose `forward` segments, for `AutoModelForSemanticSegmentation` and the pipeline.
 
-    `from_pretrained(NAME, id2label=...)` gives it a new head for your own classes, which `Trainer` can train. The
-    dynamics and the flow head, which its loss does not use, start frozen.
+    `from_pretrained(NAME, id2label=...)` gives it a new head for your own classes, which `Trainer` can train.
 
     The logits are those of the head's groups, unless you choose the classes when loading: `classes="all"` for
     `from_pretrained`, and `model_kwargs={"classes": "all"}` for the pipeline. `config.id2label` has their names.
@@ -50,9 +49,13 @@ class MidwayForSemanticSegmentation(MidwayNetwork):
     def _apply_labels(self) -> None:
         rename_classes(self, strict=True)
 
-    def _unused_parts(self) -> list[nn.Module]:
-        unused = ("dynamics", "pair_decoder", "flow_head", *(() if self.config.has_one_encoder else ("student",)))
-        return [part for name, part in self.named_children() if name in unused]
+    @property
+    def _ddp_params_and_buffers_to_ignore(self) -> list[str]:
+        """The weights that the loss does not reach, for whose gradients `DistributedDataParallel` must not wait."""
+        if type(self).forward is not MidwayForSemanticSegmentation.forward:  # the loss of a subclass may reach them
+            return []
+        unused = ("dynamics.", "pair_decoder.", "flow_head.", *(() if self.config.has_one_encoder else ("student.",)))
+        return [name for name, _ in self.named_parameters() if name.startswith(unused)]
 
     def forward(  # type: ignore[override]
         self,

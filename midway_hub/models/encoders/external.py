@@ -6,6 +6,7 @@ import copy
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -140,6 +141,10 @@ class ExternalEncoder(PublishedMixin):
         self._warn_if_trained_unasked()
         clips = images if self.span == 1 or images.ndim == 5 else images[:, None]
         blocks = {layer: self._blocks[max(layer, 0)] for layer in layers}
+        for block in self._blocks:  # what is recorded within a reentrant checkpoint has no gradient
+            checkpoint: Any = getattr(block, "_gradient_checkpointing_func", None)
+            if isinstance(checkpoint, partial) and checkpoint.keywords.get("use_reentrant"):
+                vars(block)["_gradient_checkpointing_func"] = partial(checkpoint, use_reentrant=False)
         with recorded(blocks) as outputs, recorder or fast_products(clips):
             self.module(clips, **self._options)
         if self.span > 1:

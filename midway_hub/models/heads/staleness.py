@@ -30,7 +30,7 @@ class HeadHistory:
 
     @classmethod
     def start(cls, encoder: nn.Module, head: nn.Module, *, was_stale: bool = False) -> Self:
-        return cls(sample_weights(encoder), sample_weights(head), was_stale)
+        return cls(sample_weights(_body(encoder)), sample_weights(head), was_stale)
 
     def watch(self, output: Tensor) -> None:
         """Notice if a loss depends on an output of the head."""
@@ -44,8 +44,14 @@ class HeadHistory:
         )
         if self.had_gradient or is_sharded or differs_from_sample(head, self.head):
             return False
-        is_trained = encoder.is_unfrozen or any(parameter.requires_grad for parameter in encoder.parameters())
-        return self.was_stale or (is_trained and differs_from_sample(encoder, self.encoder))
+        body = _body(encoder)
+        is_trained = encoder.is_unfrozen or any(parameter.requires_grad for parameter in body.parameters())
+        return self.was_stale or (is_trained and differs_from_sample(body, self.encoder))
+
+
+def _body(encoder: nn.Module) -> nn.Module:
+    """Return the weights that make an encoder's features, which are all but those of a classifier on top."""
+    return nn.ParameterList(each for name, each in encoder.named_parameters() if not name.startswith("head."))
 
 
 def stale_head_error(task: str, source: str) -> IncompatibleHeadError:

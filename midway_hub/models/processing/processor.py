@@ -150,7 +150,8 @@ class MidwayImageProcessor(BaseImageProcessor):
         if name in SETTINGS:
             self._set({**{each: getattr(self, each) for each in SETTINGS}, name: value})
             return
-        if not name.startswith("_") and hasattr(self, "fit"):  # others are transformers' own
+        # Private names are transformers' own, and a subclass may use any.
+        if not name.startswith("_") and hasattr(self, "fit") and type(self) is MidwayImageProcessor:
             _refuse_unknown([name])
         super().__setattr__(name, value)
 

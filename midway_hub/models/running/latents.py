@@ -44,10 +44,11 @@ def _read_levels(source: EncodedFrame, latents: Latents, shapes: str, *, most_ax
         )
     config = source.net.config
     size = (config.num_motion_tokens, config.motion_dim)
-    tensors = [_as_tensor(each).to(source.pixels) for each in _by_level(latents, tuple(config.levels))]
+    tensors = [_as_tensor(each).to(source.pixels) for each in _by_level(latents, tuple(config.levels), most_axes)]
 
     # A table's column has each latent as one flat row.
-    levels = [each.unflatten(-1, size) if each.shape[-1:] == (size[0] * size[1],) else each for each in tensors]
+    is_flat = [each.shape[-1:] == (size[0] * size[1],) and each.shape[-2:] != size for each in tensors]
+    levels = [each.unflatten(-1, size) if flat else each for each, flat in zip(tensors, is_flat, strict=True)]
     shape = levels[0].shape
     if shape[-2:] != size or len(shape) > 2 + most_axes or 0 in shape or any(each.shape != shape for each in levels):
         given = ", ".join(dict.fromkeys(str(tuple(each.shape)) for each in tensors))
@@ -57,7 +58,7 @@ def _read_levels(source: EncodedFrame, latents: Latents, shapes: str, *, most_ax
     return levels
 
 
-def _by_level(latents: Any, levels: tuple[int, ...]) -> list[Any]:
+def _by_level(latents: Any, levels: tuple[int, ...], most_axes: int) -> list[Any]:
     """Return the values of every level, coarse to fine, or those of the finest alone."""
     if isinstance(latents, Motion):
         latents = dict(zip(latents.levels, latents.latents, strict=True))
@@ -68,9 +69,9 @@ def _by_level(latents: Any, levels: tuple[int, ...]) -> list[Any]:
 
     # A list may also contain the rows of one level.
     axes = getattr(latents[0], "ndim", 0) if isinstance(latents, list) and latents else 0
-    if axes == 2 and len(latents) == len(levels) > 1:
+    if 2 <= axes < 2 + most_axes and len(latents) == len(levels) > 1:
         raise ValueError(f"a list of {len(levels)} latents could be levels or rows; pass a tuple, or stack the rows")
-    if not isinstance(latents, tuple) and axes < 3:
+    if not isinstance(latents, tuple) and axes < 2 + most_axes:
         return [latents]
     if len(latents) not in (1, len(levels)):
         raise ValueError(f"latents must have one entry for each of the levels {levels}, got {len(latents)}")
@@ -85,8 +86,10 @@ def _as_tensor(values: Any) -> Tensor:
         return torch.stack(values)
     try:
         array = np.asarray(values)
-        return torch.from_numpy(np.array(array.tolist() if array.dtype == object and array.ndim else array, np.float32))
-    except (TypeError, ValueError) as error:
+        if array.dtype == object and array.ndim:
+            return torch.stack([*map(_as_tensor, array)])
+        return torch.from_numpy(np.array(array, np.float32))
+    except (TypeError, ValueError, RuntimeError) as error:
         raise TypeError(f"latents must be a Motion, tensors or arrays, got {type(values).__name__}: {error}") from error
 
 

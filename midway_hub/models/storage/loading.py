@@ -27,7 +27,7 @@ from midway_hub._utils.version import UPGRADE_ADVICE
 from midway_hub.hub.credits import origins_of
 from midway_hub.hub.errors import NOT_DOWNLOADED
 from midway_hub.hub.sources import Resolved
-from midway_hub.hub.weight_files import CONFIG, Shape, read_object, shapes_of
+from midway_hub.hub.weight_files import CONFIG, PREPROCESSOR, Shape, read_object, shapes_of
 from midway_hub.models.auto.global_state import quiet_loading
 from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MidwayConfig, checked_precision
 from midway_hub.models.encoders.config import FrozenEncoderConfig
@@ -111,7 +111,7 @@ def load_model(
     head_list = head_sources(heads)
     class_names = requested_classes(kwargs)
     name_or_path, adapter = _split_adapter(name_or_path, kwargs.pop("adapter_kwargs", None) or {})
-    adapter_name = kwargs.pop("adapter_name", None)
+    adapter_name = None if adapter is None else kwargs.pop("adapter_name", None)
     access = {name: kwargs.pop(name) for name in ACCESS_KEYWORDS if name in kwargs}
     device = None if device is None else checked_device(device)
     target_device = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
@@ -175,8 +175,7 @@ def load_model(
         set_classes(require_heads(model), class_names)
     model._prepare_segmentation(classes)
     if adapter is not None:
-        options = {name: access[name] for name in ("cache_dir", "local_files_only", "token") if name in access}
-        model.load_adapter(adapter, adapter_name, adapter_kwargs=options)
+        _load_adapter(model, adapter, adapter_name, access)
     precision = explain_precision(target_device) if dtype == "best" else model.precision
     model.load_report = replace(model.load_report, precision=precision, seconds=time.perf_counter() - started)
     return model, info
@@ -186,12 +185,27 @@ def _split_adapter(name_or_path: str | Path, adapter_kwargs: Mapping[str, Any]) 
     """Return the checkpoint and the PEFT adapter that are asked for. An Auto class may have told them apart already."""
     folder = Path(name_or_path).expanduser()
     if (folder / ADAPTER_CONFIG_NAME).is_file():
-        has_weights = any(folder.glob("model*.safetensors"))
-        base = name_or_path if has_weights else read_object(folder / ADAPTER_CONFIG_NAME).get("base_model_name_or_path")
+        if any(folder.glob("model*.safetensors")):  # transformers loads the adapter with them
+            return name_or_path, None
+        base = read_object(folder / ADAPTER_CONFIG_NAME).get("base_model_name_or_path")
         if not base:
             raise ValueError(f"the adapter in {folder} names no base; use PeftModel.from_pretrained(network, folder)")
         return base, str(folder)
     return name_or_path, adapter_kwargs.get("_adapter_model_path")
+
+
+def _load_adapter(model: Any, adapter: str, name: str | None, access: Mapping[str, Any]) -> None:
+    """Load a PEFT adapter, and the processor that `Trainer` saved beside it."""
+    options = {key: access[key] for key in ("cache_dir", "local_files_only", "token") if key in access}
+    try:
+        model.load_adapter(adapter, name, adapter_kwargs=options)
+    except RuntimeError as error:
+        raise WeightsMismatchError(
+            f"the adapter in {adapter} does not fit {model.name_or_path}. If it has a head for your own classes, pass "
+            "their id2label, which an adapter does not store"
+        ) from error
+    if Path(adapter, PREPROCESSOR).is_file():
+        model.image_processor = stored_processor(Path(adapter), model.config)
 
 
 def _choose_labels(config: MidwayConfig, labels_of: str, names: Sequence[str] | None) -> tuple[str, ...]:
@@ -222,7 +236,7 @@ def _load_files(
 ) -> tuple[Any, dict[str, Any]]:
     """Load a checkpoint's folder with transformers, which never sees an external encoder."""
     flags = config.__dict__.pop("trainable", {})
-    stale = config.__dict__.pop("stale_heads", ())
+    config.__dict__.pop("stale_heads", None)
     processor = stored_processor(files.directory, config)
     shapes = shapes_of(files.directory, files.variant)
     encoder = _load_encoder_of(config, files, shapes, access)  # first, so that a missing download fails at once
@@ -258,7 +272,7 @@ def _load_files(
         _attach_classifiers(model, files, shapes)
     model._weights_loaded(encoder)
     restore_flags(model, flags)
-    model._start_histories(stale)
+    model._start_histories(read_object(files.directory / CONFIG).get("stale_heads", ()))
     model._choose_attention()
     model.image_processor = processor
     model.origins = origins_of(files)

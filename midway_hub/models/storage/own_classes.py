@@ -81,8 +81,8 @@ def rename_classes(net: MidwayNetwork, *, strict: bool) -> None:
 
     Args:
         net: The network.
-        strict: Whether `id2label` must name the head's outputs. Otherwise, names that do not fit the head, or that
-            would rename its groups, may be those of a layer of the user's, and are left alone.
+        strict: Whether `id2label` must name the head's outputs. Otherwise, names that do not fit the head may be
+            those of a layer of the user's, and are left alone.
 
     Raises:
         ValueError: With `strict`, the names do not fit.
@@ -99,7 +99,7 @@ def rename_classes(net: MidwayNetwork, *, strict: bool) -> None:
 
     names = config.label_names
     fits = len(set(names)) == len(names) == len(present) and head.selection is None
-    if fits and (strict or not head.fine_classes):
+    if fits:
         net.segmentation_head.config = replace(head, classes=_names("id2label", config.id2label))
         config.segmentation_head = net.segmentation_head.config.to_dict()
         config.set_labels(names)

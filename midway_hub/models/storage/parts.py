@@ -212,6 +212,8 @@ def _read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
         return [_read_saved_head(source, task, config, files) for task in tasks]
 
     trunk = Trunk.of_checkpoint(files)
+    if "segmentation" in tasks and (scale := stored_processor(files.directory, trunk.config).scale):
+        config["segmentation_head"]["scale"] = list(scale)
     return [
         StoredHead(
             source=source,
@@ -263,6 +265,8 @@ def attach_heads(model: Any, source: HeadSource, files: Resolved) -> None:
     trunk = Trunk.of_network(net)
     for stored, head in [(stored, _build(stored, trunk)) for stored in _read_heads(source, files)]:
         net.set_head(head)
+        if getattr(head.config, "scale", None) and net.image_processor.scale:  # the size of the head that it replaces
+            net.image_processor = net.image_processor.with_short_side(None, pad=True)
         _record_normalisation(net.config, stored, trunk)
         net._loaded_samples = {**net._loaded_samples, **weight_samples([(f"{stored.task}_head", head)])}
         if net.load_report is not None:

@@ -124,6 +124,7 @@ FORMS = {
     "flat": lambda rows: rows.flatten(1),
     "column": lambda rows: pa.chunked_array([pa.array(rows.flatten(1).tolist())]),
     "column of lists": lambda rows: rows.flatten(1).tolist(),
+    "pandas column": lambda rows: pa.table({"latents": rows.tolist()}).column(0).to_numpy(),
     "flat tensors": lambda rows: [*rows.flatten(1)],
     "batch": lambda rows: rows[None],
 }
@@ -190,3 +191,17 @@ def test_wrong_latents_are_refused(method, latents, message):
 def test_latents_must_fit_the_frames(latents, message):
     with pytest.raises(ValueError, match=message):
         make_net("attention").rollout(CLIPS[:, 0], latents)
+
+
+def test_list_of_sequences():
+    net = make_net("attention")
+    sequences = torch.randn(3, 2, 10, 24)
+    assert_close(net.rollout(FRAME, [*sequences[:2]]).predicted, net.rollout(FRAME, sequences[:2]).predicted)
+    with pytest.raises(ValueError, match="tuple"):  # as many as there are levels
+        net.rollout(FRAME, [*sequences])
+
+
+def test_one_motion_token():
+    net = make_tiny_net(num_motion_tokens=1).eval()
+    motion = net.infer_motion(CLIPS[:, 0], CLIPS[:, 1])
+    assert_close(net.predict(CLIPS[:, 0], motion), motion.predicted)

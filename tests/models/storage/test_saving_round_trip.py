@@ -15,6 +15,7 @@ from transformers import AutoModelForSemanticSegmentation as AutoSegmenter
 
 import midway_hub as mh
 from midway_hub import MidwayConfig, MidwayImageProcessor, MidwayNetwork
+from midway_hub.inference.masks.per_frame import segmentation_sizes
 from midway_hub.models.auto.segmentation import CHECKED_BATCHES
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.staleness import IncompatibleHeadError
@@ -142,6 +143,12 @@ def test_names_of_own_layer_keep_the_head(checkpoints, tmp_path):
     assert_close(segmenter(PIXELS).logits, net.segment(PIXELS).logits)
 
 
+def test_assigned_names_rename_the_default_groups():
+    net = AutoModel.from_pretrained("midway_dinov2_v3")
+    net.config.id2label = {label: f"group {label}" for label in range(27)}
+    assert net.segment(torch.randn(1, 3, 28, 28)).classes[26] == "group 26"
+
+
 def test_configuration_keeps_its_names(tmp_path):
     AutoConfig.from_pretrained("midway_dinov2_v3", id2label=NAMES).save_pretrained(tmp_path)
     assert AutoConfig.from_pretrained(tmp_path).id2label == NAMES
@@ -199,6 +206,21 @@ def test_saved_head_keeps_the_size(checkpoints, tmp_path):
     assert other.segmentation_head.config.scale == (96, 96)
 
 
+@pytest.mark.parametrize("save", [lambda net, to: net.save_head("segmentation", to), MidwayNetwork.save_pretrained])
+def test_attached_head_brings_its_size(save, checkpoints, tmp_path):
+    net = MidwayNetwork.from_pretrained(checkpoints["shared"])
+    net.image_processor = MidwayImageProcessor(fit="shortest", size=80)
+    save(net, tmp_path)
+    net.image_processor = MidwayImageProcessor(fit="shortest", size=16)
+    assert segmentation_sizes(net.attach_head(tmp_path), (40, 56), None)[1] == (80, 112)
+
+
+def test_subclass_of_the_processor_has_own_attributes():
+    processor = type("Flipping", (MidwayImageProcessor,), {})()
+    processor.flip = True
+    assert processor.to_dict()["flip"]
+
+
 # Heads and a finetuned encoder
 
 
@@ -211,6 +233,8 @@ def test_head_that_was_left_behind_is_refused(kind, checkpoints, tmp_path):
         lambda: mh.segment(IMAGE, model=loaded, progress=False),
         lambda: loaded.attach_head(tmp_path / "first"),
         lambda: net.save_head("segmentation", tmp_path / "head"),
+        lambda: loaded.with_shared_encoder().segment(PIXELS),
+        lambda: MidwayNetwork.from_pretrained(tmp_path / "first", config=loaded.config).segment(PIXELS),
     ):
         with pytest.raises(IncompatibleHeadError, match="segmentation"):
             use()
@@ -232,6 +256,13 @@ def test_head_that_still_fits_runs(case, checkpoints, tmp_path):
     assert_close(reloaded(net, tmp_path).segment(PIXELS).logits, net.segment(PIXELS).logits)
 
 
+@pytest.mark.parametrize("kind", ["ema", "shared"])
+def test_linear_probe_leaves_no_head_behind(kind, checkpoints, tmp_path):
+    net = MidwayNetwork.from_pretrained(checkpoints[kind]).requires_grad_(False)
+    net.encoder().reset_classifier(2)
+    assert_close(reloaded(encoder_step(net), tmp_path).segment(PIXELS).logits, net.segment(PIXELS).logits)
+
+
 def test_unfreezing_warns_only_of_trained_heads(checkpoints):
     net = MidwayNetwork.from_pretrained(checkpoints["shared"], num_labels=2)
     with warnings.catch_warnings(action="error"):
@@ -242,11 +273,14 @@ def test_unfreezing_warns_only_of_trained_heads(checkpoints):
 
 @pytest.mark.filterwarnings("ignore:Training the encoder")
 @pytest.mark.parametrize("kind", ["ema", "shared", "published"])
-def test_segmenter_uses_all_trainable_weights(kind, checkpoints):
+def test_segmenter_tells_ddp_its_unused_weights(kind, checkpoints):
     net = AutoSegmenter.from_pretrained(checkpoints[kind], num_labels=2, heads=["all_pairs_flow_head_v3"])
     for _ in ("as loaded", "unfrozen"):
         net.train()(PIXELS, labels=LABELS).loss.backward()
-        assert [name for name, each in net.named_parameters() if each.requires_grad and each.grad is None] == []
+        trainable = {name: each for name, each in net.named_parameters() if each.requires_grad}
+        ignored = trainable.keys() & net._ddp_params_and_buffers_to_ignore
+        assert {name for name, each in trainable.items() if each.grad is None} == ignored
+        assert any(name.startswith("flow_head.") for name in ignored)  # as in the optimizers of stored runs
         net.unfreeze_encoder(1)
 
 
@@ -274,3 +308,28 @@ def test_adapter_folder_loads(name, way, tmp_path):
     images = torch.randn(1, 3, 56, 56)
     for loader in (AutoModel, MidwayNetwork):
         assert_close(loader.from_pretrained(tmp_path).encode(images).last, net.encode(images).last)
+
+
+def test_adapter_with_own_classes_and_processor(checkpoints, tmp_path):
+    net = AutoSegmenter.from_pretrained(checkpoints["shared"], num_labels=2)
+    model = get_peft_model(net, LoraConfig(r=2, target_modules=["qkv"], modules_to_save=["segmentation_head"]))
+    model.save_pretrained(tmp_path)
+    MidwayImageProcessor(fit="contain", size=48).save_pretrained(tmp_path)
+
+    assert AutoSegmenter.from_pretrained(tmp_path, num_labels=2).image_processor.scale == (48, 48)
+
+
+def test_adapter_for_other_classes_asks_for_them(tmp_path):
+    net = AutoSegmenter.from_pretrained("midway_dinov2_v3", num_labels=2)
+    config = LoraConfig(r=2, target_modules=["qkv"], modules_to_save=["segmentation_head"])
+    get_peft_model(net, config).save_pretrained(tmp_path)
+    with pytest.raises(ValueError, match="id2label"):
+        AutoSegmenter.from_pretrained(tmp_path)
+
+
+@pytest.mark.parametrize("loader", [AutoModel, MidwayNetwork])
+def test_adapter_beside_its_base(loader, tmp_path):
+    net = MidwayNetwork.from_pretrained("midway_pico")
+    net.save_pretrained(tmp_path)
+    get_peft_model(net, LoraConfig(r=2, target_modules=["qkv"], init_lora_weights=False)).save_pretrained(tmp_path)
+    assert_close(loader.from_pretrained(tmp_path).encode(PIXELS).last, net.encode(PIXELS).last)
