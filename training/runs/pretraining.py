@@ -11,7 +11,7 @@ import torch
 
 from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.hub import WeightsNotFoundError
-from midway_hub.hub.paths import as_path
+from midway_hub.hub.sources import as_path
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.examples import example_batches

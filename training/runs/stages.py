@@ -91,6 +91,7 @@ class TrainingStage:
     def check(self, *, with_data: bool) -> None:
         run = self.training
         changed = self._check_settings() if self.started else set()
+        run.check_plugins()
         if not self.finished:
             run.check_resumable()
             check_writers(run.engine)
