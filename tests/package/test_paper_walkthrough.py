@@ -11,7 +11,8 @@ from training_runs import command, without_plots
 
 from midway_hub import MidwayNetwork
 from midway_hub.training.report.results import Results
-from midway_hub.training.runs.chain import read_chain, reproduce
+from midway_hub.training.runs.chain import reproduce
+from midway_hub.training.runs.chain_config import read_chain
 
 
 @pytest.mark.whole

@@ -151,7 +151,8 @@ def prepare_data(
 
     Example: prepare-data midway_dinov2_v3 --coco /datasets/coco
     """
-    from midway_hub.training.runs.chain import command_line, read_chain
+    from midway_hub.training.runs.chain import command_line
+    from midway_hub.training.runs.chain_config import read_chain
 
     if name.partition("/")[0] in ("nano", "nano_long", "nano_from_dino") and not Path(name).is_file():
         raise typer.Exit(1 if prepare_nano(out) else 0)

@@ -18,7 +18,7 @@ from midway_hub.training.engine.requeue import EXIT_CODE, exit_on_signal
 if TYPE_CHECKING:
     from midway_hub.training.engine.loop import Outcome
     from midway_hub.training.engine.protocol import Plan
-    from midway_hub.training.runs.chain import Chain, Stage
+    from midway_hub.training.runs.chain_config import Chain, Stage
     from midway_hub.training.runs.run import TrainingRun
 
 app = typer.Typer()
@@ -237,9 +237,10 @@ def reproduce(
     reproduce midway_pico_flow_v3 photographs=photos engine.devices=2
     """
     from midway_hub.training.runs import chain as chains
+    from midway_hub.training.runs.chain_config import read_chain
 
     folder = out or Path("runs") / Path(name).stem
-    chain = chains.read_chain(name)
+    chain = read_chain(name)
     if chain.cost and scale is None:
         console.say(chain.cost)
     if dry_run:
@@ -543,18 +544,18 @@ def submit(
     submit paper/bdd_vits data.path=/data/bdd100k/videos/train --nodes 2 --processes 4 -o runs/bdd
     """
     from midway_hub.training.recipes import command_of, kind_of
-    from midway_hub.training.runs import chain as chains
     from midway_hub.training.runs import submit as jobs
+    from midway_hub.training.runs.chain_config import read_chain, recipe_name
     from midway_hub.training.runs.chain_forecast import chain_needs
     from midway_hub.training.runs.forecast import host_needs
     from midway_hub.training.runs.run import kind
     from midway_hub.training.runs.stages import TrainingStage
 
     # Report errors now, and not after the wait in the queue.
-    name = kind_of(chains.recipe_name(recipe))
+    name = kind_of(recipe_name(recipe))
     wanted = [*(overrides or ()), f"engine.devices={processes}", f"engine.nodes={nodes}"]
     if name == "chain":
-        needs = chain_needs(chains.read_chain(recipe), run_dir, scale, wanted, gpus=gpus)
+        needs = chain_needs(read_chain(recipe), run_dir, scale, wanted, gpus=gpus)
     elif scale is not None:
         raise ValueError(f"--scale {scale} needs a chain, but {recipe} is a recipe of kind {name}; use steps=N")
     else:

@@ -11,7 +11,8 @@ import torch
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.resources import format_gib
 from midway_hub.training.report.record import read_run
-from midway_hub.training.runs.chain import Chain, Stage, check_export, check_stages, configure
+from midway_hub.training.runs.chain import check_export, check_stages, configure
+from midway_hub.training.runs.chain_config import Chain, Stage
 from midway_hub.training.runs.chain_results import ChainResults, data_differences
 from midway_hub.training.runs.forecast import HostNeeds, host_needs, plan_without_data, rehearse
 from midway_hub.training.runs.stages import StageFolder, TrainingStage

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from midway_hub._utils.files.changes import differences
 from midway_hub._utils.files.shared_paths import without_folders
@@ -15,10 +15,8 @@ from midway_hub.training.migrations import EarlierRun
 from midway_hub.training.report.record import read_run
 from midway_hub.training.report.results import Results, Score, add_to_card, write_results
 from midway_hub.training.runs.benchmarks import Evaluation
+from midway_hub.training.runs.chain_config import Chain, Stage
 from midway_hub.training.runs.stages import StageFolder, TrainingStage
-
-if TYPE_CHECKING:
-    from midway_hub.training.runs.chain import Chain, Stage
 
 MIN_DATA_SHARE = 0.99  # of the paper's training samples; a few of the published files may be unreadable
 NEUTRAL_KEYS = ("data.augment", "data.reader")  # of pretraining, besides those that a resumed run may change

@@ -22,7 +22,8 @@ from midway_hub.models.storage.resolving import resolve
 from midway_hub.registry import COMPLETED, get_entry, is_name, of_file
 from midway_hub.training import migrations
 from midway_hub.training.engine.settings import ConfigurationChangedError
-from midway_hub.training.runs.chain import Stage, read_chain, reproduce
+from midway_hub.training.runs.chain import reproduce
+from midway_hub.training.runs.chain_config import Stage, read_chain
 
 CONVERTED = "converted"  # subfolder for the conversion of a .pth file
 SOURCE = "source.json"  # checksums of the weights that the folder was started with

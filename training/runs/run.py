@@ -55,7 +55,7 @@ KINDS = {
 # The settings classes of the recipes that are not training runs
 _OTHER_RECIPE_KINDS = {
     "init": "runs.chain.InitConfig",
-    "chain": "runs.chain.Chain",
+    "chain": "runs.chain_config.Chain",
     "clips": "runs.chain.MixedClipsConfig",
 }
 

@@ -19,7 +19,7 @@ from midway_hub.registry import DEFAULT_CHECKPOINT, FLOW_MODEL, RELEASES
 from midway_hub.tracking.points import flow_tracker as flow_tracking
 from midway_hub.tracking.points import online_tracker
 from midway_hub.training.data.manifests import read_manifest
-from midway_hub.training.runs.chain import read_chain
+from midway_hub.training.runs.chain_config import read_chain
 
 V2 = RELEASES["v2"]
 V3 = RELEASES["v3"]

@@ -23,7 +23,8 @@ from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.migrations import chain_as_begun
 from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
-from midway_hub.training.runs.chain import Chain, _stage_folders, configure, read_chain, reproduce
+from midway_hub.training.runs.chain import _stage_folders, configure, reproduce
+from midway_hub.training.runs.chain_config import Chain, read_chain
 from midway_hub.training.tasks.config import make_task_plan
 
 TINY = (

@@ -8,7 +8,8 @@ import pytest
 from paper_chain import SMALL_CHAIN, write_datasets
 from training_runs import command, without_plots
 
-from midway_hub.training.runs.chain import read_chain, reproduce
+from midway_hub.training.runs.chain import reproduce
+from midway_hub.training.runs.chain_config import read_chain
 from midway_hub.training.runs.chain_forecast import forecast_chain
 
 # The paper's batches, lengths and devices, with small networks

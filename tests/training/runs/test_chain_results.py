@@ -17,7 +17,8 @@ from midway_hub.training.evaluation.loop import RecordMismatchError
 from midway_hub.training.evaluation.probes.labels import open_probe_labels
 from midway_hub.training.report.record import read_run
 from midway_hub.training.report.results import Results
-from midway_hub.training.runs.chain import configure, read_chain, reproduce
+from midway_hub.training.runs.chain import configure, reproduce
+from midway_hub.training.runs.chain_config import read_chain
 from midway_hub.training.runs.chain_results import ChainResults
 
 pytestmark = pytest.mark.whole

@@ -20,7 +20,7 @@ from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.registry import get_entry
 from midway_hub.training.data import manifests
 from midway_hub.training.runs import completion
-from midway_hub.training.runs.chain import read_chain
+from midway_hub.training.runs.chain_config import read_chain
 
 pytestmark = pytest.mark.whole
 

@@ -27,7 +27,8 @@ from midway_hub.training.data.manifests import list_manifests, prepare, read_man
 from midway_hub.training.data.manifests.fingerprints import check_fingerprint, timeline
 from midway_hub.training.data.manifests.fingerprints import fingerprint as fingerprint_of
 from midway_hub.training.data.manifests.prepare import prepare_manifest
-from midway_hub.training.runs.chain import configure, read_chain
+from midway_hub.training.runs.chain import configure
+from midway_hub.training.runs.chain_config import read_chain
 
 LABELS = np.repeat([[0, 90, 91, 156]], 4, axis=0).astype(np.uint8)
 MANIFESTS = {

@@ -14,7 +14,7 @@ from midway_hub import MidwayNetwork
 from midway_hub.inference.masks.per_frame import segmentation_sizes
 from midway_hub.training.data.segmentation import cached
 from midway_hub.training.recipes.configuration import ConfigError
-from midway_hub.training.runs.chain import read_chain
+from midway_hub.training.runs.chain_config import read_chain
 from midway_hub.training.runs.finetuning import SegmentationFinetuning, head_of, read_architecture, write_architecture
 from midway_hub.training.tasks.base import starting_network
 
