@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import ClassVar, Literal, TypeAlias
@@ -15,7 +15,7 @@ from midway_hub.segmentation.crops import CROP
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.protocol import Derived, Keep, Plan, RunLength, share_of_step
-from midway_hub.training.recipes.configuration import Configuration, load_configuration
+from midway_hub.training.recipes.configuration import Configuration
 from midway_hub.training.tasks.base import StartSettings
 from midway_hub.training.tasks.data import FlowData, SegmentationData
 from midway_hub.training.tasks.flow import FlowSettings
@@ -150,12 +150,6 @@ class SegmentationConfig(TaskConfig):
 
 
 AnyConfig: TypeAlias = FlowConfig | SegmentationConfig
-
-
-def load_task_config(kind: str, recipe: str | Path, overrides: Sequence[str] = ()) -> AnyConfig:
-    """Read a recipe of kind `flow` or `segmentation` and apply dotted overrides; see `validate`."""
-    root: type[AnyConfig] = FlowConfig if kind == "flow" else SegmentationConfig
-    return load_configuration(root, recipe, overrides, kind=kind)
 
 
 def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:

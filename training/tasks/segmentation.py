@@ -134,7 +134,7 @@ class SegmentationNetwork(TaskNetwork):
             return StepOutput({"segmentation": loss})
 
         # `segmentation_features` would wait for the device to check the values; the engine catches a non-finite loss
-        features = head_features(EncodedFrame(self.model, batch["image"].to(self.model.dtype)))
+        features = head_features(EncodedFrame(self.model, batch["image"].to(self.model.dtype)), head)
 
         # Main loss, at the resolution of the labels
         pixels = self.model.head_pixels("segmentation", batch["image"])

@@ -19,10 +19,9 @@ from midway_hub.models.running.windows import predict_in_windows, stepped_window
 FRAMES_AT_ONCE = 8  # windows, over all frames of a batch, that go through the network together
 
 
-def head_features(frame: EncodedFrame, head: Any = None) -> tuple[Tensor, ...]:
+def head_features(frame: EncodedFrame, head: Any) -> tuple[Tensor, ...]:
     """Return the maps (B, D, h, w) that a segmentation head reads: encoder blocks, or backward features."""
     net = frame.net
-    head = head or net.segmentation_head
     if "dynamics" not in head.config.requires:
         tokens = frame.tokens("teacher", head.layers)
         return tuple(patch_map(tokens[layer], frame.grid) for layer in head.layers)
@@ -46,7 +45,7 @@ def _classify(head: Any, features: tuple[Tensor, ...], pixels: Tensor | None, cl
 def segmentation_features(net: Parts, images: Tensor) -> tuple[Tensor, ...]:
     """Return `head_features` of normalised images (B, 3, H, W), whose sides are multiples of the patch size."""
     net.require_head("segmentation")
-    return head_features(as_frame(net, images, "images"))
+    return head_features(as_frame(net, images, "images"), net.segmentation_head)
 
 
 def predict_classes(net: Parts, images: Tensor) -> Tensor:

@@ -9,6 +9,7 @@ import pytest
 import safetensors.torch
 import torch
 from engine_job import Job, run
+from task_recipes import load_task_config
 from tiny_networks import make_minimal_net
 from torch import nn
 
@@ -18,7 +19,6 @@ from midway_hub.training.engine.protocol import Keep
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.runs.finetuning import Evaluating
 from midway_hub.training.runs.run import kind
-from midway_hub.training.tasks.config import load_task_config
 
 SCORES = {2: 3.0, 4: 1.0, 6: 2.0, 8: 1.0, 10: math.nan, 12: 2.5}
 

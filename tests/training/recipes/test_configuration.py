@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 from locations import ROOT
+from task_recipes import load_task_config
 
 from midway_hub.training.commands._common import parsed_options
 from midway_hub.training.configuration.settings import Compat
@@ -16,7 +17,6 @@ from midway_hub.training.recipes import kind_of, list_recipes, load_recipe, read
 from midway_hub.training.recipes.configuration import lengthened, parse_settings, read_values, shown, validate
 from midway_hub.training.runs.pretraining_config import load_config
 from midway_hub.training.runs.run import kind, settings_of
-from midway_hub.training.tasks.config import load_task_config
 
 
 def with_data(name):

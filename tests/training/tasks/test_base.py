@@ -11,6 +11,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from network_copies import copy_network
+from task_recipes import load_task_config
 from tiny_networks import make_projected_net
 from tiny_networks import make_tiny_net as make_net
 
@@ -34,7 +35,7 @@ from midway_hub.training.recipes import list_recipes
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.runs.finetuning import FlowFinetuning
 from midway_hub.training.tasks.base import StartSettings, starting_network
-from midway_hub.training.tasks.config import load_task_config, make_task_plan
+from midway_hub.training.tasks.config import make_task_plan
 from midway_hub.training.tasks.flow import FlowSettings, FlowTask
 from midway_hub.training.tasks.segmentation import SegmentationSettings, SegmentationTask, head_config
 

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 from small_heads import CORRELATION
+from task_recipes import load_task_config
 from tiny_networks import make_tiny_net
 from training_runs import SMALL, command
 
@@ -17,7 +18,6 @@ from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.methods.optimization import OptimizationSettings, layer_groups
 from midway_hub.training.report.export import JoinError, join_heads
 from midway_hub.training.tasks.base import StartSettings, starting_network
-from midway_hub.training.tasks.config import load_task_config
 from midway_hub.training.tasks.flow import FlowSettings, FlowTask, sample_initial_flow, upsample_estimates
 from midway_hub.training.tasks.supervised_losses import sequence_l1
 

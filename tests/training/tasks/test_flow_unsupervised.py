@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 from small_heads import CORRELATION
+from task_recipes import load_task_config
 from tiny_networks import make_tiny_net
 from training_runs import SMALL, command
 
@@ -15,7 +16,6 @@ from midway_hub.models.processing import IMAGENET
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.tasks.base import StartSettings, starting_network
-from midway_hub.training.tasks.config import load_task_config
 from midway_hub.training.tasks.flow import FlowSettings, FlowTask
 from midway_hub.training.tasks.photometric_losses import (
     cut_border,

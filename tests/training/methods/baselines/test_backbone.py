@@ -8,6 +8,7 @@ import torch
 import torch.distributed as dist
 from engine_job import no_process_stays  # noqa: F401
 from processes import fork_server, free_port
+from task_recipes import load_task_config
 from tiny_networks import make_tiny_net
 from torch import nn
 from training_runs import finish
@@ -20,7 +21,7 @@ from midway_hub.training.methods.baselines.densecl import encode_shuffled
 from midway_hub.training.methods.initial import BaselineInitial
 from midway_hub.training.recipes.configuration import ConfigError
 from midway_hub.training.tasks.base import StartSettings, starting_network
-from midway_hub.training.tasks.config import load_task_config, make_task_plan
+from midway_hub.training.tasks.config import make_task_plan
 from midway_hub.training.tasks.segmentation import SegmentationSettings, SegmentationTask, head_config
 
 CPU = torch.device("cpu")
