@@ -1,5 +1,7 @@
 """A head is fitted to a folder of labelled images, in the forms in which people save labels."""
 
+import copy
+
 import numpy as np
 import pytest
 import torch
@@ -139,3 +141,10 @@ def test_a_partial_label_accepts_any_unlisted_class():
     labels = torch.tensor([[[1, 3, 255]]])
     loss = crop_loss(logits, labels, torch.tensor([[[1.0, 1.0, 0.0]]]), first_unlisted=1)
     assert loss == pytest.approx(-(np.log(0.2) + np.log(0.5)) / 2)
+
+
+def test_head_does_not_inherit_a_size(net, tmp_path):
+    sized = copy.deepcopy(net)
+    sized.image_processor = net.image_processor.with_short_side(16)
+    fitted = fit_examples(sized, write(tmp_path))
+    assert (fitted.image_processor.scale, fitted.segmentation_head.config.scale) == (None, None)

@@ -220,6 +220,9 @@ def starting_network(
         pretrained = MidwayNetwork.from_pretrained(start.weights, revision=start.revision).train()
         if not pretrained.config.has_one_encoder:
             pretrained = pretrained.with_shared_encoder(start.encoder)
+        for task in {*pretrained._stale_heads()} - {which.removesuffix("_head")}:
+            _log.warning("dropping the checkpoint's %s_head: its encoder was finetuned without it", task)
+            pretrained.remove_head(task)
     if start.head is not None:
         pretrained.attach_head(start.head, task=which.removesuffix("_head"))
     if start.trains_encoder(pretrained.config) and start.drop_path and isinstance(pretrained.student, ExternalEncoder):
@@ -250,6 +253,8 @@ def starting_network(
     weights = pretrained.state_dict()
     network.load_state_dict({name: weights[match.copied.get(name, name)] for name in match.kept}, strict=False)
     network.image_processor = pretrained.image_processor
+    if which == "segmentation_head" and network.image_processor.scale:  # the head records the size of this training
+        network.image_processor = network.image_processor.with_short_side(None, pad=True)
     if start.weights is not None:
         for part, summary in match.summarise().items():
             _log.info("%s: %s", part, summary)

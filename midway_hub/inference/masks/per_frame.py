@@ -77,7 +77,7 @@ def _processor_for(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> Mi
     own = net.image_processor
     scale = net.segmentation_head.config.scale
     side = short_side(size, default=None)
-    if size is None and own.size is not None:
+    if size is None and own.scale is not None:
         side = min(own.resized(frame))
     elif size is None and scale is not None:
         side = min(rescaled_size(*frame, scale))
@@ -134,7 +134,7 @@ def slide_for(net: MidwayNetwork, size: tuple[int, int], options: SegmentOptions
 def caps_size(net: MidwayNetwork) -> bool:
     """Return whether the default size of a network's input may differ from the original size."""
     head = net.segmentation_head
-    return any(limit is not None for limit in (head.max_patches, head.config.scale, net.image_processor.size))
+    return any(limit is not None for limit in (head.max_patches, head.config.scale, net.image_processor.scale))
 
 
 def restore_labellings(

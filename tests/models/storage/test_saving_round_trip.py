@@ -198,6 +198,12 @@ def test_segment_runs_at_the_processors_size(settings, checkpoints, tmp_path):
     assert sizes == [processor.resized(IMAGE.shape[:2]), (48, 64)]
 
 
+def test_padding_processor_sets_no_size(checkpoints):
+    net = MidwayNetwork.from_pretrained(checkpoints["shared"])
+    net.image_processor = MidwayImageProcessor(fit="pad", size=32)
+    assert segmentation_sizes(net, (40, 56), None)[1] == (40, 56)
+
+
 def test_saved_head_keeps_the_size(checkpoints, tmp_path):
     net = MidwayNetwork.from_pretrained(checkpoints["shared"])
     net.image_processor = MidwayImageProcessor(fit="contain", size=96)
@@ -298,11 +304,13 @@ def test_white_masks_warn_once(last, count, checkpoints):
 
 @pytest.mark.parametrize("name", ["midway_pico", "midway_dinov2_v3"])
 @pytest.mark.parametrize("way", ["get_peft_model", "add_adapter"])
-def test_adapter_folder_loads(name, way, tmp_path):
+def test_adapter_folder_loads(name, way, tmp_path, monkeypatch):
     net = AutoModel.from_pretrained(name)
     config = LoraConfig(r=2, target_modules=["qkv"], init_lora_weights=False)
     model = get_peft_model(net, config) if way == "get_peft_model" else net.add_adapter(config) or net
-    model.eval().save_pretrained(tmp_path)
+    with monkeypatch.context() as offline:  # PEFT looks for the base on the Hub
+        offline.setenv("HF_HUB_OFFLINE", "1")
+        model.eval().save_pretrained(tmp_path)
 
     assert json.loads((tmp_path / "adapter_config.json").read_text(encoding="utf-8"))["base_model_name_or_path"] == name
     images = torch.randn(1, 3, 56, 56)
@@ -322,7 +330,7 @@ def test_adapter_with_own_classes_and_processor(checkpoints, tmp_path):
 def test_adapter_for_other_classes_asks_for_them(tmp_path):
     net = AutoSegmenter.from_pretrained("midway_dinov2_v3", num_labels=2)
     config = LoraConfig(r=2, target_modules=["qkv"], modules_to_save=["segmentation_head"])
-    get_peft_model(net, config).save_pretrained(tmp_path)
+    get_peft_model(net, config).save_pretrained(tmp_path, save_embedding_layers=False)
     with pytest.raises(ValueError, match="id2label"):
         AutoSegmenter.from_pretrained(tmp_path)
 
@@ -331,5 +339,6 @@ def test_adapter_for_other_classes_asks_for_them(tmp_path):
 def test_adapter_beside_its_base(loader, tmp_path):
     net = MidwayNetwork.from_pretrained("midway_pico")
     net.save_pretrained(tmp_path)
-    get_peft_model(net, LoraConfig(r=2, target_modules=["qkv"], init_lora_weights=False)).save_pretrained(tmp_path)
+    config = LoraConfig(r=2, target_modules=["qkv"], init_lora_weights=False)
+    get_peft_model(net, config).save_pretrained(tmp_path, save_embedding_layers=False)
     assert_close(loader.from_pretrained(tmp_path).encode(PIXELS).last, net.encode(PIXELS).last)

@@ -626,3 +626,21 @@ def test_schedule_follows_step_and_layer():
     rates = sorted({group["lr"] for group in optimizer.param_groups}, reverse=True)
     assert rates[:3] == pytest.approx([0.5, 0.25, 0.125], rel=1e-3)
     assert task.network.done == 0.5
+
+
+def test_new_segmentation_head_does_not_inherit_a_size(tmp_path):
+    net = make_tiny_net()
+    net.image_processor = net.image_processor.with_short_side(24)
+    net.save_pretrained(tmp_path)
+    head = head_config(SegmentationSettings(), CLASSES, PALETTE)
+    start = StartSettings(weights=str(tmp_path))
+    assert starting_network(start, head, which="segmentation_head", seed=0).image_processor.scale is None
+
+
+@pytest.mark.filterwarnings("ignore:Training the encoder")
+def test_head_that_was_left_behind_is_dropped(tmp_path):
+    head = head_config(SegmentationSettings(), CLASSES, PALETTE)
+    net = MidwayNetwork.from_pretrained(saved(tmp_path, segmentation_head=head.to_dict())).unfreeze_encoder(1)
+    net.student.norm.bias.data += 1
+    net.save_pretrained(tmp_path / "stale")
+    assert [*flow_network(tmp_path, net=str(tmp_path / "stale"), freeze=True).heads] == ["flow"]
