@@ -19,7 +19,6 @@ from PIL import Image
 from midway_hub import MidwayNetwork, registry
 from midway_hub.cli import app
 from midway_hub.models.heads import base as heads
-from midway_hub.training.__main__ import app as training_app
 from midway_hub.training.data.flow import FLOW_DATASETS
 from midway_hub.training.data.flow import registry as datasets
 from midway_hub.training.methods import METHODS
@@ -46,10 +45,10 @@ SHORTENED = {
     "midway-hub pca": ["--size", "56"],
     "midway-hub trajectories": ["--size", "56"],
     "midway-hub demo": ["--frames", "2", "--model", "midway_pico_flow_v3"],  # test_demo.py runs the default model
-    "midway-hub train": ["steps=2", "data.size=[56,98]"],
-    "python -m midway_hub.training pretrain": TWO_STEPS,
-    "python -m midway_hub.training flow": [*TWO_STEPS, "data.batch_size=1"],
-    "python -m midway_hub.training segmentation": [
+    "midway-hub train segment-motion": ["steps=2", "data.size=[56,98]"],
+    "midway-hub train pretrain": TWO_STEPS,
+    "midway-hub train flow": [*TWO_STEPS, "data.batch_size=1"],
+    "midway-hub train segmentation": [
         *TWO_STEPS,
         "data.batch_size=2",
         "data.pipeline={scale: [96, 96], crop: [56, 56]}",
@@ -92,12 +91,9 @@ def folder(example_files, tmp_path, monkeypatch):
 
 
 def run_command(words: list[str]) -> None:
-    if words[0] == "midway-hub":
-        program, start = app, 1
-    else:
-        assert words[:3] == ["python", "-m", "midway_hub.training"]
-        program, start = training_app, 3
-    result = invoke(program, *words[start:], *SHORTENED.get(" ".join(words[: start + 1]), []))
+    assert words[0] == "midway-hub"
+    name = " ".join(words[: 3 if words[1] == "train" else 2])
+    result = invoke(app, *words[1:], *SHORTENED.get(name, []))
     assert result.exit_code == 0, f"{words}\n{result.output}\n{result.exception!r}"
 
 

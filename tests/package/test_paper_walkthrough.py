@@ -21,10 +21,10 @@ def test_walkthrough(tmp_path, monkeypatch, hub, process):
     write_datasets(Path("data"))
     blocks = blocks_of(DOCS / "paper.md")
     for words in [words for block in blocks if block.language == "bash" for words in commands_of(block.code)]:
-        assert words[:3] == ["python", "-m", "midway_hub.training"]
-        overrides = SMALL_CHAIN if words[3] == "reproduce" else SMALL.get(words[3], "").split()
+        assert words[:2] == ["midway-hub", "train"]
+        overrides = SMALL_CHAIN if words[2] == "reproduce" else SMALL.get(words[2], "").split()
         with without_plots():
-            code, _, err = command(*words[3:], *overrides)
+            code, _, err = command(*words[2:], *overrides)
         assert code == 0, f"{words}\n{err}"
 
     assert "road" in assert_has_the_papers_heads(Path("runs/midway_vits")).segmentation_head.config.classes
