@@ -31,7 +31,7 @@ WHEEL := .venv-wheel
 GROUP :=
 MKDOCS = NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
-.PHONY: demo test test-all test-lowest bench docs lint wheel clean
+.PHONY: demo common-tests test test-all test-lowest bench docs lint wheel clean
 .PHONY: configure check-release dist test-dist test-authors publish-checkpoints publish-package publish-site
 
 define CREATE_VENV
@@ -59,10 +59,14 @@ $(READY): pyproject.toml
 demo: $(DEMO)  ## what the network makes of the sample clip: midway-demo/index.html
 	$(BIN)/midway-hub demo --out midway-demo
 
-test: lint  ## lint, types, and every test that is done in a moment
+# transformers' own tests, from its source archive. If that cannot be fetched, those that need it are skipped.
+common-tests: $(READY)
+	-$(BIN)/python tests/support/common_tests.py
+
+test: lint common-tests  ## lint, types, and every test that is done in a moment
 	$(TEST_ENV) $(BIN)/python -m pytest -m 'not ($(LEAVE_OUT))' $(PYTEST_ARGS)
 
-test-all: lint  ## everything
+test-all: lint common-tests  ## everything
 	$(TEST_ENV) $(BIN)/python -m pytest $(PYTEST_ARGS)
 
 test-lowest:  ## a part of the tests with the oldest dependencies that pyproject.toml admits, in .venv-lowest

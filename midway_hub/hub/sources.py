@@ -29,6 +29,7 @@ from midway_hub.hub.weight_files import (
     CONVERSION,
     CREDITS,
     PREPROCESSOR,
+    VIDEO_PREPROCESSOR,
     WEIGHTS,
     check_directory,
     check_model_type,
@@ -228,7 +229,7 @@ def _folder_of_file(path: Path, root: Path) -> Path:
 
     config = with_absolute_encoder(read_object(path.with_name(CONFIG)), path.parent)
     check_model_type(config, path.parent)
-    others = [file for file in map(path.with_name, (PREPROCESSOR, *RECORDS)) if file.is_file()]
+    others = [file for file in map(path.with_name, (PREPROCESSOR, VIDEO_PREPROCESSOR, *RECORDS)) if file.is_file()]
 
     def build(folder: Path) -> None:
         write_json(folder / CONFIG, config)
@@ -269,10 +270,13 @@ def fetch_settings(repository: Repository, subfolder: str = "") -> Path:
     """
     prefix = _prefix(subfolder)
     config = repository.fetch(prefix + CONFIG)
-    check_model_type(read_object(config), repository.repo_id)
+    values = read_object(config)
+    check_model_type(values, repository.repo_id)
 
     pinned = repository.pinned_to(config)
     pinned.fetch_if_published(prefix + PREPROCESSOR)  # it has to be known, since other settings give wrong results
+    if values.get("labels_of") == "video":
+        pinned.fetch_if_published(prefix + VIDEO_PREPROCESSOR)
     for name in RECORDS:
         with suppress(*NOT_DOWNLOADED):
             pinned.fetch(prefix + name)

@@ -20,6 +20,7 @@ from midway_hub.registry import MOTION_SEGMENTER, PICKLE_SUFFIXES, weights_folde
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
+VIDEO_PREPROCESSOR = "video_preprocessor_config.json"
 CONVERSION = "conversion.json"
 CARD = "README.md"
 CREDITS = "credits.json"

@@ -307,6 +307,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
         """Return the tasks of the heads that the encoder was trained without."""
         return []
 
+    def _save_extras(self, folder: Path) -> None:
+        """Write the further files of a subclass into the folder that is being saved."""
+
     def _apply_labels(self) -> None:
         """Let names that were assigned to `config.id2label` take effect."""
 

@@ -65,7 +65,7 @@ class MidwayInputs(BatchFeature):
         self.__dict__.update(state)
 
 
-class MidwayProcessorSettings(TypedDict, total=False):
+class MidwayImageProcessorKwargs(TypedDict, total=False):
     """The arguments of `MidwayImageProcessor`, which `from_pretrained` can override."""
 
     fit: str
@@ -77,7 +77,7 @@ class MidwayProcessorSettings(TypedDict, total=False):
     do_reduce_labels: bool
 
 
-SETTINGS = tuple(MidwayProcessorSettings.__annotations__)
+SETTINGS = tuple(MidwayImageProcessorKwargs.__annotations__)
 
 
 class MidwayImageProcessor(BaseImageProcessor):
@@ -117,7 +117,7 @@ class MidwayImageProcessor(BaseImageProcessor):
     """
 
     model_input_names = ["pixel_values"]  # noqa: RUF012
-    valid_kwargs = MidwayProcessorSettings
+    valid_kwargs = MidwayImageProcessorKwargs
 
     fit: str
     size: int | Size | None
@@ -412,14 +412,19 @@ class MidwayImageProcessor(BaseImageProcessor):
         return undo_flow(flow, geometry, mode, fill)
 
     def post_process_semantic_segmentation(
-        self, outputs: Any, target_sizes: Sequence[Sequence[int]] | None = None
-    ) -> list[Tensor]:
+        self,
+        outputs: Any,
+        target_sizes: Sequence[Sequence[int]] | None = None,
+        return_segmentation_scores: bool = False,
+    ) -> list[Any]:
         """Turn logits into label maps, as the image processors of transformers do; its pipeline calls this.
 
         Args:
             outputs: The result of `MidwayForSemanticSegmentation` or of `MidwayNetwork.segment`.
             target_sizes: The original (height, width) of every image, to undo padding and resizing; default: labels
                 keep the size of the model input.
+            return_segmentation_scores: Return each label map as `segmentation`, beside its logits (K, H, W) as
+                `segmentation_scores`.
 
         Returns:
             (H, W) int64 per image. Pixels that fit="crop" removed take the nearest label.
@@ -433,15 +438,23 @@ class MidwayImageProcessor(BaseImageProcessor):
                 "AutoModelForSemanticSegmentation, or pass its name to pipeline()"
             )
         labels = outputs["logits"].max(dim=1).indices
+        label_maps = self._at_sizes(labels, target_sizes)
+        if not return_segmentation_scores:
+            return label_maps
+        pairs = zip(label_maps, self._at_sizes(outputs["logits"], target_sizes), strict=True)
+        return [BatchFeature({"segmentation": each, "segmentation_scores": scores}) for each, scores in pairs]
+
+    def _at_sizes(self, batch: Tensor, target_sizes: Sequence[Sequence[int]] | None) -> list[Tensor]:
+        """Bring outputs (B, ..., H, W) to the original sizes, if there are any, by nearest neighbours."""
         if target_sizes is None:
-            return list(labels)
-        if len(target_sizes) != len(labels):
-            raise ValueError(f"target_sizes has {len(target_sizes)} entries for a batch of {len(labels)} images")
+            return list(batch)
+        if len(target_sizes) != len(batch):
+            raise ValueError(f"target_sizes has {len(target_sizes)} entries for a batch of {len(batch)} images")
 
         restored = []
-        for label_map, (height, width) in zip(labels, target_sizes, strict=True):
+        for dense, (height, width) in zip(batch, target_sizes, strict=True):
             placement, _ = place((int(height), int(width)), self.fit, self._target(), self.multiple)
-            restored.append(nearest_from_model(label_map, placement, (labels.shape[-2], labels.shape[-1])))
+            restored.append(nearest_from_model(dense, placement, (batch.shape[-2], batch.shape[-1])))
         return restored
 
     def resized(self, size: Size) -> Size:

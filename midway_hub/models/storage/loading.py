@@ -109,7 +109,7 @@ def load_model(
     # Check the arguments before anything is downloaded.
     check_keywords(kwargs)
     head_list = head_sources(heads)
-    class_names = requested_classes(kwargs)
+    class_names = requested_classes(kwargs, model_class.labels_of)
     name_or_path, adapter = _split_adapter(name_or_path, kwargs.pop("adapter_kwargs", None) or {})
     adapter_name = None if adapter is None else kwargs.pop("adapter_name", None)
     access = {name: kwargs.pop(name) for name in ACCESS_KEYWORDS if name in kwargs}
@@ -137,7 +137,9 @@ def load_model(
     else:
         selection = {name: kwargs.pop(name, None) for name in ("subfolder", "variant")}
         files = resolve(name_or_path, revision=revision, **selection, **access)
-        class_names = class_names or edited_classes(kwargs.get("config"), read_object(files.directory / CONFIG))
+        class_names = class_names or edited_classes(
+            kwargs.get("config"), read_object(files.directory / CONFIG), model_class.labels_of
+        )
         config, kwargs = _read_config(files.directory, kwargs)
         ignored = _choose_labels(config, model_class.labels_of, class_names)
         model, info = _load_files(

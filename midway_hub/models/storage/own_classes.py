@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from midway_hub._utils.messages import shown
 from midway_hub.media.labels import IGNORE
-from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MidwayConfig
+from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MOST_LABELS, MidwayConfig
 from midway_hub.models.heads.base import build_head
 from midway_hub.models.heads.class_sets import distinct_colour
 from midway_hub.models.heads.guided import small_head_config
@@ -17,10 +17,18 @@ from midway_hub.models.heads.guided import small_head_config
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
 
+LABEL_COUNTS = {  # by `labels_of`: how many labels there may be, and what errors add
+    "segmentation": (
+        range(2, IGNORE + 1),
+        f". The background is a class, and pixels with the label {IGNORE} are ignored",
+    ),
+    "video": (range(1, MOST_LABELS + 1), ""),
+}
+
 logger = logging.getLogger("midway_hub")
 
 
-def requested_classes(keywords: Mapping[str, Any]) -> tuple[str, ...] | None:
+def requested_classes(keywords: Mapping[str, Any], labels_of: str = "segmentation") -> tuple[str, ...] | None:
     """Return the class names that the keywords of `from_pretrained` ask for; None if they ask for none.
 
     `num_labels` alone gives the names `LABEL_0`, `LABEL_1`, ..., as in transformers.
@@ -31,12 +39,13 @@ def requested_classes(keywords: Mapping[str, Any]) -> tuple[str, ...] | None:
     count, id2label, label2id = (keywords.get(name) for name in LABEL_KEYWORDS)
     if count is None and id2label is None and label2id is None:
         return None
-    if count is not None and (type(count) is not int or not 2 <= count <= IGNORE):
-        raise ValueError(f"num_labels must be from 2 to {IGNORE}, with the background as a class; got {shown(count)}")
+    counts, advice = LABEL_COUNTS[labels_of]
+    if count is not None and (type(count) is not int or count not in counts):
+        raise ValueError(f"num_labels must be from {counts[0]} to {counts[-1]}, got {shown(count)}{advice}")
 
-    names = None if id2label is None else _names("id2label", id2label)
+    names = None if id2label is None else _names("id2label", id2label, labels_of)
     if label2id is not None:
-        inverse = _names("label2id", label2id)
+        inverse = _names("label2id", label2id, labels_of)
         if names not in (None, inverse):
             raise ValueError(f"label2id must be the inverse of id2label, got {shown(label2id)} and {shown(id2label)}")
         names = inverse
@@ -68,12 +77,12 @@ def set_classes(net: MidwayNetwork, names: tuple[str, ...]) -> None:
     logger.warning("the segmentation head for %d classes is newly initialised; train it before you use it", len(names))
 
 
-def edited_classes(config: Any, stored: Mapping[str, Any]) -> tuple[str, ...] | None:
+def edited_classes(config: Any, stored: Mapping[str, Any], labels_of: str) -> tuple[str, ...] | None:
     """Return the `id2label` of the `config` of `from_pretrained`, if it differs from the `stored` configuration's."""
     if not isinstance(config, MidwayConfig) or config.label_names in (config.head_labels, DEFAULT_LABELS):
         return None
     is_stored = {str(label): name for label, name in config.id2label.items()} == stored.get("id2label")
-    return None if is_stored else _names("id2label", config.id2label)
+    return None if is_stored else _names("id2label", config.id2label, labels_of)
 
 
 def rename_classes(net: MidwayNetwork, *, strict: bool) -> None:
@@ -110,16 +119,17 @@ def rename_classes(net: MidwayNetwork, *, strict: bool) -> None:
         )
 
 
-def _names(keyword: str, mapping: Any) -> tuple[str, ...]:
+def _names(keyword: str, mapping: Any, labels_of: str = "segmentation") -> tuple[str, ...]:
     """Return the names of `id2label` or `label2id` in the order of their ids, which may be strings, as in JSON."""
     pairs = list(mapping.items()) if isinstance(mapping, Mapping) else []
     by_id = {str(key): value for key, value in pairs} if keyword == "id2label" else {str(i): n for n, i in pairs}
     names = tuple(by_id.get(str(index)) for index in range(len(pairs)))
     distinct = {name for name in names if isinstance(name, str)}
-    if not 2 <= len(distinct) == len(names) <= IGNORE:
+    counts, advice = LABEL_COUNTS[labels_of]
+    if len(distinct) != len(names) or len(names) not in counts:
         raise ValueError(
-            f"{keyword} must pair the ids 0, 1, 2, ... with 2 to {IGNORE} distinct names, got {shown(mapping)}. Pixels "
-            f"with the label {IGNORE} are ignored, and need no name"
+            f"{keyword} must pair the ids 0, 1, 2, ... with {counts[0]} to {counts[-1]} distinct names, got "
+            f"{shown(mapping)}{advice}"
         )
     return tuple(map(str, names))
 

@@ -62,6 +62,7 @@ def save_model(
             save_file({}, folder / weight_names(variant)[0], metadata={"format": "pt"})
         if not getattr(model, "_hf_peft_config_loaded", False):  # else only the adapter is saved
             _stored_config(config, model, directory).save_pretrained(folder)
+        model._save_extras(folder)
 
     is_default = model.image_processor.to_dict() == stored_processor(None, model.config).to_dict()
     if model._image_processor is not None or not is_default or not (directory / PREPROCESSOR).is_file():

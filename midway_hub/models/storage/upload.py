@@ -25,6 +25,7 @@ from midway_hub.hub.weight_files import (
     GOLDEN,
     HEADS,
     PREPROCESSOR,
+    VIDEO_PREPROCESSOR,
     check_directory,
     is_weight_file,
     read_object,
@@ -167,7 +168,7 @@ def checkpoint_files(directory: Path, variant: str | None = None) -> dict[str, P
     names = [path.name for path in weight_files(directory, variant)]
     if names != [single]:  # an index beside a single file is of older weights
         names.append(index)
-    names += [CONFIG, PREPROCESSOR, *WEIGHT_SIDECARS]
+    names += [CONFIG, PREPROCESSOR, VIDEO_PREPROCESSOR, *WEIGHT_SIDECARS]
     return {name: directory / name for name in names if (directory / name).is_file()}
 
 
