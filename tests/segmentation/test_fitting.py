@@ -1,7 +1,5 @@
 """A head is fitted to a folder of labelled images, in the forms in which people save labels."""
 
-import copy
-
 import numpy as np
 import pytest
 import torch
@@ -143,8 +141,8 @@ def test_a_partial_label_accepts_any_unlisted_class():
     assert loss == pytest.approx(-(np.log(0.2) + np.log(0.5)) / 2)
 
 
-def test_head_does_not_inherit_a_size(net, tmp_path):
-    sized = copy.deepcopy(net)
-    sized.image_processor = net.image_processor.with_short_side(16)
+def test_head_does_not_inherit_a_size(tmp_path):
+    sized = make_minimal_net()
+    sized.image_processor = sized.image_processor.with_short_side(16)
     fitted = fit_examples(sized, write(tmp_path))
     assert (fitted.image_processor.scale, fitted.segmentation_head.config.scale) == (None, None)
