@@ -23,6 +23,7 @@ INPUT_CHECKSUM = "input_checksum"  # likewise, of what the file was made from
 TEMPLATE = "crc32={:08x},bytes={:016d}"
 BLANK = TEMPLATE.format(0, 0)
 PATTERN = re.compile(rb"crc32=([0-9a-f]{8}),bytes=(\d{16})")
+PIXELS_CRC = re.compile(r"[0-9a-f]{8}")
 MAX_METADATA_BYTES = 2**28  # a damaged file may declare any length
 
 Condition = Literal["intact", "changed", "resized", "unknown"]
@@ -101,6 +102,13 @@ def save_label_map(image: Image.Image, path: Path) -> None:
     info.add_text(CHECKSUM, _image_crc(image))
     with whole_file(path) as partial:
         image.save(partial, "PNG", pnginfo=info)
+
+
+def is_own_label_map(path: Path) -> bool:
+    """Return whether a file is a map of labels that `save_label_map` wrote, and no cut-out. It reads the header."""
+    with suppress(OSError, ValueError, SyntaxError), Image.open(path, formats=["PNG"]) as image:
+        return image.mode != "RGBA" and PIXELS_CRC.fullmatch(str(image.info.get(CHECKSUM))) is not None
+    return False
 
 
 def can_replace_label_map(path: Path, replacement: Image.Image | None = None) -> bool:

@@ -16,6 +16,7 @@ from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media import finding
+from midway_hub.media.checksums import is_own_label_map
 from midway_hub.media.clip_lists import is_clip_list, read_clip_list
 from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.path_lists import read_list
@@ -202,8 +203,11 @@ def find_in_folder(
     clips: list[Path] = []
     if list_frames is not None:
         mixed = {path.parent for _, path, kind in files if not for_flow and (kind == "video" or path.name == RECORD)}
-        with_images = dict.fromkeys(path.parent for _, path, kind in files if kind == "image")
+        with_images = {path.parent: path for _, path, kind in files if kind == "image"}
         clips = [each for each in with_images if each not in mixed and _has_frames(each, list_frames)]
+        if maps := {each for each in clips if each != folder and is_own_label_map(with_images[each])}:
+            logger.warning("skipped the label maps in %s", some_of(sorted(map(str, maps)), SHOWN_FOLDERS))
+            clips = [each for each in clips if each not in maps]
         if skipped := [str(each) for each in with_images if each in mixed]:
             logger.warning("skipped the images beside videos or flow files in %s", some_of(skipped, SHOWN_FOLDERS))
     found = [Source((path,), name, kind) for name, path, kind in files if kind and kind in kinds]

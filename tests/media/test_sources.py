@@ -3,7 +3,9 @@
 from pathlib import Path
 
 import pytest
+from PIL import Image
 
+from midway_hub.media.checksums import save_label_map
 from midway_hub.media.sources import CLIPS, find_clips
 
 
@@ -187,3 +189,12 @@ def test_a_missing_file_in_quotes_is_named_without_them(tmp_path):
 def test_what_is_left_out_of_a_folder_is_said_by_extension(tmp_path, files, kinds, said):
     make(tmp_path, "clip.mp4", *files)
     assert str(find_clips(tmp_path, kinds=kinds).left_out) == said
+
+
+def test_own_label_maps_are_no_clips(tmp_path):
+    for folder, mode in (("labels", "P"), ("cutouts", "RGBA")):
+        (tmp_path / folder).mkdir()
+        for number in range(3):
+            save_label_map(Image.new(mode, (8, 8)), tmp_path / folder / f"{number}.png")
+    assert [source.name for source in find_clips(tmp_path, CLIPS).items] == ["cutouts"]
+    assert [source.name for source in find_clips(tmp_path / "labels", CLIPS).items] == ["labels"]
