@@ -10,7 +10,7 @@ from typing import Any, Unpack
 from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.names import relative_name
 from midway_hub._utils.files.reuse import IDENTITY
-from midway_hub.inference.core.inputs import open_source
+from midway_hub.inference.core.inputs import open_source, with_shared_scales
 from midway_hub.inference.core.writer import joined_notes
 from midway_hub.inference.masks.drawing import DEFAULT_LOOK, Classes, LabelStyle
 from midway_hub.inference.masks.keyframes import keyframe_interval
@@ -114,6 +114,7 @@ class LabelJob(FolderJob[LabelTask]):
     look: LabelStyle
 
     def __post_init__(self) -> None:
+        self.sources = with_shared_scales(self.sources, self.reading)
         super().__post_init__()
         if self.maps is not None and self.maps.resolve() == self.folder.resolve():
             raise ValueError(f"overlays and label maps have the same names; use different folders, got {self.maps}")
@@ -138,6 +139,8 @@ class LabelJob(FolderJob[LabelTask]):
         }
         if size is None and (processor := self.net.image_processor).size is not None:
             request["processor"] = {"size": processor.size, "fit": processor.fit, "multiple": processor.multiple}
+        if scales := sorted({source.scale for source in self.sources if source.scale}):
+            request["scales of deep frames"] = scales
         if self.options.keyframes != 1:
             request["keyframes"] = self.options.keyframes
         if self.options.classes is not None:

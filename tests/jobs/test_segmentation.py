@@ -178,3 +178,15 @@ def test_other_processor_size_is_refused(tmp_path, tree, first):
     net.image_processor = net.image_processor.with_short_side(48)
     with pytest.raises(OutputExistsError, match="48"):
         run_segmentation_job(net, *job)
+
+
+def test_deep_frames_share_their_scale(tmp_path, net):
+    frames = tmp_path / "frames"
+    frames.mkdir()
+    for number, high in enumerate((1000, 4000, 1000)):
+        values = np.random.default_rng(number).integers(0, high, (32, 32), np.uint16)
+        Image.fromarray(values).save(frames / f"{number}.png")
+    job = (find_clips(frames).items, tmp_path / "out", SegmentOptions(), Reading())
+    run_segmentation_job(net, *job, labels_out=tmp_path / "maps")
+    expected = mh.segment(frames, model=net, progress=False).labels[0]
+    assert (np.asarray(Image.open(tmp_path / "maps/0.png")) == expected).mean() > 0.99
