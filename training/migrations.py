@@ -216,7 +216,8 @@ MAX_LABEL_VARIATION = 0.05  # standard deviation over mean of the labelled pixel
 
 def upgrade_engine_state(state: Mapping[str, Any], manifest: Mapping[str, Any]) -> dict[str, Any]:
     """Complete a checkpoint's `engine.json`. A run that averaged each pass over its own pixels goes on doing so."""
-    return {"counts_whole_batch": _count_passes(state, manifest) == (1, 1), **state}
+    has_averaged_passes = manifest["step"] > 0 and _count_passes(state, manifest) != (1, 1)
+    return {"counts_whole_batch": not has_averaged_passes, **state}
 
 
 def _count_passes(state: Mapping[str, Any], manifest: Mapping[str, Any]) -> tuple[int, int]:

@@ -110,7 +110,7 @@ class Finetuning(TrainingRun[AnyConfig]):
             if can_restore:  # the rebuilt encoder is random, and the engine loads the checkpoint only later
                 task.network.load_state_dict(read_last_network(self.directory))
             self.examples.encode(task.network.model.to(fabric.device), self.directory / FEATURES)
-        if task.counts_pixels:
+        if task.counts_pixels and getattr(config.task, "supervision", "labels") == "labels":
             self.earlier.check_losses(self._some_examples())
         normalisation = task.network.model.image_processor.normalisation
         self.batches = config.data.batches(self.examples, normalisation=normalisation, **self.batch_options())

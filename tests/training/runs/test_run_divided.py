@@ -14,6 +14,7 @@ from tiny_networks import make_minimal_net
 from training_runs import command, finish
 
 from midway_hub.training.configuration.text import dump_yaml, read_yaml
+from midway_hub.training.migrations import upgrade_engine_state
 
 pytestmark = pytest.mark.whole
 
@@ -174,6 +175,20 @@ def test_earlier_right_run_resumes(name, division, data, tmp_path):
     code, _, err = train(name, data, folder)
     assert code == 0, err
     assert first_step(folder)[0] == pytest.approx(first_step(undivided(name, data))[0], rel=1e-5)
+
+
+def test_earlier_unsupervised_run_resumes(data, tmp_path):
+    unsupervised = ("task.supervision=unsupervised", "task.unsupervised.scales=1")
+    assert train("all pairs", data, tmp_path / "finished", *unsupervised)[0] == 0
+    folder = as_of_0_5(tmp_path / "finished", tmp_path / "run", processes=2)
+    code, _, err = train("all pairs", data, folder, *unsupervised)
+    assert code == 0, err
+
+
+@pytest.mark.parametrize(("step", "expected"), [(0, True), (1, False)])
+def test_earlier_loss_needs_a_step(step, expected):
+    manifest = {"step": step, "config": {}, "files": {"rank_0.safetensors": {}, "rank_1.safetensors": {}}}
+    assert upgrade_engine_state({}, manifest) == {"counts_whole_batch": expected}
 
 
 def test_earlier_run_keeps_its_draws(data, tmp_path):
