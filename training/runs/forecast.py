@@ -20,6 +20,8 @@ PROCESS_BYTES = 3 * GIB  # of a training process without its data: the libraries
 WORKER_BYTES = GIB // 2  # of a data loader worker without its batch
 EXAMPLE_BYTES = 16  # per pixel of a labelled example: at most two frames, their flow and two masks
 ACTIVATION_BYTES = 2048  # per pixel of the input, roughly those of a ViT-S with its head; on a CPU they are main memory
+CACHED_BYTES = 8  # per pixel of a view in `data.cache`: two blocks of a ViT-S in float16
+CACHED_ASPECT_RATIO = 16 / 9  # of its images
 CPU_THREADS = 4  # of a process that trains on the CPU
 OPTIMIZER_COPIES = 2  # of the trained weights in a checkpoint: AdamW's moments
 
@@ -73,7 +75,10 @@ def host_needs(config: Configuration, *, gpus: bool) -> HostNeeds:
     memory += (workers * getattr(data, "prefetch", 0) + engine.accumulate) * queued_bytes
     if getattr(data, "reuse", False):
         memory += max(1, workers) * (data.epoch_examples or SCENES_PER_EPOCH) * sample_bytes
-    if not on_gpu:
+    if cache := getattr(data, "cache", None):  # every process keeps all views, and trains on small crops of them
+        short_sides = [*cache.short_sides, *([cache.partial_short_side] if cache.partial else [])]
+        memory += cache.limit * sum(CACHED_ASPECT_RATIO * side**2 for side in short_sides) * CACHED_BYTES
+    elif not on_gpu:
         memory += samples * pixels * ACTIVATION_BYTES
     cores = workers + (1 if on_gpu else CPU_THREADS)
     return HostNeeds(devices * nodes, workers, cores, memory_gb=math.ceil(devices * memory / GIB))

@@ -190,6 +190,14 @@ def test_request_follows_the_settings(tmp_path):
     assert less_memory < memory / 2
 
 
+@pytest.mark.parametrize("gpus", ["--gpus", "--no-gpus"])
+def test_request_includes_cached_features(gpus, tmp_path):
+    _, memory, _ = requested("segmentation_frozen", gpus, "-o", tmp_path)
+    patches = sum((side // 14) * (side * 4 // 3 // 14) for side in (384, 288, 320))
+    cached = 2000 * patches * 2 * 384 * 2 / 2**30  # images, patches, blocks, channels, bytes
+    assert cached + 2 < memory < 2.5 * cached
+
+
 def test_smaller_request_is_kept_with_warnings(tmp_path):
     *request, errors = requested("paper/bdd_vits", "data.path=x", "--cpus", 4, "--memory-gb", 16, "-o", tmp_path)
     assert request == [4, 16]
