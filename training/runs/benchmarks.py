@@ -21,6 +21,7 @@ from midway_hub.training.runs.stages import TrainingStage
 SCORES = "scores"  # subfolder of a stage, with an evaluation folder for each dataset
 WORLD = "world"  # the dataset of synthetic scenes
 NUM_SCENES = 4  # that stand in for a dataset
+OTHER_IMAGES = frozenset({"data.dataset", "data.options.images", "data.options.labels"})  # keys that select them
 
 Metric = Literal["miou", "accuracy", "epe"]
 METRICS: dict[str, tuple[Metric, ...]] = {"segmentation": ("miou", "accuracy"), "flow": ("epe",)}
@@ -69,7 +70,7 @@ class Evaluation:
         Raises:
             FileNotFoundError: Files are missing, unless the stage has finished or was given other data to train on.
         """
-        has_other_data = self._stage.training.config.typed_keys & {"data.dataset", "data.parts"}
+        has_other_data = self._stage.training.config.typed_keys & {*OTHER_IMAGES, "data.parts"}
         if not (self._stage.finished or has_other_data):
             dataset = self._open_dataset()
             dataset[select_items(dataset)[0]]
@@ -119,7 +120,13 @@ class Evaluation:
     def _open_dataset(self) -> Any:
         config = self._stage.training.config
         data = config.data
-        root = data.roots.get(self.dataset.split("/")[0]) if config.kind == "flow" else data.root
+        family = self.dataset.split("/")[0]
+        root = data.roots.get(family) if config.kind == "flow" else data.root
+
+        # With the options of other images, any split would be the training images
+        is_read_as_training = config.kind == "segmentation" and self.dataset != WORLD and root and data.dataset
+        if is_read_as_training and (data.dataset.split("/")[0] != family or data.options.keys() & {"images", "labels"}):
+            raise FileNotFoundError(f"the stage reads other images from {root}")
         return data.held_out(self.dataset, root or config.evaluation.root, NUM_SCENES)
 
     def _read_results(self) -> dict[str, Any]:

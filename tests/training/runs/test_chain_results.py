@@ -173,6 +173,24 @@ def test_scores_of_other_weights_are_refused(finished):
         reproduce(read_chain("midway_vits"), Path("out"), overrides=SMALL_CHAIN)
 
 
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        ("data.dataset=folder", "data.root=mine"),
+        ("data.options.images=images/10k/train", "data.options.labels=labels/sem_seg/masks/train"),
+    ],
+)
+def test_training_images_are_not_scored(finished, overrides):
+    shutil.copytree("data/bdd100k/images/10k/train", "mine/images")
+    shutil.copytree("data/bdd100k/labels/sem_seg/masks/train", "mine/labels")
+    chain = read_chain("midway_vits")
+    stage = chain.stages[1].model_copy(update={"start": None})
+    overrides = [*SMALL["segmentation"].split(), "start.weights=out/pretrain/export", *overrides]
+    with without_plots():
+        reproduce(chain.model_copy(update={"stages": (stage,)}), Path("other"), overrides=overrides)
+    assert [score.value for score in Results.read(Path("other")).scores] == [None, None]
+
+
 def test_late_signal_postpones_the_scores(finished, monkeypatch):
     for folder in ("out/export", "out/both_heads/export", "out/both_heads/scores"):
         shutil.rmtree(folder)
