@@ -92,7 +92,7 @@ def forecast_chain(chain: Chain, out: Path, scale: str | None, overrides: Sequen
     # A stage whose initial weights are not trained yet is built on untrained ones
     forecasts = []
     with tempfile.TemporaryDirectory() as scratch:
-        untrained = {str(stage.output): Path(scratch, name) for name, stage in stages.items() if not stage.finished}
+        untrained = {each.output.absolute(): Path(scratch, name) for name, each in stages.items() if not each.finished}
         for stage in (stage for stage in chain.stages if stage.name in stages):
             has_data = all(folders[name].finished for name in stage.inputs if name not in chain.inputs)
             try:
@@ -108,7 +108,7 @@ def forecast_chain(chain: Chain, out: Path, scale: str | None, overrides: Sequen
 
 
 def _forecast_stage(
-    stage: Stage, folder: TrainingStage, untrained: Mapping[str, Path], *, has_data: bool, gpus: bool
+    stage: Stage, folder: TrainingStage, untrained: Mapping[Path, Path], *, has_data: bool, gpus: bool
 ) -> StageForecast:
     """Plan a stage and build its network. `untrained` has the stand-in of each export that does not exist yet."""
     config = folder.training.config
@@ -118,7 +118,8 @@ def _forecast_stage(
     if folder.finished:
         return StageForecast(stage.name, "finished", read_run(folder.folder).step, batch_size, needs, disk=None)
 
-    start = {key: str(untrained[value]) for key, value in config.start if isinstance(value, str) and value in untrained}
+    paths = {key: Path(value).absolute() for key, value in config.start if isinstance(value, str)}
+    start = {key: str(untrained[path]) for key, path in paths.items() if path in untrained}
     config = config.model_copy(update={"start": config.start.model_copy(update=start)})
     if has_data:
         plan = folder.training.forecast(config)
@@ -128,7 +129,7 @@ def _forecast_stage(
         steps=plan.run_length.steps if has_data else config.steps,
         batch_size=batch_size,
         needs=needs,
-        disk=rehearse(config, plan, untrained[str(folder.output)]),
+        disk=rehearse(config, plan, untrained[folder.output.absolute()]),
         differences=data_differences(stage, {each.name: each.value for each in plan.derived}) if has_data else (),
     )
 

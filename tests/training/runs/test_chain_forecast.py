@@ -59,6 +59,14 @@ def test_dry_run_names_the_mistake(removed, override, named):
     assert named in errors
 
 
+def test_head_of_an_earlier_stage():
+    chain = read_chain("midway_vits")
+    pretrain, _, flow, _ = chain.stages
+    again = flow.model_copy(update={"name": "again", "inputs": {"flow": "start.head"}})
+    forecast = forecast_chain(chain.model_copy(update={"stages": (pretrain, flow, again)}), Path("out"), "smoke", [])
+    assert forecast.stages[2].disk == forecast.stages[1].disk
+
+
 @pytest.mark.slow
 def test_disk_is_that_of_the_run():
     chain = read_chain("midway_vits")
