@@ -37,6 +37,7 @@ from midway_hub.training.report.card import ChainFacts, StageFacts
 from midway_hub.training.report.export import join_heads
 from midway_hub.training.report.record import read_run
 from midway_hub.training.report.results import add_to_card
+from midway_hub.training.runs.benchmarks import OTHER_IMAGES
 from midway_hub.training.runs.chain_config import CLIPS, FINAL, Chain, Stage, read_chain
 from midway_hub.training.runs.chain_overrides import StageKeys, distribute
 from midway_hub.training.runs.chain_results import ChainResults
@@ -290,6 +291,8 @@ def _stage_folders(
     folders: dict[str, StageFolder] = {}
     for stage in chain.stages:
         settings = [*stage.overrides, *stage.scales.get(scale or "", ())]
+        if stage.benchmarks and any(each.partition("=")[0] in OTHER_IMAGES for each in overrides[stage.name]):
+            settings = [each for each in settings if not each.startswith("evaluation")]  # on the replaced dataset
         settings += [f"{key}={paths[name].absolute()}" for name, key in stage.inputs.items() if name in paths]
         settings += overrides.get(stage.name, ())
         if stage.start is not None:

@@ -189,6 +189,7 @@ def test_training_images_are_not_scored(finished, overrides):
     with without_plots():
         reproduce(chain.model_copy(update={"stages": (stage,)}), Path("other"), overrides=overrides)
     assert [score.value for score in Results.read(Path("other")).scores] == [None, None]
+    assert not read_run("other/segmentation").logged("evaluation/segmentation/miou")
 
 
 def test_late_signal_postpones_the_scores(finished, monkeypatch):
