@@ -131,7 +131,7 @@ class Finetuning(TrainingRun[AnyConfig]):
         """Raise a ValueError if nothing can be learned from the labels of a new run's `examples`."""
 
     def check_held_out(self) -> None:
-        """Raise a ValueError if the labels that the run is to be scored on are wrong."""
+        """Raise a ValueError if the labels that the run is to be scored on are wrong, or are learned."""
 
     def _score(self) -> Score:
         if isinstance(self.config, FlowConfig):
@@ -249,6 +249,11 @@ class SegmentationFinetuning(Finetuning):
     def check_labels(self) -> None:
         if cast(SegmentationConfig, self.config).data.dataset == "folder":
             check_class_pixels(cast(Any, self.examples).dataset)
+
+    def check_held_out(self) -> None:
+        config = cast(SegmentationConfig, self.config)
+        if config.data.source == "files" and config.evaluation.every_steps:
+            config.data.check_not_learned(self.examples, config.evaluation.root)
 
     @classmethod
     def forecast(cls, config: AnyConfig) -> Plan:
