@@ -16,6 +16,7 @@ from transformers.loss.loss_utils import ForSequenceClassificationLoss
 from transformers.modeling_outputs import ImageClassifierOutput
 from transformers.utils import VIDEO_PROCESSOR_NAME
 
+from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.weight_files import CONFIG, read_object
 from midway_hub.media.clip import check_integer
 from midway_hub.models.config import DEFAULT_LABELS, MidwayConfig
@@ -25,6 +26,7 @@ from midway_hub.models.layers.modes import exact_gradients
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.clip_sampling import NUM_FRAMES
 from midway_hub.models.running.encoded_frame import EncodedFrame
+from midway_hub.models.storage.loading import split_adapter
 from midway_hub.registry import DEFAULT_SIDE
 
 if TYPE_CHECKING:
@@ -90,6 +92,7 @@ class MidwayForVideoClassification(MidwayNetwork):
     labels_of = "video"
     input_modalities = "video"
     _frame_size = DEFAULT_SIDE
+    _longest_section = 0  # frames, of those that it was trained on since it was loaded
 
     def __init__(self, config: MidwayConfig, encoder: AnyEncoder | None = None) -> None:
         if config.labels_of != self.labels_of:
@@ -143,6 +146,8 @@ class MidwayForVideoClassification(MidwayNetwork):
         loss = None if labels is None else ForSequenceClassificationLoss(labels, logits.float(), self.config)
         if self.training:
             self._frame_size = min(frames.size)
+            lengths = [rows.stop - rows.start for clip in sections for rows in clip]
+            self._longest_section = max(self._longest_section, *lengths)
         output = ImageClassifierOutput(loss=loss, logits=logits, **traced)  # type: ignore[arg-type]
         return self._as_requested(output, return_dict)
 
@@ -199,16 +204,26 @@ class MidwayForVideoClassification(MidwayNetwork):
         """
         from midway_hub.models.processing.video_processor import MidwayVideoProcessor
 
+        _, adapter = split_adapter(pretrained_model_name_or_path, kwargs.get("adapter_kwargs") or {})
+        num_frames = kwargs.get("num_frames", getattr(kwargs.get("config"), "num_frames", None))
         loaded: Any = super().from_pretrained(pretrained_model_name_or_path, *model_args, **kwargs)
         model = loaded[0] if isinstance(loaded, tuple) else loaded
-        if (file := model.load_report.directory / VIDEO_PROCESSOR_NAME).is_file():
-            processor = MidwayVideoProcessor.from_json_file(file)  # which may have been saved after the model
-            if model.config.num_frames != read_object(file.with_name(CONFIG)).get("num_frames"):  # overridden
-                processor.num_frames = model.config.num_frames
-            model.video_processor = processor
+        base = model.load_report.directory
+        for folder in filter(None, (base, adapter)):
+            if (file := Path(folder, VIDEO_PROCESSOR_NAME)).is_file():
+                processor = MidwayVideoProcessor.from_json_file(file)  # which may have been saved after the model
+                if num_frames not in (None, read_object(base / CONFIG).get("num_frames")):  # overridden
+                    processor.num_frames = num_frames
+                model.video_processor = processor
         return loaded
 
     def _save_extras(self, folder: Path) -> None:
+        if self._longest_section not in (0, self.config.num_frames):  # short clips or another processor: we cannot tell
+            warn_user(
+                f"The classifier was trained on sections of up to {self._longest_section} frames, but will read "
+                f"config.num_frames={self.config.num_frames} from every five seconds. Set that to your processor's "
+                "num_frames and save again. In training, pass the processor's section_lengths with pixel_values."
+            )
         self.video_processor.save_pretrained(folder)
 
     def _apply_labels(self) -> None:

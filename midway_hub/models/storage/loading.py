@@ -110,7 +110,7 @@ def load_model(
     check_keywords(kwargs)
     head_list = head_sources(heads)
     class_names = requested_classes(kwargs, model_class.labels_of)
-    name_or_path, adapter = _split_adapter(name_or_path, kwargs.pop("adapter_kwargs", None) or {})
+    name_or_path, adapter = split_adapter(name_or_path, kwargs.pop("adapter_kwargs", None) or {})
     adapter_name = None if adapter is None else kwargs.pop("adapter_name", None)
     access = {name: kwargs.pop(name) for name in ACCESS_KEYWORDS if name in kwargs}
     device = None if device is None else checked_device(device)
@@ -183,7 +183,7 @@ def load_model(
     return model, info
 
 
-def _split_adapter(name_or_path: str | Path, adapter_kwargs: Mapping[str, Any]) -> tuple[str | Path, str | None]:
+def split_adapter(name_or_path: str | Path, adapter_kwargs: Mapping[str, Any]) -> tuple[str | Path, str | None]:
     """Return the checkpoint and the PEFT adapter that are asked for. An Auto class may have told them apart already."""
     folder = Path(name_or_path).expanduser()
     if (folder / ADAPTER_CONFIG_NAME).is_file():

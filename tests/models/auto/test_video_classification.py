@@ -1,5 +1,6 @@
 import json
 import logging
+import warnings
 
 import numpy as np
 import pytest
@@ -212,9 +213,30 @@ def test_processor_saved_later_counts(model, tmp_path):
         AutoModelForVideoClassification.from_pretrained(tmp_path)
 
 
+def test_adapter_keeps_its_processor(model, tmp_path):
+    get_peft_model(model, LoraConfig(target_modules=["qkv"], modules_to_save=["classifier"])).save_pretrained(tmp_path)
+    AutoVideoProcessor.from_pretrained(model.name_or_path, size=48, num_frames=6).save_pretrained(tmp_path)
+    for loader in (AutoModelForVideoClassification, type(model)):
+        loaded = loader.from_pretrained(tmp_path, id2label=NAMES)
+        assert (loaded.config.num_frames, loaded.video_processor.size) == (6, 48)
+        assert loader.from_pretrained(tmp_path, id2label=NAMES, num_frames=10).config.num_frames == 10
+
+
+@pytest.mark.parametrize("length", [3, 8])
+def test_saving_warns_of_other_num_frames(model, tmp_path, length):
+    for frames in (length, 2):
+        model.train()(torch.randn(1, frames, 3, SIZE, SIZE))
+    with pytest.warns(UserWarning, match=f"{length} frames"):
+        model.save_pretrained(tmp_path)
+
+    model.config.num_frames = length
+    with warnings.catch_warnings(action="error", category=UserWarning):
+        model.save_pretrained(tmp_path)
+
+
 @pytest.mark.whole
 def test_size_survives_the_hub(model, hub, cache, tmp_path):
-    model.train()(torch.randn(1, 2, 3, 40, 40))
+    model.train()(torch.randn(1, 4, 3, 40, 40))
     model.save_pretrained(tmp_path / "saved")
     hub.put("org/gestures", {name: file.read_bytes() for name, file in checkpoint_files(tmp_path / "saved").items()})
     downloaded = cache.resolve("org/gestures")["directory"]
