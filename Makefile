@@ -1,5 +1,6 @@
-# Every target makes what it needs from Python 3.11+ and make alone.
-PYTHON ?= python3
+# Every target makes what it needs from Python 3.14+ and make alone.
+# The tests need the version in .python-version, because ONNX Runtime and h5py have no build for a later one.
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 # One process per core, as far as the memory allows (tests/conftest.py); JOBS=2 sets their number. Reordering by the
 # number of tests would put the longest files last, where the other processes wait.
 JOBS ?= auto
@@ -35,7 +36,7 @@ MKDOCS = NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 .PHONY: configure check-release dist test-dist test-authors publish-checkpoints publish-package publish-site
 
 define CREATE_VENV
-$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), f"Python 3.11 or newer is needed, this is {sys.version}"'
+$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 14), f"Python 3.14 or newer is needed, this is {sys.version}"'
 test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 endef
 
@@ -73,7 +74,7 @@ test-lowest:  ## a part of the tests with the oldest dependencies that pyproject
 	test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check uv
 	$(LOWEST)/bin/uv pip install --quiet --python $(LOWEST) --resolution lowest-direct \
-	  -e '.[train,flow,parquet,slurm,tensorboard,export,remote]' 'pytest>=8'
+	  -e '.[train,flow,parquet,slurm,tensorboard,export,remote]' 'pytest>=9'
 	$(TEST_ENV) $(LOWEST)/bin/python -m pytest -q -m 'not (slow or whole)' $(LOWEST_TESTS)
 
 bench: $(READY)  ## speed beside peers, into benchmarks/results/machines; AGAINST=REV adds an earlier build

@@ -6,16 +6,17 @@ Entries import the package when they are called, and need only its base dependen
 
 import contextlib
 import importlib.metadata
+import sys
 
 dependencies = ["torch", "timm", "transformers", "huggingface_hub", "safetensors", "requests"]
 
 _MIN_VERSIONS = {  # as in pyproject.toml; torch.hub checks only that its `dependencies` exist
-    "torch": "2.7.1",
-    "torchvision": "0.22.1",
-    "timm": "1.0.21",
-    "transformers": "5.2",
-    "huggingface-hub": "1.3",
-    "safetensors": "0.5",
+    "torch": "2.16",
+    "torchvision": "0.29",
+    "timm": "1.0.32",
+    "transformers": "5.27",
+    "huggingface-hub": "2.9",
+    "safetensors": "0.8",
 }
 
 _DOC = """{summary}
@@ -40,6 +41,8 @@ _DOC = """{summary}
 @contextlib.contextmanager
 def _naming_old_dependencies():
     """Replace the errors that too old a library causes by one that says what to install."""
+    if sys.version_info < (3, 14):  # noqa: UP036 (torch.hub does not read requires-python)
+        raise ImportError(f"midway_hub needs Python 3.14 or newer, got {sys.version.split()[0]}")
     try:
         yield
     except (ImportError, AttributeError, TypeError) as error:

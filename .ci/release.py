@@ -1,7 +1,5 @@
 """The steps of a release that are more than one command. The Makefile calls them; see docs/releasing.md."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

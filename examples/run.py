@@ -6,8 +6,6 @@
 Tests run them, too, and compare what they show with what is stored.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import os

@@ -35,7 +35,7 @@ WORKER_MEMORY = 5 * 2**30  # bytes for one process of pytest, with those that it
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_auto_num_workers() -> int:
     """Make `-n auto` use one process per core, as far as the memory and the limits of a container allow."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = os.process_cpu_count() or 1
     with suppress(OSError, ValueError):  # no container, or "max"
         quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text(encoding="ascii").split())
         cores = min(cores, math.ceil(quota / period))

@@ -141,6 +141,13 @@ def test_old_dependency_is_named(monkeypatch):
         load("midway_pico")
 
 
+def test_old_python_is_named(monkeypatch):
+    entry = runpy.run_path(str(ROOT / "hubconf.py"))["midway_pico"]
+    monkeypatch.setattr(sys, "version_info", (3, 13, 1))
+    with pytest.raises(ImportError, match=r"3\.14"):
+        entry()
+
+
 def test_minimum_versions_are_the_projects():
     for name, version in runpy.run_path(str(ROOT / "hubconf.py"))["_MIN_VERSIONS"].items():
         assert f'"{name}>={version}"' in (ROOT / "pyproject.toml").read_text(encoding="utf-8")

@@ -1,7 +1,5 @@
 """`python -m midway_hub.training`: train Midway Networks and manage the runs."""
 
-from __future__ import annotations
-
 import typer
 
 from midway_hub._utils import console

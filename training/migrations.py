@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from pydantic import BaseModel
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("midway_hub")
 
-S = TypeVar("S", bound=BaseModel)
 ResultLines = dict[tuple[str, int], dict[str, Any]]  # of an evaluation, by method and item
 
 FORMAT = 2
@@ -152,7 +151,7 @@ def upgrade_run(values: Mapping[str, Any]) -> dict[str, Any]:
     return config
 
 
-def as_begun(requested: S, stored: S, typed: Container[str]) -> S:
+def as_begun[S: BaseModel](requested: S, stored: S, typed: Container[str]) -> S:
     """Return the configuration with which the same command resumes a run, after defaults or recipes have changed.
 
     Args:
@@ -597,7 +596,7 @@ def upgrade_footage(
         try:
             with open_video(path, reader=reader) as video:
                 numbers = frames_to_keep(video.timestamps, PackSettings(fps=fps, max_frames=share, run=8)).ravel()
-        except (VideoError, OSError):
+        except VideoError, OSError:
             numbers = np.arange(0)
         split = round((1 - held_out) * len(numbers))
         footage["training"][name] = numbers[:split].tolist()

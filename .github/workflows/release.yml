@@ -15,7 +15,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
+        with: {python-version-file: .python-version}
       - run: make check-release TAG="$GITHUB_REF_NAME"
       - run: make dist
       - run: make test-dist
@@ -28,7 +28,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
+        with: {python-version-file: .python-version}
       - run: make publish-checkpoints GROUP=ours
         env:
           HF_TOKEN: ${{ secrets.HF_TOKEN }}
@@ -39,7 +39,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
+        with: {python-version-file: .python-version}
       - uses: actions/download-artifact@v4
         with: {name: dist, path: dist}
       - run: make publish-package
@@ -53,7 +53,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
+        with: {python-version-file: .python-version}
       - run: make publish-site
   authors:  # a job each, to fit the disk; no other job waits for these
     needs: checkpoints
@@ -66,7 +66,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
+        with: {python-version-file: .python-version}
       - run: make test-authors GROUP=${{ matrix.group }}
       - run: make publish-checkpoints GROUP=${{ matrix.group }}
         env:

@@ -14,15 +14,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-latest]
-        python: ["3.11", "3.12", "3.13", "3.14"]
-        include: [{os: macos-latest, python: "3.13"}]
+        os: [ubuntu-latest, macos-latest]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "${{ matrix.python }}"}
+        with: {python-version-file: .python-version}
       - run: PYTHON=python .ci/run
   windows:  # the portable tests, on the installed package
     runs-on: windows-latest
@@ -31,7 +29,7 @@ jobs:
       - run: git config --global core.symlinks false
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.11"}
+        with: {python-version-file: .python-version}
       - run: pip install ".[train,peers,export,parquet]" pytest
       - run: pytest -m portable -o pythonpath=tests/support tests/package/test_portable.py tests/package/test_doc_snippets.py
   all:  # the slow tests too, with the newest dependencies
@@ -41,7 +39,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
+        with: {python-version-file: .python-version}
       - run: make test-all PYTHON=python
   lowest:  # the oldest dependencies that pyproject.toml admits
     runs-on: ubuntu-latest
@@ -49,14 +47,14 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.11"}
+        with: {python-version-file: .python-version}
       - run: make test-lowest PYTHON=python
   docs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
+        with: {python-version-file: .python-version}
       - run: make docs PYTHON=python
       - uses: actions/upload-artifact@v4
         with: {name: site, path: site}

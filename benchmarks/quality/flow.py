@@ -54,7 +54,7 @@ class Model:
     updates: int | None
 
     @classmethod
-    def load(cls, text: str) -> "Model":
+    def load(cls, text: str) -> Model:
         name, _, updates = text.rpartition(":")
         if name and updates.isdigit():
             return cls(MidwayNetwork.from_pretrained(name), int(updates))

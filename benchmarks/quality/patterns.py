@@ -7,8 +7,6 @@ The pattern fills the frame, or lies on a street that moves with it, or moves ov
 The error is the mean end-point error on the pattern, in pixels.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import defaultdict
 from typing import NamedTuple

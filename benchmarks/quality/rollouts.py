@@ -42,7 +42,7 @@ class Video:
     truth: dict[int, Tensor]  # (T, 1+N, D) by block
 
     @classmethod
-    def encode(cls, net: mh.MidwayNetwork, images: list[np.ndarray]) -> "Video":
+    def encode(cls, net: mh.MidwayNetwork, images: list[np.ndarray]) -> Video:
         pixels = net.image_processor.with_short_side(SIDE)(images)["pixel_values"]
         frames = [net.encode_frame(each[None]) for each in pixels]
         motions = [net.infer_motion(*pair).latents for pair in pairwise(frames)]

@@ -1,7 +1,5 @@
 """What the benchmarks that train from several seeds share: runs of one thread that are kept, and a table of seeds."""
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -9,8 +9,6 @@ in the memory of the host and draws made beforehand, as from a worker, and its t
 peer is the same recipe written as torchvision v2 transforms, one pipeline per kind of view.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from pathlib import Path

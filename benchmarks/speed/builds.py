@@ -10,8 +10,6 @@ out. Figures are medians. The cases `default` are the tasks of the default model
 step of `continue_small` on that video.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

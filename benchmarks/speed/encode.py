@@ -8,8 +8,6 @@ encodings and the dynamics timed one by one. Runs are interleaved, so that a bus
 the median.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import random

@@ -8,8 +8,6 @@ Every benchmark is a command of its own, which the file names, so that each can 
 peers in the same run; let the machine do nothing else.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

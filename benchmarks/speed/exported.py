@@ -6,8 +6,6 @@ Everything computes in float32 but what says bfloat16, and `OpenVINO, free`, whi
 from the network's in float32 stands beside the speed.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

@@ -10,8 +10,6 @@ flow is cropped back in every case. Under bf16 the network's weights are cast, R
 its coordinates in fp32. Runs are interleaved; the figure is the median.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys
@@ -29,7 +27,7 @@ from torchvision.models.optical_flow import raft_large, raft_small
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.heads.correlation import CorrelationHeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig
-from midway_hub.models.heads.flow import AnyFlowHeadConfig
+from midway_hub.models.heads.flow import BaseFlowConfig
 from midway_hub.models.running.windows import Size, pad_to, round_up
 from midway_hub.training.recipes import load_recipe
 
@@ -40,7 +38,7 @@ CORRELATION = "paper/flow_correlation_vits"
 Estimate = Callable[[Tensor, Tensor], Tensor]
 
 
-def midway(head: AnyFlowHeadConfig, device: torch.device, dtype: torch.dtype) -> Estimate:
+def midway(head: BaseFlowConfig, device: torch.device, dtype: torch.dtype) -> Estimate:
     net = MidwayNetwork(MidwayConfig(target_network="shared", flow_head=head)).eval().to(device, dtype)
     return lambda source, target: net.flow(source, target).flow
 

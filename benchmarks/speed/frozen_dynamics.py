@@ -9,8 +9,6 @@ them). Runs are interleaved; the figure is the median, on a CPU of the seconds t
 machine changes little. The features' forecast is compared with what they became.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

@@ -8,8 +8,6 @@ have each video exactly once. Last, four shards run with nothing to do. CPU time
 forked from a process that has imported everything, so Python's start-up is measured once and added. Needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Frames to measure speed on: noise of square blocks that moves to the right, round and round."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A second process that runs cases on request: to time two builds in turn, each with its own package."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

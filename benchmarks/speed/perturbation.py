@@ -8,8 +8,6 @@ The loop would take minutes, so some of its jvps are timed, before and after the
 scaled to all of them; the heatmaps are timed whole, preparation included. Both run in the same process.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

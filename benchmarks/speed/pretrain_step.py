@@ -9,8 +9,6 @@ softmax attention by hand, every crop and every direction through the networks o
 other, optimizer, clipping and teacher parameter by parameter. Runs are interleaved; the figure is the median.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import sys

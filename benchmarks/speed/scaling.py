@@ -6,8 +6,6 @@
 ViT-S with random weights; timm's own ViT-S runs in turn with it where it can do the same.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import time

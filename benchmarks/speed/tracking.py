@@ -8,8 +8,6 @@ on every two frames, from where the points are: the tracks are the same (checked
 Frames are noise that moves; both run in the same process, in turn, and the figure is the median.
 """
 
-from __future__ import annotations
-
 import argparse
 import warnings
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Collect the site's pages from the repository, so that their links work both there and on the site."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Command-line output: results to stdout, progress and errors to stderr."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import io

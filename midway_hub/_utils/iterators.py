@@ -2,14 +2,11 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
-T = TypeVar("T")
 
 
-def with_keys(items: Iterable[tuple[K, V]], compute: Callable[[Iterator[V]], Iterable[T]]) -> Iterator[tuple[K, T]]:
+def with_keys[K, V, T](
+    items: Iterable[tuple[K, V]], compute: Callable[[Iterator[V]], Iterable[T]]
+) -> Iterator[tuple[K, T]]:
     """Run `compute` on the values of (key, value) pairs, and pair its n-th output with the n-th key.
 
     It may read ahead by any number of values. Unlike with `itertools.tee`, which frees its items in blocks, only the

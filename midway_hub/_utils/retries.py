@@ -8,11 +8,9 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
-from typing import TypeVar
 
 logger = logging.getLogger("midway_hub")
 
-T = TypeVar("T")
 
 PASSING = (408, 425, 429, 500, 502, 503, 504)  # status codes of servers that may answer otherwise in a while
 MAX_DOUBLINGS = 5  # of the backoff
@@ -38,7 +36,7 @@ class RetryPolicy:
     patience: float  # seconds that the waits may add up to
     classify: Callable[[Exception], Failure | None]  # returns None for an error that is not retried
 
-    def run(self, request: Callable[[], T], deadline: float = math.inf) -> T:
+    def run[T](self, request: Callable[[], T], deadline: float = math.inf) -> T:
         """Return the result of `request`, or raise its last error. No wait ends after `deadline` (`time.monotonic`)."""
         retries_left = self.retries
         patience_left = self.patience
@@ -76,7 +74,7 @@ def asked_to_wait(status: int, headers: Mapping[str, str]) -> float | None:
         return float(after)
     try:
         return max(0.0, seconds_until(after, said))
-    except (ValueError, TypeError, OverflowError):  # nothing is said, or no date
+    except ValueError, TypeError, OverflowError:  # nothing is said, or no date
         return None
 
 

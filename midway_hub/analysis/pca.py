@@ -1,7 +1,5 @@
 """PCA of features (as colours that are consistent over a clip) and of motion latents, and CLS attention maps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from midway_hub.app.access import Access
 
 
-MIN_GRADIO = "6.31"
+MIN_GRADIO = "6.34"
 SYSTEM_FONTS = ["system-ui", "Segoe UI", "Roboto", "Helvetica Neue", "Noto Sans", "Arial", "sans-serif"]
 SYSTEM_MONO = ["ui-monospace", "SFMono-Regular", "Menlo", "Consolas", "monospace"]
 

@@ -1,7 +1,5 @@
 """The users of the web app: the networks that they share, and each one's clip, frames and running computations."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
@@ -10,7 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from uuid import uuid4
 
 import torch
@@ -60,7 +58,6 @@ class PageOptions:
 
 
 # -- cancellation ------------------------------------------------------------------------------------------------------
-Network = TypeVar("Network", bound=nn.Module)
 _current: ContextVar[Work | None] = ContextVar("the work of this thread", default=None)
 
 
@@ -139,7 +136,7 @@ class Works:
         self.stop()
 
 
-def stoppable(net: Network) -> Network:
+def stoppable[Network: nn.Module](net: Network) -> Network:
     """Make a network check for cancellation before every layer."""
 
     def check(*_: Any) -> None:

@@ -1,7 +1,5 @@
 """Loading an encoder of any architecture, without naming its class."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

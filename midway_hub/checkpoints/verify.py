@@ -124,22 +124,13 @@ def verify(name_or_path: str | Path, *, motion: bool = False, **kwargs: Any) -> 
 @contextmanager
 def _without_tf32() -> Iterator[None]:
     """Have cuDNN convolve in float32: by default it rounds to TF32, which is coarser than the tolerance."""
-    cudnn = torch.backends.cudnn
-    off: str | bool
-    if hasattr(cudnn, "conv"):  # since torch 2.9, which raises if the older switch is read after this one was set
-        backend = cudnn.conv
-        switch = "fp32_precision"
-        off = "ieee"
-    else:
-        backend = cudnn
-        switch = "allow_tf32"
-        off = False
-    before = getattr(backend, switch)
-    setattr(backend, switch, off)
+    convolutions = torch.backends.cudnn.conv
+    before = convolutions.fp32_precision
+    convolutions.fp32_precision = "ieee"
     try:
         yield
     finally:
-        setattr(backend, switch, before)
+        convolutions.fp32_precision = before
 
 
 def _checks(net: MidwayNetwork) -> Iterator[Check]:

@@ -48,7 +48,7 @@ LABELS = {
 }
 
 
-def show(facts: Mapping[str, Any], *, as_json: bool, shares: "Shares | None" = None) -> None:
+def show(facts: Mapping[str, Any], *, as_json: bool, shares: Shares | None = None) -> None:
     """Print a result to stdout, and its `note` and `failed` inputs to stderr; failures set the exit status."""
     failed = facts.get("failed", {})
     if as_json:
@@ -65,7 +65,7 @@ def show(facts: Mapping[str, Any], *, as_json: bool, shares: "Shares | None" = N
     exit_after_failures(len(failed), shares)
 
 
-def show_job(facts: Mapping[str, Any], out: Path, result: "JobResult", *, as_json: bool) -> None:
+def show_job(facts: Mapping[str, Any], out: Path, result: JobResult, *, as_json: bool) -> None:
     """Do as `show` for a job that wrote to a folder, after some facts of its command."""
     failed = {failure.source.title: failure.reason for failure in result.failed}
     share = {"share": result.share} if result.share else {}
@@ -77,7 +77,7 @@ def labelled(facts: Mapping[str, Any]) -> dict[str, Any]:
     return {LABELS.get(key, key.replace("_", " ")): value for key, value in facts.items()}
 
 
-def exit_after_failures(failures: int, shares: "Shares | None") -> None:
+def exit_after_failures(failures: int, shares: Shares | None) -> None:
     """Exit with status 1 if inputs have failed. Of the processes that have `shares`, the last one does so for all."""
     sys.stdout.flush()  # the launcher may stop this process once its share has ended
     total = failures if shares is None else shares.end(failures)

@@ -44,7 +44,7 @@ class MaskOptions:
     ] = None
     images: Annotated[Path | None, Option(help="Write the frames that COCO's JSON names.", metavar="FOLDER")] = None
 
-    def outputs(self) -> "MaskOutputs":
+    def outputs(self) -> MaskOutputs:
         from midway_hub.inference.masks.outputs import MaskOutputs
 
         return MaskOutputs(self.cutout, self.tracks or (), self.images)

@@ -1,7 +1,5 @@
 """Run exported parts of a network: NumPy in and out, without torch for ONNX Runtime and OpenVINO."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Sequence

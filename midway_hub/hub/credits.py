@@ -4,8 +4,6 @@ A loaded network keeps them as `origins` and saves them in `credits.json`, so th
 that a licence such as CC-BY requires.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Download the files of a Hub repository into the Hugging Face cache, and verify their checksums."""
 
-from __future__ import annotations
-
 import os
 import re
 import threading
@@ -144,7 +142,7 @@ class Repository:
             headers = replace(policy, retries=RETRIES if cached is None else 0).run(partial(self._ask, filename))
         except errors.RevisionNotFoundError:
             raise
-        except (OSError, errors.HTTPError):
+        except OSError, errors.HTTPError:
             if cached is None or self.force_download:
                 raise
             return cached

@@ -1,7 +1,5 @@
 """What a name or a path means, and the checked local folder of each kind of source."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -200,7 +200,7 @@ def _what_would_be_lost(table: Path, job: ArrayJob, sources: Sources) -> str:
             columns = stored.schema_arrow.names
             keys = [name for name in ("file", "path") if name in columns]
             inputs = stored.read(keys, use_threads=False).group_by(keys, use_threads=False).aggregate([]).to_pylist()
-    except (ArrowException, OSError, ValueError, KeyError):
+    except ArrowException, OSError, ValueError, KeyError:
         return "" if job.folder.is_dir() else "it is damaged, or not a table of embeddings"
 
     # With checksums, merging notices any edit
@@ -224,7 +224,7 @@ def _rows_not_rebuilt(table: Path, job: ArrayJob) -> list[str]:
     try:
         with table.open("rb") as file:
             rows = parquet.ParquetFile(file).read(["file", "time"], use_threads=False)
-    except (ArrowException, OSError):  # there is no table, or a damaged one, which is moved aside
+    except ArrowException, OSError:  # there is no table, or a damaged one, which is moved aside
         return []
     grouped = rows.group_by("file", use_threads=False).aggregate([("time", "distinct")])
     times = dict(zip(grouped["file"].to_pylist(), grouped["time_distinct"], strict=True))

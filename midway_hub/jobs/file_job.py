@@ -183,7 +183,7 @@ class FileJob(Job[FileTask]):
             try:
                 metadata = read_metadata(file)
                 dtype = metadata["dtype"]
-            except (OSError, ValueError, KeyError):  # not one of our outputs
+            except OSError, ValueError, KeyError:  # not one of our outputs
                 continue
             if (dtype == "int8") != (precision == "int8"):
                 raise OutputExistsError(
@@ -257,6 +257,6 @@ def stored_request(metadata: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the request in the metadata of a file; None if another program wrote it, or if it is damaged."""
     try:
         stored = load_json(metadata["request"])
-    except (KeyError, ValueError, TypeError):
+    except KeyError, ValueError, TypeError:
         return None
     return stored if isinstance(stored, dict) else None

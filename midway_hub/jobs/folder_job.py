@@ -4,7 +4,7 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from midway_hub._utils.files.changes import as_json
 from midway_hub._utils.files.reuse import IDENTITY, without_identity
@@ -29,11 +29,8 @@ class FolderTask(Task):
     receipt: Receipt
 
 
-FolderTaskT = TypeVar("FolderTaskT", bound=FolderTask)
-
-
 @dataclass
-class FolderJob(Job[FolderTaskT]):
+class FolderJob[FolderTaskT: FolderTask](Job[FolderTaskT]):
     """A `Job` with one request for its whole folder.
 
     Attributes:

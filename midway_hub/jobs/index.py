@@ -1,7 +1,5 @@
 """Build an index of the windows of many videos."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter, deque

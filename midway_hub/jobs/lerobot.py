@@ -4,8 +4,6 @@ In that format a parquet file holds the rows of several episodes, an .mp4 one ca
 `meta/episodes` says where each begins (https://huggingface.co/docs/lerobot/lerobot-dataset-v3).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

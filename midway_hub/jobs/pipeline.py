@@ -4,15 +4,12 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
-from midway_hub.jobs.runner import Outcome, Report, TaskT, Written
-
-Opened = TypeVar("Opened")
-Result = TypeVar("Result")
+from midway_hub.jobs.runner import Outcome, Report, Task, Written
 
 
-def batched_outcomes(
+def batched_outcomes[TaskT: Task, Opened, Result](
     tasks: Sequence[TaskT],
     *,
     open_task: Callable[[TaskT], AbstractContextManager[Opened]],

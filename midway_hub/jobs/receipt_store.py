@@ -7,8 +7,6 @@ survives a kill. When the process ends, it folds all journals into two archives,
 - The user's cache gets the same, and the times of the files. It only saves reading the files again.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -11,7 +11,7 @@ from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypedDict, TypeVar
+from typing import Any, Protocol, TypedDict
 
 from midway_hub._utils.files.atomic import DiskFullError, no_empty_folder
 from midway_hub._utils.launch import current_launch
@@ -108,10 +108,8 @@ Outcome = Callable[[Report], Written]
 Files appear atomically, since a process may die.
 """
 
-TaskT = TypeVar("TaskT", bound=Task)
 
-
-class Job(ABC, Generic[TaskT]):
+class Job[TaskT: Task](ABC):
     """Work on many sources that `run_job` can run.
 
     Attributes:
@@ -153,7 +151,7 @@ class RunOptions(TypedDict, total=False):
     progress: Callable[[JobProgress], None] | None
 
 
-def run_job(
+def run_job[TaskT: Task](
     job: Job[TaskT],
     *,
     rank: int | None = None,
@@ -209,7 +207,7 @@ def run_job(
     return result
 
 
-def is_finished(job: Job[TaskT], task: TaskT) -> bool:
+def is_finished[TaskT: Task](job: Job[TaskT], task: TaskT) -> bool:
     """Return whether all outputs of a task are there, intact or edited, and made from its input by the job's request.
 
     Its receipt says so, or is completed here if every file can stay.
@@ -236,7 +234,7 @@ def is_finished(job: Job[TaskT], task: TaskT) -> bool:
     return False
 
 
-def _run_tasks(
+def _run_tasks[TaskT: Task](
     job: Job[TaskT], tasks: Sequence[TaskT], result: JobResult, progress: Callable[[JobProgress], None] | None
 ) -> None:
     """Process the tasks that are not finished, and add all of them to the result."""

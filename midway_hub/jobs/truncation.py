@@ -36,7 +36,7 @@ def is_readable(path: Path) -> bool:
     """Return whether a file that a job wrote exists, and can be decoded to its end."""
     try:
         return path.is_file() and _decodes(path)
-    except (ImportError, MemoryError):
+    except ImportError, MemoryError:
         raise
     except Exception:  # decoders raise anything for damaged data
         return False

@@ -4,8 +4,6 @@ A task runs on `without_bars(clip)`, and pads its results with the help of `uncr
 picture alone, but in the shapes and coordinates of the input.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 from collections import deque
@@ -360,6 +358,6 @@ def _bar_pair(lit: np.ndarray) -> tuple[int, int]:
     is_bar_sized = max(2, MIN_BAR * len(lit)) <= min(first, last) <= MAX_BAR * len(lit)
     return (
         (first, last)
-        if has_edges and is_equal and is_bar_sized and all(map(_is_black, ends, (first, last)))
+        if has_edges and is_equal and is_bar_sized and all(map(_is_black, ends, (first, last), strict=True))
         else (0, 0)
     )

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Integral
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 
@@ -25,10 +25,8 @@ if TYPE_CHECKING:
 DECODED_TOGETHER = 4  # frames
 BLOCK_PIXELS = 2**24  # pixels that are decoded at a time when a clip is read backward
 
-Pixels: TypeAlias = "np.ndarray | Tensor"
+type Pixels = np.ndarray | Tensor
 """RGB values: an array (H, W, 3), uint8 or float32 in [0, 1], or a float32 tensor (3, H, W) in [0, 1] on any device."""
-
-T = TypeVar("T")
 
 
 def check_integer(name: str, value: Any, *, minimum: int) -> None:
@@ -365,7 +363,7 @@ class VideoClip(Clip):
             done = 0
             for numbers, frames in batches:
                 done += len(frames)
-                yield from map(self._frame, numbers.tolist(), frames)
+                yield from map(self._frame, numbers.tolist(), frames, strict=False)
         if done != len(self.numbers):
             raise VideoError(f"expected {len(self.numbers)} frames of {video.path}, but only {done} could be read")
 
@@ -403,7 +401,7 @@ class FrameSequence(Sequence[Any]):
         return self._block[position - self._start]
 
 
-def with_frames(
+def with_frames[T](
     frames: Iterable[Frame], compute: Callable[[Iterator[Pixels]], Iterable[T]]
 ) -> Iterator[tuple[Frame, T]]:
     """Pair every output of `compute` with its frame: the n-th with the n-th, however far `compute` reads ahead."""

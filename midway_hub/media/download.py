@@ -196,7 +196,7 @@ class Download:
                 yield response
         except requests.TooManyRedirects:
             raise FetchError(f"{shown} redirects more than {MAX_REDIRECTS} times; use a direct link") from None
-        except (requests.Timeout, SocketTimeout):
+        except requests.Timeout, SocketTimeout:
             raise UnreachableError(f"{shown} sent no data for {silence:g} seconds; check the connection") from None
         except ProtocolError as error:
             raise TransientError(f"the download of {shown} was interrupted ({_root(error)}); try again") from None

@@ -117,7 +117,7 @@ class _Copy:
         try:
             copy = cls(**json.loads((folder / "about.json").read_text(encoding="utf-8")))
             return copy if (folder / copy.name).is_file() else None
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
     def write(self, folder: Path) -> None:

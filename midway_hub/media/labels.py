@@ -151,7 +151,7 @@ def _opened(path: str | Path) -> Iterator[Image.Image]:
     with ExitStack() as stack:
         try:
             picture, _ = stack.enter_context(opened_picture(path, "label map"))
-        except (FileNotFoundError, IrregularFileError):
+        except FileNotFoundError, IrregularFileError:
             raise
         except (OSError, ValueError, SyntaxError) as error:
             raise LabelMapError(path, f"cannot be read as an image ({error})") from error

@@ -85,7 +85,7 @@ def output_folder(path: str | os.PathLike[str]) -> Path:
     folder = Path(path)
     try:
         folder.mkdir(parents=True, exist_ok=True)
-    except (FileExistsError, NotADirectoryError):
+    except FileExistsError, NotADirectoryError:
         raise NotADirectoryError(f"output {folder} must be a folder, but it is a file") from None
     if not os.access(folder, os.W_OK | os.X_OK):
         raise PermissionError(f"output folder {folder} cannot be written to; choose another or change its permissions")

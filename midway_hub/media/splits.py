@@ -6,14 +6,12 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePath
-from typing import TypeVar
 
 from midway_hub._utils.files.listing import folders
 from midway_hub._utils.messages import some_of
 
 logger = logging.getLogger("midway_hub")
 
-T = TypeVar("T")
 
 SPLITS = {
     **{"train": "train", "training": "train", "val": "val", "valid": "val", "test": "test", "testing": "test"},
@@ -84,7 +82,7 @@ def splits_of_folders(folders: Sequence[PurePath]) -> list[str]:
     return [outermost[folder] for folder in folders]
 
 
-def without_held_out(items: Sequence[T], splits: Sequence[str], source: object) -> list[T]:
+def without_held_out[T](items: Sequence[T], splits: Sequence[str], source: object) -> list[T]:
     """Return the items to learn from. If all are of one split, the user has chosen it. A warning counts the others.
 
     Args:

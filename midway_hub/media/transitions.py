@@ -13,7 +13,7 @@ import logging
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Self, TypeVar
+from typing import Self
 
 import numpy as np
 
@@ -35,7 +35,6 @@ MAX_RESIDUAL = 0.35  # distance of the middle from that blend, relative to the d
 DETAIL_QUANTILES = (0.1, 0.75)  # over the regions, of the middle's detail relative to that of the ends,
 DETAIL_RANGE = (0.3, 0.8)  # which must lie within these limits
 
-T = TypeVar("T")
 
 logger = logging.getLogger("midway_hub")
 
@@ -101,7 +100,7 @@ class TransitionWarning:
         self._was_dark = is_dark
 
 
-def warning_of_transitions(results: Iterable[tuple[Frame, T]]) -> Iterator[tuple[Frame, T]]:
+def warning_of_transitions[T](results: Iterable[tuple[Frame, T]]) -> Iterator[tuple[Frame, T]]:
     """Pass on the frames of a clip with their results, and show each frame to a `TransitionWarning`."""
     warning = TransitionWarning()
     for frame, result in results:

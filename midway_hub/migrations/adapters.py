@@ -1,7 +1,5 @@
 """PEFT adapters of earlier releases, whose encoder was at `student.external.module`."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Any

@@ -79,5 +79,5 @@ def _is_corrected_video(path: Path) -> bool:
             if context.color_trc in _HDR_TRANSFERS:
                 return has_alpha or is_deep or context.color_primaries not in _BT2020_OR_UNTAGGED
             return has_alpha or is_deep or context.color_primaries in _WIDE_GAMUTS
-    except (av.FFmpegError, OSError, ValueError):
+    except av.FFmpegError, OSError, ValueError:
         return False

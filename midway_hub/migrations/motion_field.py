@@ -59,7 +59,7 @@ def starts_with_frame(folder: Path, frame: np.ndarray, uncovered: np.ndarray) ->
         with av.open(str(folder / PREVIEW)) as container:
             preview = next(container.decode(video=0)).to_ndarray(format="rgb24")[: len(frame), : frame.shape[1]]
         images = np.stack([preview, frame]).mean(-1)[:, uncovered]
-    except (av.FFmpegError, OSError, ValueError, StopIteration):
+    except av.FFmpegError, OSError, ValueError, StopIteration:
         logger.warning("cannot check that this is the fitted video, because %s is missing or damaged", folder / PREVIEW)
         return True
     images -= np.median(images, axis=1, keepdims=True)

@@ -1,7 +1,5 @@
 """Optimizer states of releases whose `parameters()` had another library's model, or no published encoder at all."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

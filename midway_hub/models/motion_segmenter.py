@@ -1,7 +1,5 @@
 """A segmenter of single frames: a ViT, and a light decoder whose queries each mark what moves as one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

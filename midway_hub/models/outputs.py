@@ -4,8 +4,6 @@ Letters in the shapes: B batch, T frames, D encoder width, N = h·w patches of a
 width, H×W pixels, K classes. `[,T]` is an axis that exists only if the input was a clip.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields
 
 import torch

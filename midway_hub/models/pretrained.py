@@ -3,13 +3,11 @@
 Its methods for loading, saving and uploading call the functions of `storage/`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 import torch
 from torch import Tensor, nn
@@ -35,8 +33,6 @@ from midway_hub.models.storage.saving import save_model
 from midway_hub.models.storage.states import differs_from_samples
 from midway_hub.models.storage.upload import push_model, push_saved
 from midway_hub.registry import HeadSource
-
-Output = TypeVar("Output", bound=ModelOutput)
 
 UPLOAD_OPTIONS = ("private", "revision", "commit_message", "commit_description", "create_pr", "tags", "base")
 
@@ -439,7 +435,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
         """Return an option of `forward`, whose default is the configuration's."""
         return getattr(self.config, name) if value is None else value
 
-    def _as_requested(self, output: Output, return_dict: bool | None) -> Output:
+    def _as_requested[Output: ModelOutput](self, output: Output, return_dict: bool | None) -> Output:
         """Return the output of `forward`, as a tuple if the caller or the configuration says so."""
         return output if self._requested("return_dict", return_dict) else cast(Output, output.to_tuple())
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
@@ -14,8 +14,6 @@ from midway_hub._utils.warnings import warn_user
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
     from midway_hub.models.running.encoded_frame import Network
-
-Net = TypeVar("Net", bound="MidwayNetwork")
 
 
 def unfreeze(net: MidwayNetwork, blocks: int | None = None) -> None:
@@ -50,7 +48,7 @@ def warn_if_frozen(net: MidwayNetwork) -> None:
         warn_user(f"The encoder {net.student.config.source} stays frozen; call net.unfreeze_encoder() to train it.")
 
 
-def shared_copy(net: Net, network: Network) -> Net:
+def shared_copy[Net: "MidwayNetwork"](net: Net, network: Network) -> Net:
     """Copy a network with one of its encoders; see `MidwayNetwork.with_shared_encoder`."""
     config = copy.deepcopy(net.config)
     config.target_network = "shared"

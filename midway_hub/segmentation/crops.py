@@ -1,7 +1,5 @@
 """Training a head on crops of feature maps, so that a frozen encoder runs only once per image."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Labelled examples in memory, and a summary of their classes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

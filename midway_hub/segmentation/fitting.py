@@ -1,7 +1,5 @@
 """A segmentation head for your own classes, from a few labelled images."""
 
-from __future__ import annotations
-
 import copy
 import os
 import sys

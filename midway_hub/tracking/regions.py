@@ -75,7 +75,7 @@ class Window(NamedTuple):
         """Its rows and columns."""
         return slice(self.top, self.bottom), slice(self.left, self.right)
 
-    def contains(self, other: "Window") -> bool:
+    def contains(self, other: Window) -> bool:
         """Return whether another window lies within it."""
         is_within_columns = self.left <= other.left and other.right <= self.right
         return is_within_columns and self.top <= other.top and other.bottom <= self.bottom

@@ -22,7 +22,7 @@ def results(name):
 def test_authors_file(name):
     try:
         assert results(name) == [True, True, True]
-    except (WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError):
+    except WeightsAccessError, WeightsNotFoundError, WeightsUnavailableError:
         pytest.skip("the authors' files cannot be downloaded")
 
 

@@ -1,9 +1,7 @@
 """Label maps: the numbers that a file holds, however it packs them, or a refusal that says why."""
 
 import numpy as np
-import PIL
 import pytest
-from packaging.version import Version
 from picture_bytes import GREY_ALPHA, PALETTE, RGB, write_pgm, write_png, write_tiff
 from PIL import Image
 
@@ -140,11 +138,7 @@ def test_a_bmp_of_four_bits_and_grey_is_read_exactly_or_refused(tmp_path):
     head = b"BM" + (54 + 64 + len(rows)).to_bytes(4, "little") + bytes(4) + (54 + 64).to_bytes(4, "little")
     info = b"".join(value.to_bytes(size, "little") for value, size in ((40, 4), (8, 4), (4, 4), (1, 2), (4, 2)))
     (tmp_path / "a.bmp").write_bytes(head + info + bytes(16) + (16).to_bytes(4, "little") + bytes(4) + palette + rows)
-    if Version(PIL.__version__) >= Version("13.1"):
-        assert read_label_map(tmp_path / "a.bmp").tolist() == [[0, 1, 2, 3, 4, 5, 14, 15]] * 4
-    else:  # Pillow takes its rows for those of 8 bits
-        with pytest.raises(LabelMapError):
-            read_label_map(tmp_path / "a.bmp")
+    assert read_label_map(tmp_path / "a.bmp").tolist() == [[0, 1, 2, 3, 4, 5, 14, 15]] * 4
 
 
 def test_what_is_no_picture_or_cut_short_says_so(tmp_path):

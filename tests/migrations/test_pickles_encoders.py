@@ -47,7 +47,6 @@ def stored(request, tmp_path_factory):
     if archive.returncode:
         pytest.skip("needs the history of the repository")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         files.extractall(folder / "code")
 
     if name == "transformers":

@@ -40,4 +40,4 @@ def test_values_are_the_released_ones(release, task, monkeypatch):
         elif expected.dtype.kind == "f":
             assert np.linalg.norm(values[name] - expected) < MAX_ERROR * np.linalg.norm(expected), name
         else:
-            assert min(map(overlap, values[name], expected)) > MIN_OVERLAP, name
+            assert min(map(overlap, values[name], expected, strict=True)) > MIN_OVERLAP, name

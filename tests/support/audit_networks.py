@@ -5,8 +5,6 @@ the trained one learned by: predict the target's features. But its source and ta
 nothing has moved there, nothing helps but the target's own picture, and the only way for it is through the latents.
 """
 
-from __future__ import annotations
-
 import copy
 
 import torch

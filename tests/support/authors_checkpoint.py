@@ -4,8 +4,6 @@ The recipe for the numbers is that of the reference outputs: a generator seeded 
 which is then scaled by the kind of parameter. Nothing here uses the package's own key map.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import math

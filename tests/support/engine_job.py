@@ -1,7 +1,5 @@
 """A tiny training job for the engine's tests: run in a process of its own, it can be killed, filled up or fed NaN."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -1,7 +1,5 @@
 """Data sets of a few items in memory, for the tests of evaluation."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from midway_hub.training.data.flow.files import FlowSample

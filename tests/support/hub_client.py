@@ -1,7 +1,5 @@
 """The hub as a user's process sees it: huggingface_hub reads its environment on import, so tests start one."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

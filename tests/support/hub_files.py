@@ -1,7 +1,5 @@
 """Small checkpoints, written by hand, for the tests of the hub."""
 
-from __future__ import annotations
-
 import json
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A Hub on loopback: enough of the Hugging Face protocol for the real client, with faults to switch on."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

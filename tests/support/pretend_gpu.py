@@ -37,11 +37,11 @@ PRODUCTS = {aten.mm, aten.addmm, aten.bmm, aten.convolution, aten.convolution_ba
 PRODUCTS |= {FUSED_ATTENTION, FUSED_ATTENTION_BACKWARD}
 ALLOCATIONS = {aten.empty, aten.empty_like, aten.empty_strided, aten.new_empty}
 UNMARKED_VIEWS = {aten._unsafe_view, aten.detach_, aten.lift_fresh}
-REQUIREMENTS = "the simulated device needs a CUDA build of torch 2.14 to 2.16 on Linux, and no real GPU"
+REQUIREMENTS = "the simulated device needs a CUDA build of torch 2.16 on Linux, and no real GPU"
 
 
 def is_supported():
-    is_cuda_build = torch.version.cuda is not None and "2.14" <= torch.__version__ < "2.17"
+    is_cuda_build = torch.version.cuda is not None and "2.16" <= torch.__version__ < "2.17"
     return is_cuda_build and sys.platform == "linux" and not torch.cuda.is_available()
 
 

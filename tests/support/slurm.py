@@ -49,7 +49,7 @@ class Slurm:
             timeout=timeout,
         )
 
-    def sbatch(self, *arguments: object) -> "Job":
+    def sbatch(self, *arguments: object) -> Job:
         """Submit a batch job: options, then a script and its arguments."""
         submitted = self.run("sbatch", "--parsable", *arguments)
         assert submitted.returncode == 0, submitted.stderr

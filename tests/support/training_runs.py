@@ -1,7 +1,5 @@
 """Commands of `python -m midway_hub.training` for tests: run in this process, or in one of their own that is killed."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from unittest.mock import patch

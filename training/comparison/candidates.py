@@ -31,7 +31,7 @@ class Candidate:
     is_exported: bool = False  # whether the run's export has these weights, and not only one of its checkpoints
 
     @classmethod
-    def open(cls, name: str) -> "Candidate":
+    def open(cls, name: str) -> Candidate:
         """Find the run that a name belongs to, if any.
 
         Raises:

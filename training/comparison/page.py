@@ -74,7 +74,7 @@ def write_comparison(comparison: Comparison, path: Path) -> None:
     label_maps = [("model-labelled" if comparison.score == AGREEMENT else "labels", truth)]
     label_maps += [(row.entries[0].name, row.entries[0].predictions) for row in comparison.rows]
     overlay = partial(overlay_labels, palette=comparison.labels.palette, opacity=0.75)
-    overlays = [(caption, stacked([*map(overlay, images, maps)])) for caption, maps in label_maps]
+    overlays = [(caption, stacked([*map(overlay, images, maps, strict=True)])) for caption, maps in label_maps]
 
     path.parent.mkdir(parents=True, exist_ok=True)
     write_page(

@@ -1,7 +1,5 @@
 """The base class of configuration sections, compatibility flags, and inspection of type annotations."""
 
-from __future__ import annotations
-
 import difflib
 import inspect
 import re

@@ -100,7 +100,7 @@ def parse_yaml(text: str, where: str) -> Any:
         OverflowError,
     ) as error:  # e.g. an integer with more digits than Python converts
         raise YamlError(f"{where} is not valid YAML: {' '.join(str(error).split())}") from None
-    except (LookupError, TypeError, AttributeError):  # e.g. for `!!bool maybe`
+    except LookupError, TypeError, AttributeError:  # e.g. for `!!bool maybe`
         raise YamlError(f"{where} is not valid YAML: a value does not match its !!tag; fix or remove the tag") from None
     except RecursionError:
         raise YamlError(f"{where} is nested too deeply; flatten it") from None

@@ -1,7 +1,5 @@
 """Clips (a few frames of one video), the protocol of the sources that yield them, and the sampling of their frames."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ A visit opens one item of a source and yields a sample for each of its clips. A 
 three payloads, depending on how much is left for the training device to do (see `Payload`).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -203,7 +203,7 @@ class Written:
     failed: tuple[tuple[str, str], ...] = ()
 
     def __add__(self, other: Written) -> Written:
-        return Written(*map(add, astuple(self), astuple(other)))
+        return Written(*map(add, astuple(self), astuple(other), strict=True))
 
 
 @dataclass(frozen=True)

@@ -77,10 +77,10 @@ class _Candidates:
     def __len__(self) -> int:
         return len(self.numbers)
 
-    def __getitem__(self, rows: np.ndarray) -> "_Candidates":
+    def __getitem__(self, rows: np.ndarray) -> _Candidates:
         return replace(self, numbers=self.numbers[rows], times=self.times[rows], ranks=self.ranks[rows])
 
-    def keep(self, numbers: np.ndarray, scan: Scan) -> "_Candidates":
+    def keep(self, numbers: np.ndarray, scan: Scan) -> _Candidates:
         """Return the frames that have one of these numbers, with the cuts of a scan."""
         return replace(self[np.isin(self.numbers, numbers)], cuts=np.union1d(self.cuts, scan.numbers[scan.is_cut]))
 
@@ -96,11 +96,11 @@ class _Candidates:
             return [part for rows in shots for part in np.array_split(rows, max(1, len(rows) // length))]
         return shots
 
-    def usable(self, frames: Frames) -> "_Candidates":
+    def usable(self, frames: Frames) -> _Candidates:
         """Return the frames of the shots that are long enough for a clip."""
         return self[np.concatenate([np.arange(0), *self.shots(frames)])]
 
-    def split(self, held_out: float, *, by_count: bool) -> tuple["_Candidates", "_Candidates"]:
+    def split(self, held_out: float, *, by_count: bool) -> tuple[_Candidates, _Candidates]:
         """Return the frames before the last fraction `held_out` of the duration or of their count, and those in it."""
         positions = np.arange(len(self)) if by_count else self.times
         is_late = positions > positions[-1] - held_out * (positions[-1] - positions[0])
@@ -113,7 +113,7 @@ class _Candidates:
         minimum = SANDWICH_LENGTH if frames.kind == "sandwich" else MIN_RUN_LENGTH
         return max(minimum, _count_gaps(frames) * gap_length + 1)
 
-    def choose(self, count: int, frames: Frames) -> "_Candidates":
+    def choose(self, count: int, frames: Frames) -> _Candidates:
         """Return about `count` frames in evenly spaced runs, of which at least one contains a clip."""
         run = self.run_length(frames)
         chosen = self[frames_to_keep(self.times, PackSettings(max_frames=max(count, run), run=run)).ravel()]

@@ -1,7 +1,5 @@
 """The data loader. Workers read micro-batches by number, and the training device finishes them."""
 
-from __future__ import annotations
-
 import gc
 import math
 import multiprocessing
@@ -143,7 +141,7 @@ def start_worker(worker: int) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # for threads that libraries have already started
         threading.Thread(target=_exit_on_parent_sigterm, daemon=True).start()
 
-    # With a fork server (the default in Python 3.14), torch's workers do not notice that their parent was killed.
+    # With a fork server, Python's default, torch's workers do not notice that their parent was killed.
     parent = multiprocessing.parent_process()
     if parent is not None:
         threading.Thread(target=_exit_on_parent_death, args=(parent.sentinel,), daemon=True).start()

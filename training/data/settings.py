@@ -1,7 +1,5 @@
 """The `data` section of a configuration: where clips come from and how they are read."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import safetensors.torch
 import torch
@@ -25,7 +25,6 @@ from midway_hub.training.engine.step import Feed, Guard, OptimizerStep, RandomSt
 
 _log = logging.getLogger("midway_hub")
 
-T = TypeVar("T")
 
 SAVED_INCIDENTS = 3  # non-finite steps whose batch and random state are saved
 
@@ -445,7 +444,7 @@ def _add_prefix(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]
     return {prefix + name: value for name, value in tensors.items()}
 
 
-def _select_prefix(prefix: str, state: Mapping[str, T]) -> dict[str, T]:
+def _select_prefix[T](prefix: str, state: Mapping[str, T]) -> dict[str, T]:
     """Return the entries whose name starts with `prefix`, with the prefix removed."""
     return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
 

@@ -3,7 +3,6 @@
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
 import torch
 
@@ -13,7 +12,7 @@ from midway_hub.training.engine.settings import EngineSettings
 def configure_numerics(settings: EngineSettings, accelerator: str) -> None:
     """Apply `engine.tf32` and `engine.deterministic` to this process."""
     # Lightning Fabric reads torch's legacy flag, which raises if only the newer `fp32_precision` was set.
-    tf32_already_set = getattr(torch.backends.cuda.matmul, "fp32_precision", None) == "tf32"
+    tf32_already_set = torch.backends.cuda.matmul.fp32_precision == "tf32"
     if accelerator == "cuda" and (settings.tf32 or tf32_already_set):
         torch.backends.cuda.matmul.allow_tf32 = True
 
@@ -46,7 +45,8 @@ def preserved_numerics() -> Iterator[None]:
 @contextmanager
 def preserved_matmul_precision() -> Iterator[None]:
     """On exit, restore the float32 matmul precision, whether it was set with torch's legacy or its newer API."""
-    backend_precisions = {backend: backend.fp32_precision for backend in _matmul_backends()}
+    backends = (torch.backends.cuda.matmul, torch.backends.mkldnn.matmul)
+    backend_precisions = {backend: backend.fp32_precision for backend in backends}
     try:
         legacy_precision = torch.get_float32_matmul_precision()
     except RuntimeError:  # only `fp32_precision` was set, so the legacy flag is at its default
@@ -60,12 +60,6 @@ def preserved_matmul_precision() -> Iterator[None]:
             backend.fp32_precision = "none"  # inherit from `torch.backends.fp32_precision`, if it did before
             if backend.fp32_precision != precision:
                 backend.fp32_precision = precision
-
-
-def _matmul_backends() -> list[Any]:
-    """Return the backends that have `fp32_precision`, which torch 2.9 introduced."""
-    backends = (getattr(library, "matmul", None) for library in (torch.backends.cuda, torch.backends.mkldnn))
-    return [backend for backend in backends if hasattr(backend, "fp32_precision")]
 
 
 def _enable_fused_attention(*, flash: bool, efficient: bool, cudnn: bool) -> None:

@@ -4,8 +4,6 @@ A run that was interrupted and saved exits with code 75, on which a batch script
 torchrun exits with code 1 whenever a worker's code is not 0. There, check for `state: interrupted` in `run.json`.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os
@@ -15,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from types import FrameType
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -32,8 +30,6 @@ from midway_hub.training.engine.numerics import configure_numerics, preserved_nu
 from midway_hub.training.engine.requeue import EXIT_CODE as EXIT_CODE
 from midway_hub.training.engine.requeue import SCHEDULER_SIGNALS, exit_while_blocked
 from midway_hub.training.engine.settings import EngineSettings
-
-T = TypeVar("T")
 
 SIGNALS = (signal.SIGINT, *SCHEDULER_SIGNALS)
 _SLOW_TIMEOUT = timedelta(days=2)
@@ -156,7 +152,7 @@ def is_first_process(settings: EngineSettings) -> bool:
     return whole_number("RANK", 0) == current_launch().local_rank == 0  # Lightning sets only the local rank
 
 
-def on_first_process(settings: EngineSettings, task: Callable[[], T]) -> T | None:
+def on_first_process[T](settings: EngineSettings, task: Callable[[], T]) -> T | None:
     """Run a task outside a training run, on rank 0 only. The other processes wait for it, and fail if it does.
 
     Returns:
@@ -197,7 +193,7 @@ class Collectives:
                 dist.destroy_process_group(group)
         self._group = self._slow_group = None
 
-    def on_rank_zero(self, task: Callable[[], T], *, slow: bool = False) -> T:
+    def on_rank_zero[T](self, task: Callable[[], T], *, slow: bool = False) -> T:
         """Run a task on rank 0 only, and return its result on every rank.
 
         Args:
@@ -231,7 +227,7 @@ class Collectives:
         """Wait for all processes."""
         self.gather(None)
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """All-gather: return the values of all processes, ordered by rank, on every rank."""
         if self.size == 1:
             return [value]

@@ -172,7 +172,7 @@ def node_memory() -> int:
 
 def cores_per_process(processes: int) -> int:
     """Return the CPU cores of each of the training processes on this node."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = os.process_cpu_count() or 1
     tasks = whole_number("SLURM_STEP_NUM_TASKS", 1)
     if "SLURM_CPUS_PER_TASK" in os.environ and tasks > 1:  # each process is a task, with cores of its own
         return min(cores, whole_number("SLURM_CPUS_PER_TASK", 1))

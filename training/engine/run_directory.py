@@ -207,7 +207,7 @@ def drop_lines_after(path: Path, step: int) -> int:
     def is_up_to_step(line: bytes) -> bool:
         try:
             return json.loads(line)["step"] <= step
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return False
 
     content = path.read_bytes() if path.exists() else b""
@@ -295,7 +295,7 @@ class Lock:
         try:
             owner = json.loads(lock_content)
             process = f"process {owner['pid']} on {owner['host']} since {owner['since']}"
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             process = "another process"
         return f"{self._path.parent} is in use by {process}: wait for it, stop it, or choose another run directory"
 
@@ -419,7 +419,7 @@ def _git_commit(file: Path) -> str | None:
     try:
         git("ls-files", "--error-unmatch", file.name)
         return git("describe", "--always", "--dirty", "--abbrev=40", "--exclude=*")
-    except (OSError, subprocess.SubprocessError, UnicodeDecodeError):
+    except OSError, subprocess.SubprocessError, UnicodeDecodeError:
         return None
 
 

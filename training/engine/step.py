@@ -1,7 +1,5 @@
 """One optimizer step: gradient accumulation, the check for non-finite values, the update, and metric averaging."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -4,8 +4,6 @@ They are shared in the steps of a `Trainable` that `counts_pixels`, whose passes
 calls in the same order. Anywhere else, a pass is its own batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

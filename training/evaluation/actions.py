@@ -46,7 +46,7 @@ class ClipMethod:
     network: dict[str, Any] | None = None  # the `network_identity`, if it has a network
 
     @classmethod
-    def load(cls, name: str, device: torch.device) -> "ClipMethod":
+    def load(cls, name: str, device: torch.device) -> ClipMethod:
         """Use `embed_clip` for a checkpoint, the mean embedding for an encoder, and pooling for a flow baseline."""
         if is_peer(name):
             return cls(name, partial(_pooled_flow, make_peer(name, device=device)), [DESCRIPTOR, name])
@@ -84,7 +84,7 @@ class ActionSet:
     is_test: np.ndarray
 
     @classmethod
-    def open(cls, root: Path) -> "ActionSet":
+    def open(cls, root: Path) -> ActionSet:
         """List the clips; a ValueError refuses test classes without examples, and what `find_examples` refuses."""
         train, test = (find_examples(root / split) for split in ("train", "test"))
         if unknown := sorted(test.keys() - train.keys()):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, is_dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Protocol, TypedDict, TypeVar, Unpack
+from typing import Any, Protocol, TypedDict, Unpack
 
 import numpy as np
 from PIL import Image
@@ -37,8 +37,6 @@ RESULTS = "results.json"
 _PREVIEWS = f"pictures/{'[0-9]' * 6}*.png"  # as `picture_file` names them
 _RESTART_ADVICE = "remove the folder or choose another one to evaluate again"
 
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 Progress = Callable[[str, int, int], None]
 """Progress callback. It receives a description, the number of finished items, and their total."""
 Lines = Mapping[str, list[dict[str, Any]]]
@@ -49,7 +47,7 @@ HeadProbe = Callable[[MidwayNetwork], dict[str, float]]
 logger = logging.getLogger("midway_hub")
 
 
-class Dataset(Protocol[T_co]):
+class Dataset[T](Protocol):
     """An evaluation dataset. Every item has a `name`, and its files are opened on access.
 
     A dataset that reads files also has a method `item_files(index)`, which returns the files and folders of images that
@@ -59,7 +57,7 @@ class Dataset(Protocol[T_co]):
     @property
     def name(self) -> str: ...
     def __len__(self) -> int: ...
-    def __getitem__(self, index: int) -> T_co: ...
+    def __getitem__(self, index: int) -> T: ...
 
     def missing(self) -> list[str]:
         """Return the files that the dataset needs but that do not exist."""
@@ -121,7 +119,7 @@ LAYOUTS = {
 }
 
 
-def evaluate(
+def evaluate[T](
     task: str,
     dataset: Dataset[Any],
     methods: Mapping[str, Mapping[str, Any]],
@@ -198,7 +196,7 @@ def network_settings(network: MidwayNetwork) -> dict[str, Any]:
     return {**describe_network(network), IDENTITY: {"network": network_identity(network)}}
 
 
-def by_name(methods: Sequence[T], what: str) -> dict[str, T]:
+def by_name[T](methods: Sequence[T], what: str) -> dict[str, T]:
     """Index methods by their `name` attribute.
 
     Args:
@@ -384,7 +382,7 @@ class EvaluationRecord:
             try:
                 entry = json.loads(line)
                 entry["measured"], entry["index"]  # raises unless the line is a mapping with both keys
-            except (ValueError, KeyError, TypeError, RecursionError):
+            except ValueError, KeyError, TypeError, RecursionError:
                 raise damaged(file, f"line {number} is not a valid result", _RESTART_ADVICE) from None
             yield entry
 

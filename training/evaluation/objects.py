@@ -205,7 +205,7 @@ def evaluate_objects(videos: BoxVideos, trackers: Sequence[BoxTracker], **option
         start = time.process_time()
         boxes = list(methods[name].track(video.frames, video.boxes[0]))
         seconds = (time.process_time() - start) / len(boxes)
-        overlap = 100 * float(np.mean([*map(box_overlap, boxes[1:], video.boxes[1:])]))
+        overlap = 100 * float(np.mean([*map(box_overlap, boxes[1:], video.boxes[1:], strict=True)]))
         return {"overlap": overlap, "seconds": seconds}, _preview(video, boxes) if draw else None
 
     def gather(lines: Lines) -> ObjectEvaluation:

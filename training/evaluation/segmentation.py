@@ -1,7 +1,5 @@
 """Evaluation of semantic segmentation against ground truth, following mmsegmentation's protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Unpack

@@ -1,7 +1,5 @@
 """Point tracking by the TAP-Vid protocol (Doersch et al. 2022): query sampling, metrics and the evaluation."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Point trackers for evaluation: the package's trackers, and baselines that match features, chain flow or stay put."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """The experimental motion field as a tracker of `evaluate tapvid`."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Sequence

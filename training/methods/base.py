@@ -6,7 +6,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from importlib import import_module
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -448,10 +448,7 @@ def find_method(name: object) -> type[Method] | None:
     return (_methods.get(name) or all_methods().get(name)) if isinstance(name, str) else None
 
 
-M = TypeVar("M", bound=type[Method])
-
-
-def register(method: M) -> M:
+def register[M: type[Method]](method: M) -> M:
     """Register a method under its `name`; a class decorator.
 
     Args:

@@ -1,7 +1,5 @@
 """Optimization for pretraining and finetuning: schedules, optimizer settings, parameter groups, gradient clipping."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

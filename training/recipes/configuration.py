@@ -1,13 +1,11 @@
 """Turn a recipe and dotted overrides into validated settings, and format a recipe as commented YAML."""
 
-from __future__ import annotations
-
 import dataclasses
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from pydantic import Field, PrivateAttr, ValidationError, model_validator
 from pydantic.fields import FieldInfo
@@ -29,7 +27,6 @@ from midway_hub.training.engine.settings import EngineSettings
 from midway_hub.training.migrations import upgrade_recipe
 from midway_hub.training.recipes import LENGTH, giving_way, own_values, read_recipe
 
-S = TypeVar("S", bound=Settings)
 WIDTH = 100  # columns at which comments in a formatted recipe are wrapped
 
 
@@ -104,10 +101,9 @@ class Configuration(Settings):
         return "steps" if self.steps is not None else f"{self.epochs} epochs x {per_epoch}"
 
 
-C = TypeVar("C", bound=Configuration)
-
-
-def load_configuration(root: type[C], recipe: str | Path, overrides: Sequence[str], *, kind: str) -> C:
+def load_configuration[C: Configuration](
+    root: type[C], recipe: str | Path, overrides: Sequence[str], *, kind: str
+) -> C:
     """Read a recipe with overrides, and validate it; see `read_values` and `validate`."""
     config = validate(root, read_values(recipe, overrides, kind=kind, root=root))
     return config.with_typed(own_values(recipe), overrides)
@@ -147,7 +143,7 @@ def with_overrides(values: Mapping[str, Any], overrides: Sequence[str], root: ty
     return result
 
 
-def validate(section: type[S], values: Mapping[str, Any], complaint: str = "invalid configuration") -> S:
+def validate[S: Settings](section: type[S], values: Mapping[str, Any], complaint: str = "invalid configuration") -> S:
     """Validate plain data as a settings class.
 
     Args:
@@ -224,7 +220,9 @@ def lengthened(old: Configuration, new: Configuration) -> str | None:
     return None
 
 
-def parse_settings(section: type[S], assignments: Sequence[str], *, over: Mapping[str, Any] | None = None) -> S:
+def parse_settings[S: Settings](
+    section: type[S], assignments: Sequence[str], *, over: Mapping[str, Any] | None = None
+) -> S:
     """Build one settings section from `key=value` overrides, applied to the base values `over`."""
     return validate(section, overridden(over or {}, assignments, section), "invalid settings")
 

@@ -257,7 +257,7 @@ def reproduction_command(record: RunRecord, load: LoadRecipe | None = None) -> s
     command = ["python", "-m", "midway_hub.training", command_of(record.kind)]
     try:
         recipe_config = load(record.config.get("recipe") or record.recipe, ()).to_dict() if load else None
-    except (ValueError, OSError):
+    except ValueError, OSError:
         recipe_config = None
     if recipe_config is None:
         return f"{shlex.join(command)} config.yaml  # from the run directory"

@@ -1,7 +1,5 @@
 """Export of a run's checkpoint to a folder that `MidwayNetwork.from_pretrained` loads, with a model card."""
 
-from __future__ import annotations
-
 import copy
 import glob
 import logging

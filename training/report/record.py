@@ -5,7 +5,7 @@ import math
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub.training.configuration.text import parse_yaml
@@ -22,8 +22,6 @@ PROBE_MIOU = "linear_probe/miou"  # the metric that `validation.labels` adds
 
 _SAMPLE_NAMES = {"segmentation": "pictures", "segment_motion": "clips of three frames", "moving_objects": "frames"}
 """What a training sample is called, for the kinds of run that do not train on frame pairs."""
-
-T = TypeVar("T", dict[str, Any], list[Any])
 
 
 @dataclass(frozen=True)
@@ -152,7 +150,7 @@ def read_run(run_dir: str | Path) -> RunRecord:
         )
     problems: list[str] = []
 
-    def read(name: str, empty: T, *, optional: bool = False) -> T:
+    def read[T: (dict[str, Any], list[Any])](name: str, empty: T, *, optional: bool = False) -> T:
         """Parse a JSON or YAML file. Return `empty` if that fails, or if the content is of another type."""
         path = directory / name
         if optional and not path.is_file():
@@ -200,7 +198,7 @@ def _read_metrics(path: Path, problems: list[str]) -> tuple[list[int], dict[str,
                 row = json.loads(line)
                 metrics = {name: value for name, value in row.items() if isinstance(value, int | float)}
                 by_step.setdefault(int(metrics.pop("step")), {}).update(metrics)
-            except (ValueError, TypeError, KeyError, AttributeError):
+            except ValueError, TypeError, KeyError, AttributeError:
                 bad_lines += 1
     if bad_lines:
         problems.append(f"{path.name}: unreadable lines: {bad_lines} (a killed run may leave a partial line)")

@@ -103,7 +103,7 @@ def write_results(folder: Path, results: Results, runs: Mapping[str, RunRecord])
     with Backup(folder) as backup:
         try:
             Results.read(folder)
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             backup.move(folder / RESULTS)
         write_json(folder / RESULTS, asdict(results))
 

@@ -3,8 +3,6 @@
 A chain is pretraining, then heads, each stage from the one before it.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial

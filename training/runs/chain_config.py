@@ -1,7 +1,5 @@
 """The recipe of a chain: its inputs, and its stages with their benchmarks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The table of a chain: its stages' scores, and how their training and data differ from the paper's."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, median
 from tempfile import TemporaryDirectory
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -31,8 +31,6 @@ from midway_hub.training.engine.step import Feed, OptimizerStep
 from midway_hub.training.runs.cached_videos import MIN_FRAMES
 from midway_hub.training.runs.pretraining import Pretraining
 from midway_hub.training.runs.pretraining_config import RunConfig
-
-S = TypeVar("S", bound=Settings)
 
 MIN_SPEEDUP = 1.05  # a change is recommended only if it speeds the run up by more than this factor
 CPU_SAMPLES = 4  # of a timed step on a CPU, where the time per sample hardly depends on their number
@@ -277,7 +275,7 @@ class _OneCoreFeed(Feed):
             torch.set_num_threads(threads)
 
 
-def _changed(settings: S, changes: Mapping[str, Any]) -> S:
+def _changed[S: Settings](settings: S, changes: Mapping[str, Any]) -> S:
     """Return settings with other values for keys of the form `section.key`."""
     for key, value in changes.items():
         section, name = key.split(".")

@@ -146,7 +146,7 @@ class Pretraining(TrainingRun[RunConfig]):
             paths = [path for _, path in cast(VideoSource, open_source(self.config)).files]
             check_videos(paths, reader=self.config.data.reader)
 
-    def _make_probes(self, labels: ProbeLabels | None) -> Iterator["ScoreMonitor | SceneProbe"]:
+    def _make_probes(self, labels: ProbeLabels | None) -> Iterator[ScoreMonitor | SceneProbe]:
         config = self.config
         steps = self.plan.run_length.steps
         if labels is not None:
@@ -166,7 +166,7 @@ class Pretraining(TrainingRun[RunConfig]):
         elif settings.every_steps:
             yield SceneProbe(settings, config.data.world)
 
-    def _make_monitor(self, parts: "Parts") -> Validation | None:
+    def _make_monitor(self, parts: Parts) -> Validation | None:
         config = self.config
         if config.feature_cache is not None:
             key, fraction = "feature_cache.held_out", config.feature_cache.held_out

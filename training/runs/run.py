@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 from midway_hub._utils.files.json import write_json
 from midway_hub.hub import WeightsNotFoundError
@@ -42,7 +42,6 @@ from midway_hub.training.tasks.base import WeightsSettings
 
 _log = logging.getLogger("midway_hub")
 
-C = TypeVar("C", bound=Configuration)
 
 KINDS = {
     "pretrain": "runs.pretraining.Pretraining",
@@ -77,7 +76,7 @@ CLIP_LOADING_KEYS = (
 """Keys that affect how clips are loaded, but not which clips."""
 
 
-class TrainingRun(Run, Generic[C]):
+class TrainingRun[C: Configuration](Run):
     """Base class of training runs. Each subclass builds the data and the `Trainable` of one kind of run.
 
     Args:

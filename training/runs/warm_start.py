@@ -3,8 +3,6 @@
 The encoder, the dynamics and each head are loaded separately, either completely or not at all.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import logging

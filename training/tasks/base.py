@@ -1,7 +1,5 @@
 """Shared code of the downstream tasks: adding a head to a checkpoint, freezing, optimization and export."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import logging

@@ -1,11 +1,9 @@
 """Configuration of flow and segmentation finetuning runs, and the plan derived from it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import ClassVar, Literal, TypeAlias
+from typing import ClassVar, Literal
 
 from pydantic import Field, model_validator
 
@@ -149,7 +147,7 @@ class SegmentationConfig(TaskConfig):
         return self
 
 
-AnyConfig: TypeAlias = FlowConfig | SegmentationConfig
+type AnyConfig = FlowConfig | SegmentationConfig
 
 
 def make_task_plan(config: AnyConfig, *, items: int, world_size: int) -> Plan:
@@ -247,7 +245,7 @@ def _trained_parts(start: StartSettings) -> Derived:
     if not blocks and start.weights is not None:
         try:
             files = resolve(start.weights, revision=start.revision, local_files_only=True)
-        except (OSError, ValueError):  # it is not downloaded yet; or the run will report what is wrong with it
+        except OSError, ValueError:  # it is not downloaded yet; or the run will report what is wrong with it
             return Derived("trains", "everything but an external encoder", reason)
         if not start.trains_encoder(MidwayConfig.from_pretrained(files.directory)):
             return Derived("trains", "everything but the encoder", reason)

@@ -1,7 +1,5 @@
 """The `data` section of finetuning runs, and the training examples that it describes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self, cast
 

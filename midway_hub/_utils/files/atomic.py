@@ -39,7 +39,7 @@ def refuse_irregular(path: str | os.PathLike[str]) -> None:
     path = Path(path)
     try:
         kind = _KINDS.get(stat.S_IFMT(path.stat().st_mode))
-    except (OSError, ValueError):  # no such file, or a name that cannot be one: whoever opens it says so
+    except OSError, ValueError:  # no such file, or a name that cannot be one: whoever opens it says so
         return
     if kind is not None:
         raise IrregularFileError(

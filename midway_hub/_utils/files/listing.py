@@ -36,7 +36,7 @@ def entries(folder: Path) -> list[os.DirEntry[str]]:
             visible = sorted((entry for entry in scan if not is_hidden(entry.name)), key=lambda entry: entry.name)
         if not os.access(folder, os.X_OK):  # its names can be read, and nothing else
             raise PermissionError(EACCES, os.strerror(EACCES))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     except OSError as error:
         logger.warning("skipped folder %s: %s", folder, error.strerror)

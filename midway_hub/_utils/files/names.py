@@ -46,5 +46,5 @@ def _limit(folder: Path) -> int:
     """Bytes of the longest name in a folder."""
     try:
         return min(USUAL_LIMIT, os.pathconf(folder, "PC_NAME_MAX"))
-    except (AttributeError, OSError, ValueError):  # not on Windows; no such folder yet; unknown to the system
+    except AttributeError, OSError, ValueError:  # not on Windows; no such folder yet; unknown to the system
         return USUAL_LIMIT

@@ -3,8 +3,6 @@
 `torch.load(weights_only=True)` is not enough: it refuses objects of unknown classes, such as a checkpoint's recipe.
 """
 
-from __future__ import annotations
-
 import pickle
 import re
 import sys

@@ -8,13 +8,11 @@ input under `files`. Its entries are compared only if the record has them too, s
 further entries can be added.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -26,9 +24,6 @@ from midway_hub._utils.files.listing import entries
 from midway_hub._utils.messages import some_of
 
 IDENTITY = "identity"
-
-
-T = TypeVar("T")
 
 
 # Output folders
@@ -145,7 +140,7 @@ def _merge(stored: Any, requested: Any, recursive: bool) -> Any:
 # Caches
 
 
-def cached(entry: Path, identity: Mapping[str, Any], compute: Callable[[], T]) -> T:
+def cached[T](entry: Path, identity: Mapping[str, Any], compute: Callable[[], T]) -> T:
     """Load a result from a cache, or compute and store it; the arguments are those of `load_cached`."""
     result = load_cached(entry, identity)
     if result is None:

@@ -1,7 +1,5 @@
 """Real-time frame sources: cameras, videos played in real time, and browsers. Only the newest frame is kept."""
 
-from __future__ import annotations
-
 import errno
 import io
 import sys

@@ -45,7 +45,9 @@ def frame_features(
     def encode(batch: list[Tensor]) -> tuple[list[FrameDescriptor], MotionFrames | None]:
         pixels = torch.stack(batch)
         features, encoded = encoder.encode(pixels) if net.config.dynamics else (net.encode(pixels), None)
-        return [*map(FrameDescriptor, features.cls.float().cpu(), features.last.float().cpu().movedim(1, -1))], encoded
+        return [
+            *map(FrameDescriptor, features.cls.float().cpu(), features.last.float().cpu().movedim(1, -1), strict=True)
+        ], encoded
 
     @torch.inference_mode()
     def infer(sources: MotionFrames, targets: MotionFrames) -> Iterable[tuple[Tensor, Tensor | None]]:

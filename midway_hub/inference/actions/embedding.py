@@ -145,7 +145,7 @@ def _samples_of(windows: Iterable[Clip], num_frames: int) -> Iterator[_Sample]:
 def sample_frames(clip: Clip, num_frames: int = NUM_FRAMES) -> list[Frame]:
     """Read the frames at `sample_positions`."""
     chosen = sample_positions(clip.times, num_frames)
-    return [*map(clip.frame, chosen, clip.read([clip.numbers[position] for position in chosen]))]
+    return [*map(clip.frame, chosen, clip.read([clip.numbers[position] for position in chosen]), strict=True)]
 
 
 def split_windows(clip: Clip, seconds: float | None) -> list[Clip]:

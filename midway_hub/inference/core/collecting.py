@@ -5,7 +5,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Literal, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, Literal, Protocol, cast, overload
 
 import numpy as np
 import psutil
@@ -20,13 +20,8 @@ MEMORY_SHARE = 0.5  # of the machine's memory that one result may take
 CONTAINER_LIMITS = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
 GB = 10**9
 
-T = TypeVar("T")
-R = TypeVar("R", bound=Result)
-P = ParamSpec("P")
-Returned = TypeVar("Returned", covariant=True)
 
-
-class StreamingFunction(Protocol[P, Returned]):
+class StreamingFunction[**P, Returned](Protocol):
     """What a task's function is to a type checker: it returns a result, or with `stream=True` an iterator of them."""
 
     @overload
@@ -35,7 +30,7 @@ class StreamingFunction(Protocol[P, Returned]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Returned: ...
 
 
-def streams(result: type[T]) -> Callable[[Callable[P, Any]], StreamingFunction[P, T]]:
+def streams[**P, T](result: type[T]) -> Callable[[Callable[P, Any]], StreamingFunction[P, T]]:
     """Declare a function as a `StreamingFunction`, without changing it. Overloads would repeat all of its options."""
     return lambda function: cast(Any, function)
 
@@ -48,7 +43,7 @@ def reporter(progress: bool | Progress) -> Iterator[Progress]:
     lines.close()
 
 
-def with_progress(items: Iterable[T], task: str, total: int | None, progress: bool | Progress) -> Iterator[T]:
+def with_progress[T](items: Iterable[T], task: str, total: int | None, progress: bool | Progress) -> Iterator[T]:
     """Pass items on, and report each as `reporter` does."""
     with reporter(progress if total != 1 or callable(progress) else False) as report:
         report(task, 0, total or 0)
@@ -115,19 +110,21 @@ def total_memory() -> int:
     return min(limits)
 
 
-def reported(results: Iterable[T], clip: Clip, task: str, progress: bool | Progress) -> Generator[T]:
+def reported[T](results: Iterable[T], clip: Clip, task: str, progress: bool | Progress) -> Generator[T]:
     """Pass on the results of a clip with progress. When that ends, their workers stop and the clip is closed."""
     with clip, closing(results) if isinstance(results, Generator) else nullcontext():
         yield from with_progress(results, task, clip.count, progress)
 
 
-def with_model_name(results: Generator[R], model: str) -> Generator[R]:
+def with_model_name[R: Result](results: Generator[R], model: str) -> Generator[R]:
     """Pass results on, with the name of their model."""
     with closing(results):
         yield from (replace(result, model=model) for result in results)
 
 
-def collect_results(results: Iterable[R], clip: Clip, *, single: bool = False, budget: MemoryBudget | None = None) -> R:
+def collect_results[R: Result](
+    results: Iterable[R], clip: Clip, *, single: bool = False, budget: MemoryBudget | None = None
+) -> R:
     """Return one result for a whole clip; that of a `single` image or pair has no time axis."""
     if single:
         (result,) = results

@@ -114,7 +114,7 @@ class ImageClip(Clip):
     def stem(self, number: int) -> str | None:
         return self._images[number].stem if self._has_stems and self.files else None
 
-    def _frame(self, number: int, content: "Pixels | Callable[[], Pixels]") -> Frame:
+    def _frame(self, number: int, content: Pixels | Callable[[], Pixels]) -> Frame:
         image = self._images.get(number)
         if isinstance(image, bytes):
             with suppress(OSError):  # reading its pixels reports that

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, Union, cast
+from typing import TYPE_CHECKING, Any, Union, cast
 
 import torch
 
@@ -40,7 +40,7 @@ from midway_hub.registry import (
 )
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeIs
+    from typing import TypeIs
 
     from midway_hub.models.network import MidwayNetwork
 
@@ -50,8 +50,8 @@ FINETUNED = " (finetuned)"  # follows the name of a network whose weights have c
 Model = Union[str, os.PathLike[str], "midway_hub.MidwayNetwork", None]
 FlowNetwork = Union["midway_hub.MidwayNetwork", PixelFlow]
 Estimator = FlowNetwork | FlowPeer
-Device: TypeAlias = str | torch.device | None
-Dtype: TypeAlias = str | torch.dtype | None
+type Device = str | torch.device | None
+type Dtype = str | torch.dtype | None
 
 
 def model_for(

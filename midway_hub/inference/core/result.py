@@ -124,7 +124,7 @@ class Result(ABC):
         elif suffix in PICTURE_SUFFIXES:
             save_picture(self.plot(**style), out)
         elif suffix in VIDEO_ENDINGS and isinstance(self._source, Clip):
-            self._write_video(map(self._row, range(len(self)), self._source), self._source, out, look)
+            self._write_video(map(self._row, range(len(self)), self._source, strict=False), self._source, out, look)
         elif suffix == ".npy":
             save_npy(out, self._stacked()[self._ARRAYS[0]])
         else:

@@ -386,7 +386,7 @@ class _Prepared:
     """A batch of frames of one size, ready to be paired."""
 
     frames: FlowFrames
-    model_input: "FlowInput"
+    model_input: FlowInput
 
 
 class _NetworkFlow:

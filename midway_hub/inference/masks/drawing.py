@@ -1,7 +1,5 @@
 """How segmentations are drawn: semantic classes, propagated objects and moving objects."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby, pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -59,9 +59,6 @@ SMOOTHING_TOLERANCE = 0.6  # difference of normalised pixels at which they fall 
 SPREAD_TOLERANCE = 16.0  # the same for the range of the flow in pixels, which is large and unreliable at fast limbs
 SPREAD_CELL = 4  # pixels; that range is taken over 3×3 such cells
 MIN_KEPT = 0.6  # share of a keyframe's mask that the average must have, or else the mask stays as it is
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 
 def keyframe_interval(
@@ -237,7 +234,7 @@ def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
     return bool((objects.bincount(errors) <= MAX_OBJECT_ERROR * objects.bincount()).all())
 
 
-def _interpolated(
+def _interpolated[K, T](
     frames: Iterable[Marked[Frame]],
     interval: int,
     steps_to: Callable[[Iterable[Marked[Frame]]], Iterator[_Step]],

@@ -1,7 +1,5 @@
 """What the commands write besides an overlay: cut-outs, boxes, and COCO's JSON with its images."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

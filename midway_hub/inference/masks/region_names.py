@@ -1,7 +1,5 @@
 """Writing the names of classes on their large regions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -137,7 +137,7 @@ class SegmentationResult(Result):
         folder = Path(images).expanduser() if isinstance(images, str | os.PathLike) else out
         if len(self._source.files) > 1 and folder.resolve() in {file.parent.resolve() for file in self._source.files}:
             raise ValueError(f"{folder} contains the input frames; choose another folder")
-        rows = [self] if clip is None else map(self._row, range(len(self)), clip)
+        rows = [self] if clip is None else map(self._row, range(len(self)), clip, strict=False)
 
         if images is not None:
             if out.suffix.lower() != ".json" or cutout is not False or isinstance(images, bool):
@@ -183,7 +183,7 @@ class SegmentationResult(Result):
         else:
             deque(with_label_maps(self, self._files(out, ".png", self._head.digits)), maxlen=0)
 
-    def _save_objects(self, rows: Iterable["SegmentationResult"], file: ObjectFile) -> None:
+    def _save_objects(self, rows: Iterable[SegmentationResult], file: ObjectFile) -> None:
         deque(with_object_files(rows, [file]), maxlen=0)
 
     def _header(self) -> dict[str, Any]:

@@ -1,7 +1,5 @@
 """Masks of the moving objects in a clip: section by section, or by a trained segmenter."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections import deque

@@ -1,7 +1,5 @@
 """What both ways to segment moving objects share: their options, and how their masks become results."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace

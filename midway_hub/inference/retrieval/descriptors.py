@@ -1,7 +1,5 @@
 """Describe short windows of a video by their motion and their appearance."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

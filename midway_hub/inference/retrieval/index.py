@@ -1,7 +1,5 @@
 """An index of windows of videos, stored in one memory-mapped table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

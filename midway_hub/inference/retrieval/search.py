@@ -1,7 +1,5 @@
 """Search an index for the moments that are most similar to one of a clip, by motion and appearance."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

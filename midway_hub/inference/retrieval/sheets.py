@@ -1,7 +1,5 @@
 """Contact sheets of moments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -52,7 +50,7 @@ def _frames_of(span: Span, fractions: Sequence[float] | np.ndarray) -> list[Imag
             video.stretch = video.has_narrow_range()
             times = np.clip(start + np.asarray(fractions) * (end - start), 0, video.duration)
             frames = video.get_frames([video.index_at(float(time)) for time in times])
-    except (VideoError, OSError):  # moved or deleted since it was indexed
+    except VideoError, OSError:  # moved or deleted since it was indexed
         return [Image.new("RGB", (WIDTH, HEIGHT), BLANK)] * len(fractions)
     return [ImageOps.pad(Image.fromarray(frame), (WIDTH, HEIGHT), color=PAPER) for frame in frames]
 

@@ -145,7 +145,7 @@ def _dataset(file: Any, h5py: ModuleType) -> Any:
         raise ValueError(f"{DATASET!r} is a link to {link.path!r} in another file, {link.filename}; pass that file")
     try:
         found = file[DATASET]
-    except (KeyError, OSError, RuntimeError):  # h5py's versions differ in what links that lead nowhere raise
+    except KeyError, OSError, RuntimeError:  # h5py's versions differ in what links that lead nowhere raise
         if not isinstance(link, h5py.SoftLink):
             raise
         raise ValueError(

@@ -1,7 +1,5 @@
 """Images as the frames of a clip: a single image, a folder of frames, the pages of a TIFF, or an animation."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

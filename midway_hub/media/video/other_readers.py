@@ -1,7 +1,5 @@
 """Readers other than PyAV: decord and torchcodec."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

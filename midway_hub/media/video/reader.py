@@ -1,7 +1,5 @@
 """What every frame reader promises, and the rules that all of them share."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import math

@@ -1,7 +1,5 @@
 """`MidwayBackbone`: the encoder of a checkpoint as a transformers backbone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import islice
-from typing import Self, TypeVar
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -30,9 +30,6 @@ ACCELERATOR_PIXELS = 2**22  # on a device that does not tell its memory
 RESTART_BATCHES = 2  # of a clip, within which its task can start again; the use of memory peaks in the second
 BYTES_PER_PIXEL = 2**10  # of a CUDA device's memory that a default batch may count on
 
-T = TypeVar("T")
-B = TypeVar("B")
-R = TypeVar("R")
 
 Sizes = tuple[Size, ...]
 
@@ -90,7 +87,7 @@ class Batcher:
         """Return the number of frames in a batch; `sizes` are the heights and widths at which a stage handles them."""
         return int(min(self._requested or self._default_size(sizes), self._fitting.get(sizes, math.inf)))
 
-    def map(
+    def map[T, R](
         self, function: Callable[[list[T]], Iterable[R]], items: Iterable[T], sizes: Callable[[T], Sequence[Size]]
     ) -> Iterator[R]:
         """Apply a function to batches of consecutive items, and yield its result for each item.
@@ -125,7 +122,7 @@ class Batcher:
 
         return with_keys(frames, load_all)
 
-    def map_rows(
+    def map_rows[T, B](
         self, prepare: Callable[[list[T]], B], items: Iterable[Marked[T]], sizes: Callable[[T], Sequence[Size]]
     ) -> Iterator[Marked[Row[B]]]:
         """Do as `map` for a function whose result stays one batch on the device; `gather` selects rows of it."""
@@ -136,7 +133,7 @@ class Batcher:
 
         return with_keys(items, partial(self.map, prepare_rows, sizes=sizes))
 
-    def map_pairs(
+    def map_pairs[B, R](
         self, estimate: Callable[[B, B], Iterable[R]], rows: Iterable[Marked[Row[B]]], pairing: Pairing = CONSECUTIVE
     ) -> Iterator[R | None]:
         """Yield the result of the pair that ends in each frame; None if there is none, as in the first frame of a clip.
@@ -155,7 +152,7 @@ class Batcher:
 
         return self.map(estimate_batch, pairing.pair_up(rows), lambda pair: pair[1].sizes)
 
-    def map_clips(
+    def map_clips[R](
         self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]], clips: Iterable[Iterable[Frame]]
     ) -> Generator[Iterator[tuple[Frame, R]]]:
         """Run a task on the frames of all clips as on one stream, and hand the results back clip by clip.
@@ -174,7 +171,7 @@ class Batcher:
         frames_ahead = (lambda frame: self.size(size_of(frame.pixels))) if self._read_ahead else None
         return results_by_clip(compute, clips, frames_ahead, self._frames_kept, self._shrink_after)
 
-    def map_clip(
+    def map_clip[R](
         self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]], frames: Iterable[Frame]
     ) -> Generator[tuple[Frame, R]]:
         """Do as `map_clips` for one clip."""
@@ -185,7 +182,7 @@ class Batcher:
         """Pass on the frames of one clip, read as `map_clips` reads them."""
         return (frame for frame, _ in self.map_clip(iter, frames))
 
-    def run_on_clip(self, compute: Callable[[Iterator[Frame]], Iterable[R]], clip: Clip) -> Iterator[R]:
+    def run_on_clip[R](self, compute: Callable[[Iterator[Frame]], Iterable[R]], clip: Clip) -> Iterator[R]:
         """Do as `map_clip` for a tracker, which is called at once, and may also read the clip by itself.
 
         If memory runs out, it is called anew with smaller batches, unless the clip can be read only once.
@@ -237,7 +234,7 @@ class Batcher:
         gc.collect()  # the stages' generators and their errors refer to each other
         return largest > 1
 
-    def _map(
+    def _map[T, R](
         self,
         function: Callable[[list[T]], Iterable[R]],
         items: Iterable[T],
@@ -255,7 +252,7 @@ class Batcher:
             if error is not None:
                 raise error
 
-    def _run(
+    def _run[T, R](
         self, function: Callable[[list[T]], Iterable[R]], batch: list[T], sizes: Sizes
     ) -> tuple[deque[R], Exception | None]:
         """Return the results up to the first item that fails, and its error."""
@@ -287,7 +284,9 @@ def _default_limits(device: torch.device) -> tuple[int, int]:
     return ACCELERATOR_FRAMES, ACCELERATOR_PIXELS
 
 
-def _grouped(items: Iterable[T], sizes: Callable[[T], Sequence[Size]], limit: Callable[..., int]) -> Iterator[list[T]]:
+def _grouped[T](
+    items: Iterable[T], sizes: Callable[[T], Sequence[Size]], limit: Callable[..., int]
+) -> Iterator[list[T]]:
     """Yield batches of items with equal sizes. A full one does not wait for the next item."""
     batch: list[T] = []
     batch_sizes: Sequence[Size] = ()

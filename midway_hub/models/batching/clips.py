@@ -5,24 +5,20 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
 from itertools import chain, islice
-from typing import TypeVar
 
 from midway_hub.media.clip import Frame
 from midway_hub.models.batching.workers import ahead
 
-T = TypeVar("T")
-R = TypeVar("R")
-
-Marked = tuple[bool, T]
+type Marked[T] = tuple[bool, T]
 """Whether a frame is the first of its clip, and the frame or what has been computed of it."""
 
 
-def mark_first(frames: Iterable[T]) -> Iterator[Marked[T]]:
+def mark_first[T](frames: Iterable[T]) -> Iterator[Marked[T]]:
     """Mark the frames of one clip."""
     return ((position == 0, frame) for position, frame in enumerate(frames))
 
 
-def results_by_clip(
+def results_by_clip[R](
     compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]],
     clips: Iterable[Iterable[Frame]],
     frames_ahead: Callable[[Frame], int] | None,
@@ -76,7 +72,9 @@ class _ClipStream:
         if frames_ahead is not None:
             self._events = ahead(self._events, lambda event: 1 if isinstance(event, _End) else frames_ahead(event[1]))
 
-    def outcomes(self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]]) -> Generator[tuple[Frame, R] | _End]:
+    def outcomes[R](
+        self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]]
+    ) -> Generator[tuple[Frame, R] | _End]:
         """Yield every frame with its result, and the end of every clip."""
         with closing(self._events):
             while True:
@@ -99,7 +97,9 @@ class _ClipStream:
                     yield from self._ends()
                     return
 
-    def _attempt(self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]]) -> Iterator[tuple[Frame, R] | _End]:
+    def _attempt[R](
+        self, compute: Callable[[Iterator[Marked[Frame]]], Iterable[R]]
+    ) -> Iterator[tuple[Frame, R] | _End]:
         """Compute from the first frame of the oldest clip, and yield the results that have not been returned yet."""
         assert self._returned is not None
         with _closed_after(compute(self._feed(deque([*self._returned, *self._pending])))) as results:
@@ -154,19 +154,19 @@ class _ClipStream:
         deque(_through_end(self._events), maxlen=0)
 
 
-def _closed_after(items: Iterable[T]) -> AbstractContextManager[Iterable[T]]:
+def _closed_after[T](items: Iterable[T]) -> AbstractContextManager[Iterable[T]]:
     """Close a generator at the end of the context, so that its files and threads do not wait for the collector."""
     return closing(items) if isinstance(items, Generator) else nullcontext(items)
 
 
-def _through_end(events: Iterable[T]) -> Iterator[T]:
+def _through_end[T](events: Iterable[T]) -> Iterator[T]:
     for event in events:
         yield event
         if isinstance(event, _End):
             return
 
 
-def _results_of_clip(outcomes: Iterable[tuple[Frame, R] | _End]) -> Iterator[tuple[Frame, R]]:
+def _results_of_clip[R](outcomes: Iterable[tuple[Frame, R] | _End]) -> Iterator[tuple[Frame, R]]:
     for outcome in outcomes:
         if not isinstance(outcome, _End):
             yield outcome

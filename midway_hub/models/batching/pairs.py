@@ -5,12 +5,10 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from itertools import count
-from typing import Self, TypeVar
+from typing import Self
 
 from midway_hub.media.clip import Clip, Frame, Reading, check_integer
 from midway_hub.models.batching.clips import Marked
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -68,7 +66,7 @@ class Pairing:
             return (frame for position, frame in enumerate(clip) if self.includes(position))
         return clip.at(filter(self.includes, range(clip.count)))
 
-    def pair_up(self, items: Iterable[Marked[T]]) -> Iterator[tuple[T | None, T]]:
+    def pair_up[T](self, items: Iterable[Marked[T]]) -> Iterator[tuple[T | None, T]]:
         """Yield every item, one per frame of `read`, after the source of the pair that ends in it, or else None."""
         waiting: deque[T] = deque()
         positions = self.positions()

@@ -3,17 +3,15 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
 from itertools import groupby
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from midway_hub.models.processing.geometry import Size
 
-B = TypeVar("B")
 
-
-class Row(NamedTuple, Generic[B]):
+class Row[B](NamedTuple):
     """One frame of a batch that stays on the device."""
 
     batch: B  # a tensor, or dataclasses, tuples and mappings of tensors, each with the frames on its first axis
@@ -22,7 +20,7 @@ class Row(NamedTuple, Generic[B]):
     sizes: Sequence[Size]  # as for `Batcher.map`
 
 
-def gather(rows: Sequence[Row[B]]) -> B:
+def gather[B](rows: Sequence[Row[B]]) -> B:
     """Return rows as one batch of the same structure. Consecutive rows of one batch are not copied."""
     batches = []
     parts = []

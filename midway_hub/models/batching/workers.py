@@ -15,7 +15,7 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from itertools import chain, groupby, islice
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -28,13 +28,11 @@ MAX_WORKERS = 4  # more would mostly wait for Python's global interpreter lock
 MIN_FRAMES = 8  # of a clip; fewer do not keep the workers busy
 MAX_PIXELS = 2**21  # of a frame, as in 1080p; with larger ones, each worker would need gigabytes
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 _current = threading.local()  # `pool`: the one that this thread works for; `in_task`: whether it is running a task
 
 
-def with_workers(
+def with_workers[T](
     results: Iterable[T], clip: Clip, device: torch.device, networks: Iterable[object] = ()
 ) -> Generator[T]:
     """Pass on lazily computed results, with torch's threads divided among workers for every `parallel_map` in them.
@@ -49,7 +47,7 @@ def with_workers(
         yield from _in_pool(results, device, networks)
 
 
-def map_with_workers(
+def map_with_workers[T](
     compute: Callable[[Iterator[tuple[bool, Frame]]], Iterable[T]],
     device: torch.device,
     networks: Sequence[object],
@@ -62,7 +60,7 @@ def map_with_workers(
         yield from _in_pool(results, device, networks) if len(first) == MIN_FRAMES else results
 
 
-def _in_pool(results: Iterable[T], device: torch.device, networks: Iterable[object]) -> Generator[T]:
+def _in_pool[T](results: Iterable[T], device: torch.device, networks: Iterable[object]) -> Generator[T]:
     threads = math.ceil(torch.get_num_threads() / MAX_WORKERS)
     workers = torch.get_num_threads() // threads
     can_divide = workers > 1 and device.type == "cpu" and not torch.is_autocast_enabled("cpu") and _openmp() is not None
@@ -102,7 +100,7 @@ def has_hooks(networks: Iterable[object]) -> bool:
     return not all(map(is_recording_hook, hooks))
 
 
-def parallel_map(function: Callable[[T], R], items: Iterable[T], *, ahead: int = 2) -> Iterator[R]:
+def parallel_map[T, R](function: Callable[[T], R], items: Iterable[T], *, ahead: int = 2) -> Iterator[R]:
     """Do as `map`; inside `with_workers`, on up to `ahead` items per worker at once.
 
     Results and errors come in the order of `map`. Items are read in the calling thread. The function has to choose its
@@ -137,7 +135,7 @@ def interruptible() -> AbstractContextManager[object]:
     return nullcontext() if pool is None else _StopWhenClosed(pool)
 
 
-def submit_or_defer(executor: ThreadPoolExecutor, task: Callable[[], T]) -> Callable[[], T]:
+def submit_or_defer[T](executor: ThreadPoolExecutor, task: Callable[[], T]) -> Callable[[], T]:
     """Start a task in the background if possible, and return a function to call once for its result."""
     try:
         return executor.submit(task).result
@@ -145,7 +143,7 @@ def submit_or_defer(executor: ThreadPoolExecutor, task: Callable[[], T]) -> Call
         return task
 
 
-def ahead(items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[T]:
+def ahead[T](items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[T]:
     """Produce items in a background thread, which ends when the generator is closed.
 
     Args:
@@ -196,14 +194,14 @@ class _Pool:
         finally:
             _current.pool = outer
 
-    def submit(self, task: Callable[[], R]) -> Future[R]:
+    def submit[R](self, task: Callable[[], R]) -> Future[R]:
         future: Future[R] = Future()
         with self._changed:
             self._queue[future] = task
             self._changed.notify()
         return future
 
-    def result(self, future: Future[R]) -> R:
+    def result[R](self, future: Future[R]) -> R:
         """Return a task's result. Run it here unless it has been started, and otherwise run others until it is done."""
         while not future.done() and self._run_one(preferred=future):
             pass

@@ -1,7 +1,5 @@
 """Convolutional encoders, which are timm's."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

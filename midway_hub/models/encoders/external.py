@@ -1,7 +1,5 @@
 """Vision transformers of timm, transformers and this package behind one call: tokens after any block, CLS first."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 from collections.abc import Iterable, Sequence

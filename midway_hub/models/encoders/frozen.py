@@ -1,7 +1,5 @@
 """Building the encoder of a network whose configuration names a published one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

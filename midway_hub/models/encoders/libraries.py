@@ -3,8 +3,6 @@
 Their files are downloaded and verified as those of a checkpoint are, and the library then reads a local folder.
 """
 
-from __future__ import annotations
-
 import difflib
 import inspect
 import logging
@@ -320,7 +318,7 @@ def _normalisation(config: FrozenEncoderConfig, folder: Path, *, for_clips: bool
     auto_class = AutoVideoProcessor if for_clips else AutoImageProcessor
     try:
         settings = auto_class.from_pretrained(folder, trust_remote_code=False).to_dict()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         logger.warning("%s has no preprocessing settings; using ImageNet mean and standard deviation", config)
         return IMAGENET
     return Normalisation.of_transformers(settings)

@@ -1,7 +1,5 @@
 """The record of where an encoder was published, and what follows from it for training and loading."""
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ global updates. The fine network, for cells of 8 and 4 pixels, ends with a step 
 receives only flow and its uncertainty, so that the two can be trained apart, each on small frames.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar, NamedTuple

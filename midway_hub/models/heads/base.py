@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from torch import Tensor
 
@@ -159,10 +159,7 @@ class Head(SelfInitialising):
         return False
 
 
-H = TypeVar("H", bound=Head)
-
-
-def register_head(task: str, kind: str) -> Callable[[type[H]], type[H]]:
+def register_head[H: Head](task: str, kind: str) -> Callable[[type[H]], type[H]]:
     """Return a class decorator that makes a head available to configurations, training and every command.
 
     Args:

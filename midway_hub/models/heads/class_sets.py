@@ -1,13 +1,11 @@
 """Sets of classes that one segmentation head can answer with: its groups, all of its classes, or a user's list."""
 
-from __future__ import annotations
-
 import colorsys
 import difflib
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -16,8 +14,8 @@ from midway_hub._utils.messages import shown
 from midway_hub.models.heads.class_names import COCO_SUFFIX, coco_order, find_name
 from midway_hub.models.layers.flow import constant
 
-Colour: TypeAlias = tuple[int, int, int]
-ClassSelection: TypeAlias = Literal["all"] | str | Sequence[str] | None
+type Colour = tuple[int, int, int]
+type ClassSelection = Literal["all"] | str | Sequence[str] | None
 """What `classes=` takes: None for the head's default, one of `WHOLE_SETS`, or the names of classes and groups."""
 
 ALL = "all"

@@ -4,8 +4,6 @@ Both frames go through a light pyramid of the head's own at their full size. The
 where, and what Midway's dynamics make of the pair join it at 1/8 of the frame, from whatever grid they are on.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,10 +1,8 @@
 """The interface of flow heads."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Literal, TypeAlias
+from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor, nn
@@ -58,9 +56,6 @@ class BaseFlowConfig(HeadConfig):
                 f"a flow head of kind {self.kind!r} reads the dynamics of the predictor {wanted}; choose a head that "
                 "uses only the encoder or pixels"
             )
-
-
-AnyFlowHeadConfig: TypeAlias = BaseFlowConfig
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,6 @@ that cannot be matched (no texture, fog, pixels that leave the frame) by affine 
 the cells that it attends to.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

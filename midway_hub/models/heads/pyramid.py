@@ -5,8 +5,6 @@ serves any size. A step does what classical estimators do, and learns only how f
 neighbours' flow (PatchMatch), search a window around the best (a cost volume), and take a Lucas-Kanade step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar

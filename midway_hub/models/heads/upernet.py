@@ -167,7 +167,7 @@ def build_upernet(width: int, classes: int, *, channels: int, pool_scales: Seque
     except ImportError as error:
         raise ImportError(
             "UperNet needs transformers.models.upernet.modeling_upernet.UperNetHead, which is missing from "
-            f"transformers {transformers.__version__}; install transformers 5.23, or use the linear head"
+            f"transformers {transformers.__version__}; install transformers 5.27, or use the linear head"
         ) from error
     numbers = SimpleNamespace(pool_scales=tuple(pool_scales), hidden_size=channels, num_labels=classes)
     head = UperNetHead(numbers, in_channels=[width] * 4)

@@ -1,7 +1,5 @@
 """Attention that fits an affine motion model for every cell."""
 
-from __future__ import annotations
-
 import math
 
 import torch

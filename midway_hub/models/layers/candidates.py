@@ -1,7 +1,5 @@
 """Layers that propose and score candidate flows on a grid of cells."""
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn

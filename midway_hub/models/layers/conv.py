@@ -1,7 +1,5 @@
 """Convolutional building blocks of the flow heads."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -11,7 +11,7 @@ import platform
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
 import torch
 import torch.nn.functional as F
@@ -30,7 +30,6 @@ BLOCK_ROWS = 512
 ROW_MULTIPLE = 128
 MIN_ROWS = 16  # fewer are padded too, because their kernels round differently
 
-Module = TypeVar("Module", bound=nn.Module)
 
 _exact_shapes: set[tuple[object, ...]] = set()
 
@@ -97,7 +96,7 @@ def _has_saved_tensor_hooks() -> bool:
         return True
 
 
-def _is_stock(module: nn.Module, expected: type[Module]) -> TypeGuard[Module]:
+def _is_stock[Module: nn.Module](module: nn.Module, expected: type[Module]) -> TypeGuard[Module]:
     """Return whether calling a module runs the `forward` of the expected class, and nothing else."""
     has_global_hooks = nn.modules.module._global_forward_hooks or nn.modules.module._global_forward_pre_hooks
     has_hooks = has_global_hooks or module._forward_hooks or module._forward_pre_hooks

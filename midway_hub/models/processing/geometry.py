@@ -1,7 +1,5 @@
 """The placement of a frame in the model input, and its inverse for dense outputs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """The mean and standard deviation that frames are normalised with."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """`MidwayImageProcessor`: how frames are fitted and normalised, and how that is undone."""
 
-from __future__ import annotations
-
 import difflib
 import math
 import os
@@ -557,7 +555,7 @@ def _same_numbers(values: Mapping[str, Any]) -> str:
     known = not values.get("do_normalize", True) or {"image_mean", "image_std"} <= values.keys()  # else its class has
     try:
         numbers = Normalisation.of_transformers(values) if known else None
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         numbers = None
     return f"image_mean={numbers.mean}, image_std={numbers.std}" if numbers else "image_mean=..., image_std=..."
 
@@ -631,7 +629,7 @@ def normalisation(image_mean: Any, image_std: Any) -> Normalisation:
 def _three_numbers(name: str, values: Any) -> tuple[float, float, float]:
     try:
         numbers = tuple(math.nan if isinstance(value, str | bool) else float(value) for value in values)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         numbers = ()
     if len(numbers) != 3 or not all(map(math.isfinite, numbers)):
         raise ValueError(f"{name} must be three finite numbers, one per RGB channel, got {values!r}")

@@ -51,8 +51,7 @@ def is_recorded(*tensors: Tensor) -> bool:
 
 def sizes_are_free() -> bool:
     """Whether sizes are being recorded as unknowns, which no branch may look at: in `torch.jit.trace` and export."""
-    exporting = getattr(torch.compiler, "is_exporting", torch.compiler.is_compiling)  # before torch 2.7 there is none
-    return torch.jit.is_tracing() or exporting()
+    return torch.jit.is_tracing() or torch.compiler.is_exporting()
 
 
 def need_finite(values: Tensor | np.ndarray, name: str, *, where: str = "") -> None:

@@ -34,7 +34,7 @@ def checked_device(device: str | torch.device | int) -> torch.device:
     advice = f"use {' or '.join(map(repr, names))}"
     try:
         chosen = torch.device(device)
-    except (RuntimeError, TypeError):
+    except RuntimeError, TypeError:
         raise ValueError(f"unknown device {str(device)!r}; {advice}") from None
     if chosen.type == "meta":
         raise ValueError(f"device 'meta' cannot run a model; {advice}")

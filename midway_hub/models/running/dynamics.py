@@ -1,7 +1,5 @@
 """Running any dynamics on the frames of clips."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from torch import Tensor
 
@@ -146,7 +146,7 @@ class EncodedFrame:
         return self._padded[size]
 
 
-Frames: TypeAlias = Tensor | EncodedFrame
+type Frames = Tensor | EncodedFrame
 """Normalised frames (B, 3, H, W), or the result of `MidwayNetwork.encode_frame`."""
 
 

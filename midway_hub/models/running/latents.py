@@ -1,7 +1,7 @@
 """Motion latents as plain data: reading the forms in which users have them, and checking them against a network."""
 
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
@@ -11,7 +11,7 @@ from torch import Tensor
 from midway_hub.models.outputs import Motion
 from midway_hub.models.running.encoded_frame import EncodedFrame
 
-Latents: TypeAlias = Motion | Tensor | ArrayLike | tuple[Any, ...] | Mapping[int, Any]
+type Latents = Motion | Tensor | ArrayLike | tuple[Any, ...] | Mapping[int, Any]
 """A `Motion`; a tensor or an array per level, as a tuple or by level; or only that of the finest level."""
 
 

@@ -1,7 +1,5 @@
 """Running any segmentation head on frames of any size: whole, or in a sliding window (mmsegmentation's rule)."""
 
-from __future__ import annotations
-
 from numbers import Integral
 from typing import Any
 

@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from midway_hub.models.heads.base import Head
     from midway_hub.models.network import MidwayNetwork
 
-N = TypeVar("N")
 
 CHANGED_BY_ATTACHING = ("config", "load_report", "origins", "_loaded_samples", "_histories")
 
@@ -60,7 +59,9 @@ _caches: WeakKeyDictionary[Any, _HeadCache] = WeakKeyDictionary()
 """By the encoder, which a network shares with its views, and with none of its deep copies or pickles."""
 
 
-def with_default_head(net: N, task: str, *, offline: bool | None = None, warn: Callable[[str], None] = warn_user) -> N:
+def with_default_head[N](
+    net: N, task: str, *, offline: bool | None = None, warn: Callable[[str], None] = warn_user
+) -> N:
     """Return a view of a network with its checkpoint's default head for a task.
 
     Args:

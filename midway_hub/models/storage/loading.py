@@ -3,8 +3,6 @@
 The arguments of transformers work as they do there, or are refused by name.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 import os

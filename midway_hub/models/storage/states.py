@@ -3,8 +3,6 @@
 `state_dict()` always has every weight. Files leave out an encoder whose weights are the publisher's.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Refusing weights that do not fit an architecture, before the network takes memory."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

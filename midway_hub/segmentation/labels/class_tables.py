@@ -134,7 +134,7 @@ class ClassTable:
         ]
         return numberings if likely else [positions, *numberings]
 
-    def without_total(self) -> "ClassTable":
+    def without_total(self) -> ClassTable:
         """Return the table without the row of totals that a spreadsheet adds at its end.
 
         Raises:

@@ -134,7 +134,7 @@ def read_stored_ids(mask: Any) -> ObjectMask | None:
             return None
         labels = values.astype(np.uint8)
         object_numbers(labels, name)
-    except (OSError, TypeError, ValueError):
+    except OSError, TypeError, ValueError:
         return None
 
     # The usual reading also has the palette's colours

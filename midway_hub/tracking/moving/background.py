@@ -64,7 +64,7 @@ class Background:
         greys = [_grey(frames[position]) for position in chosen]
         shifts = torch.stack([_shift(greys[len(greys) // 2], grey) for grey in greys])
         shifts[:, :, 2] -= shifts[:, :, 2].median(0).values
-        reference = torch.stack([*map(_warp, greys, shifts)]).median(0).values
+        reference = torch.stack([*map(_warp, greys, shifts, strict=True)]).median(0).values
 
         def align(frame: Tensor) -> tuple[Tensor, float]:
             grey = _grey(frame)

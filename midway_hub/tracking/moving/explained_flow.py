@@ -1,7 +1,5 @@
 """How much of the flow masks explain, each by a quadratic motion model (Guess What Moves, section 3.1)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Segment moving objects in single frames by masks that explain the video's optical flow (after Guess What Moves)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import product

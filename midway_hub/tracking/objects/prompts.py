@@ -126,7 +126,7 @@ def checked_mask(mask: Any, *, binary: bool = False, planes: Planes | None = Non
 def _checked_box(box: Any) -> np.ndarray:
     try:
         corners = np.array(box.tolist() if isinstance(box, Tensor) else box, float).squeeze()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         corners = np.empty(0)
     if corners.shape != (4,) or not np.isfinite(corners).all() or (box_extent(corners) < 1).any():
         raise ValueError(

@@ -1,7 +1,5 @@
 """The published label propagation protocols and their hyperparameters."""
 
-from __future__ import annotations
-
 import colorsys
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The interface of the methods of point tracking, and the loop that tracks queries through a video."""
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -37,7 +35,7 @@ def checked_points(
     """
     try:
         array = np.array(points.detach().cpu().double().numpy() if isinstance(points, Tensor) else points, np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         array = np.empty(0)
     if array.shape[1:] == (1, 2):  # as OpenCV returns them
         array = array[:, 0]

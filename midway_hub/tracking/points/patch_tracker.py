@@ -1,7 +1,5 @@
 """Point tracking from patch to patch: the paper's rule (section 4.4), and feature matching."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

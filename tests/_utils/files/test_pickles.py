@@ -1,7 +1,5 @@
 """Pickles are read as data: tensors and arrays are restored, other objects are placeholders, and no code runs."""
 
-from __future__ import annotations
-
 import argparse
 import builtins
 import contextlib

@@ -57,7 +57,7 @@ def test_copies_and_saved_weights_know_nothing_of_it(net, tmp_path):
     assert list(traced.state_dict()) == list(net.state_dict())
     traced.save_pretrained(tmp_path)
     again = MidwayNetwork.from_pretrained(tmp_path)
-    assert all(map(torch.equal, again.state_dict().values(), net.state_dict().values()))
+    assert all(map(torch.equal, again.state_dict().values(), net.state_dict().values(), strict=True))
 
 
 @pytest.mark.whole

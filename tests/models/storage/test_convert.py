@@ -1,7 +1,5 @@
 """Converting the authors' checkpoints to safetensors: every key is checked, and the output is atomic."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -102,7 +102,7 @@ def test_edits_survive_or_are_refused(seed, checkpoints, tmp_path):
         for name in edits:
             EDITS[name](net)
         net.save_pretrained(tmp_path)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         refusable = {"unknown setting", *(("other count", "num_labels") if auto_class is AutoSegmenter else ())}
         assert refusable & {*edits}, edits
         return

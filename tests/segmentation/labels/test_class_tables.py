@@ -28,7 +28,7 @@ def random_table(generator):
     spellings = generator.choice([spellings, spellings[:1] * len(names)])
     columns = {
         generator.choice(NAME_TITLES): names,
-        generator.choice(VALUE_TITLES): [*map(str.format, spellings, values)],
+        generator.choice(VALUE_TITLES): [*map(str.format, spellings, values, strict=False)],
     }
     has_header = generator.random() < 0.8
     extras = {"color": ["#4682b4"] * 4, "pixels": ["5600", "40", "7", "1"], "note": ["a", "b", "c", ""]}

@@ -110,7 +110,7 @@ def test_legs_and_head_come_back(net):
 def test_moving_dancer_does_not_spread_to_the_crowd(net):
     frames, truth = davis("breakdance", range(6))
     masks = mh.segment_motion(frames, model=net, progress=False).mask("moving")
-    assert np.mean([*map(region_similarity, masks, truth > 0)]) > 0.6
+    assert np.mean([*map(region_similarity, masks, truth > 0, strict=True)]) > 0.6
 
 
 @needs_data

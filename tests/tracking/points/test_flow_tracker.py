@@ -388,8 +388,8 @@ def test_shared_passes_of_the_same_size_give_the_same_flow():
     passes = tuple(map(net.encode_frame, frames))
     flow = StreamingFlow(net)
     expected = flow.advance(*frames)
-    torch.testing.assert_close(flow.of_pairs(*map(flow.prepare, frames, passes)), expected)
-    assert not torch.allclose(flow.of_pairs(*map(flow.prepare, frames, passes[::-1])), expected)
+    torch.testing.assert_close(flow.of_pairs(*map(flow.prepare, frames, passes, strict=True)), expected)
+    assert not torch.allclose(flow.of_pairs(*map(flow.prepare, frames, passes[::-1], strict=True)), expected)
 
 
 def test_autocast_and_chunks_change_nothing(net, monkeypatch):

@@ -1,7 +1,5 @@
 """Flow providers, the flow cache, validity masks and flow crops."""
 
-from __future__ import annotations
-
 import errno
 import json
 import multiprocessing

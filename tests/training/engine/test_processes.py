@@ -21,7 +21,6 @@ from midway_hub.training.engine.settings import EngineSettings
 
 BATCH_SCRIPT = {"SLURM_JOB_NAME": "train", "SLURM_NNODES": "1", "SLURM_PROCID": "0", "SLURM_LOCALID": "0"}
 FOUR_TASKS = {**BATCH_SCRIPT, "SLURM_NTASKS": "4", "SLURM_NTASKS_PER_NODE": "4"}
-new_switch = pytest.mark.skipif(not hasattr(torch.backends, "fp32_precision"), reason="needs torch 2.9")
 
 
 @pytest.fixture
@@ -139,7 +138,6 @@ def test_numerics_flags_are_restored(monkeypatch):
     assert switches() == (False, False, True)
 
 
-@new_switch
 @pytest.mark.parametrize("backend", [torch.backends, torch.backends.cuda.matmul], ids=["all", "cuda"])
 def test_fp32_precision_is_preserved(backend):
     torch.backends.cuda.matmul.fp32_precision = "none"  # other tests leave "ieee", which does not inherit

@@ -106,7 +106,7 @@ def test_estimate_changes_nothing(tmp_path):
 
 
 def test_slurm_limits_cores_and_memory(monkeypatch):
-    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(32), raising=False)
+    monkeypatch.setattr("os.process_cpu_count", lambda: 32)
     assert cores_per_process(4) == 8
     for name, value in {"STEP_NUM_TASKS": "4", "CPUS_PER_TASK": "3", "MEM_PER_NODE": "100"}.items():
         monkeypatch.setenv(f"SLURM_{name}", value)

@@ -38,7 +38,7 @@ def test_muon_orthogonalises_and_resumes_exactly():
     resumed.load_state_dict(copy.deepcopy(optimizer.state_dict()))
     step(layer, optimizer, -gradient.flip(0))
     step(other, resumed, -gradient.flip(0))
-    assert all(map(torch.equal, layer.parameters(), other.parameters()))
+    assert all(map(torch.equal, layer.parameters(), other.parameters(), strict=True))
 
 
 def test_reused_examples_are_correct_and_reproducible():

@@ -1,7 +1,5 @@
 """The command groups that the evaluation commands are added to."""
 
-from __future__ import annotations
-
 import typer
 
 app = typer.Typer(no_args_is_help=True, help="Evaluate a checkpoint on a benchmark, following its published protocol.")

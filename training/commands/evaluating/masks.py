@@ -1,7 +1,5 @@
 """Commands that evaluate the masks of tracked and of moving objects."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any
 

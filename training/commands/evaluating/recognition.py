@@ -1,7 +1,5 @@
 """Commands that evaluate semantic segmentation and classification."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Any
 

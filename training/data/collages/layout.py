@@ -3,8 +3,6 @@
 Points are in pixels from the frame's centre. Distance is given as disparity: 0 is infinitely far, and about 1 is near.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

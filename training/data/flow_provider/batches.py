@@ -1,7 +1,5 @@
 """Compute or look up the flow of a batch, and crop it to the views."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Settings of the flow provider, and the function that creates it from them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

@@ -4,8 +4,6 @@ In the formulas, f is the forward flow at a pixel and b is the backward flow at 
 `flow` and `backward` are (B, 2, H, W) in pixels.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -2,14 +2,11 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.retries import Failure, RetryPolicy
 from midway_hub.media.download import FetchError, RateLimitError, TransientError, UnreachableError
 from midway_hub.training.data.manifests import Row, urls_of
-
-T = TypeVar("T")
 
 RETRIES = 4  # per file; one request in a thousand may fail on a healthy server
 PATIENCE = 7200.0  # seconds per file; some rate limits are reset only once an hour
@@ -28,7 +25,7 @@ def _classify(error: Exception) -> Failure | None:
     return Failure(str(error)) if isinstance(error, TransientError) else None
 
 
-def download_row(row: Row, get: Callable[..., T]) -> T:
+def download_row[T](row: Row, get: Callable[..., T]) -> T:
     """Return the file of a row from the first of its URLs that has it. `get` is `fetch` or `cached_download`.
 
     Raises:

@@ -82,7 +82,7 @@ def _source_frames(row: Row, downloads: Path) -> Iterator[np.ndarray]:
             write_file(file, download_row(row | {"path": source}, get))
         try:
             yield from [read_picture(file.read_bytes(), name)] if is_folder else _read_slice(file, row["frames"])
-        except (ValueError, VideoError):
+        except ValueError, VideoError:
             file.unlink()  # so that the next call downloads it again
             raise
 

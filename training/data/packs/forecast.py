@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -21,9 +21,6 @@ from midway_hub.training.data.packs.layout import PackError, PackSettings, frame
 HEADERS = 200  # maximum number of videos whose headers are read
 _NUM_SAMPLES = 8  # excerpts that are packed as a trial, from all over the videos
 _SAMPLE_FRAMES = 15  # per excerpt, at least
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 @dataclass(frozen=True)
@@ -110,7 +107,7 @@ def forecast_files(files: Sequence[tuple[str, str]], folder: Path, settings: Pac
 
 def usable_cores() -> int:
     """Return the number of CPU cores that this process may run on."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return os.process_cpu_count() or 1
 
 
 def free_bytes(folder: Path) -> int:
@@ -213,7 +210,7 @@ def _measure(header: Header, position: float, settings: PackSettings) -> _Sample
         )
 
 
-def _map_readable(items: Iterable[T], measure: Callable[[T], R], reasons: list[str]) -> list[R]:
+def _map_readable[T, R](items: Iterable[T], measure: Callable[[T], R], reasons: list[str]) -> list[R]:
     """Apply `measure` to each item. Unreadable videos are skipped, and their errors appended to `reasons`."""
     results = []
     for item in items:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path, PurePath
-from typing import IO, Any, Literal, Self, TypeVar
+from typing import IO, Any, Literal, Self
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
@@ -214,9 +214,6 @@ class PackInfo(_Record):
         return -(-len(self.videos) // self.videos_per_shard)
 
 
-R = TypeVar("R", bound=_Record)
-
-
 class PackFolder:
     """Reads and writes the files of a pack. Error messages refer to it as `name`, which defaults to its path."""
 
@@ -249,7 +246,7 @@ class PackFolder:
         """
         try:
             info = self._read_record(PackInfo, INFO_FILE, "pack again into an empty folder")
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise PackError(
                 f"{self.name} is not a pack: it has no {INFO_FILE}; create one with the pack command"
             ) from None
@@ -333,7 +330,7 @@ class PackFolder:
         name = self.shard_file(number, "npy")
         return {name: self.write(name, buffer.getvalue())}
 
-    def _read_record(self, record_type: type[R], name: str, remedy: str) -> R:
+    def _read_record[R: _Record](self, record_type: type[R], name: str, remedy: str) -> R:
         try:
             return record_type.model_validate_json(self.read(name))
         except ValidationError as error:

@@ -1,7 +1,5 @@
 """Write a pack shard by shard in worker processes. Packing can be resumed after any process is killed."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time
@@ -184,7 +182,7 @@ def _lock_folder(folder: PackFolder) -> Iterator[None]:
         raise PackError(
             f"another process is packing into {folder.path}; wait for it, or choose another folder"
         ) from None
-    except (FileExistsError, NotADirectoryError):
+    except FileExistsError, NotADirectoryError:
         raise PackError(f"{folder.path} is a file, not a folder; choose another output") from None
 
 

@@ -1,7 +1,5 @@
 """Work on the shards of a pack in several processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading
@@ -12,24 +10,20 @@ from contextvars import ContextVar, copy_context
 from multiprocessing import get_context
 from multiprocessing.connection import Connection, wait
 from multiprocessing.queues import SimpleQueue
-from typing import TypeVar
 
 from midway_hub.training.data.packs.layout import PackError
-
-Task = TypeVar("Task")
-Result = TypeVar("Result")
 
 POLL_INTERVAL = 0.1  # seconds between looks at the progress of the workers
 
 _progress: ContextVar[Callable[[int], None]] = ContextVar("progress")
 
 
-def run_tasks(
+def run_tasks[Task, Result](
     work: Callable[[Task], Result],
     tasks: Sequence[Task],
     processes: int,
     progress: Callable[[int], None] = lambda count: None,
-) -> Generator[Result, None, None]:
+) -> Generator[Result]:
     """Run `work` on every task in worker processes, and yield the results as they arrive.
 
     With one process or one task, the work runs in the calling process. Workers exit at once when the iterator is

@@ -1,7 +1,5 @@
 """Train segmentation on crops of cached feature maps, so that a frozen encoder runs once per view, not per step."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

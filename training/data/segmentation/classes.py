@@ -1,7 +1,5 @@
 """Class lists with their palettes, and the encodings that map the values in label files to classes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass

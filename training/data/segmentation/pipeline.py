@@ -1,7 +1,5 @@
 """mmsegmentation's standard pipeline: resize, crop and photometric distortion, within a grey level of OpenCV."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from pydantic import Field, model_validator

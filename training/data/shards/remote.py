@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import IO, Any, NamedTuple, TypeVar
+from typing import IO, Any, NamedTuple
 from urllib.parse import urlsplit
 
 from filelock import FileLock, Timeout
@@ -29,7 +29,6 @@ FIRST_WAIT = 1.0  # seconds before the first retry; the wait doubles with each a
 PATIENCE_PER_RETRY = 300.0  # seconds; the Hub's rate limits are reset every five minutes
 _PERMANENT_ERRORS = (FileNotFoundError, PermissionError, IsADirectoryError, ValueError, ImportError)  # never retried
 
-T = TypeVar("T")
 Reserve = Callable[[int], None]
 """Reserves cache space. A writer calls it with the size in bytes that its file is about to reach."""
 Write = Callable[[IO[bytes], Reserve], object]
@@ -120,7 +119,7 @@ def download(address: str, file: IO[bytes], facts: Facts, retries: int, reserve:
         raise ShardError(redacted(address), "was corrupted in transfer (sha256 mismatch)")
 
 
-def with_retries(address: str, ask: Callable[[], T], retries: int) -> T:
+def with_retries[T](address: str, ask: Callable[[], T], retries: int) -> T:
     """Run a request, and retry it with exponential backoff or after the wait that the server asks for.
 
     Args:
@@ -165,7 +164,7 @@ def _cause(error: BaseException) -> BaseException:
     return error
 
 
-def _request(address: str, operation: Callable[[Any, str], T], retries: int) -> T:
+def _request[T](address: str, operation: Callable[[Any, str], T], retries: int) -> T:
     """Call `operation(file system, path)` for an address, with retries."""
     return with_retries(address, lambda: operation(*_file_system(address)), retries)
 
@@ -330,7 +329,7 @@ class ShardCache:
         path = self._path(key, COMPLETE)
         try:
             file = path.open("rb")
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         with suppress(OSError):  # it was just evicted, or belongs to another user
             os.utime(path)

@@ -1,7 +1,5 @@
 """Read clips from the videos in shards. A run records its shards when it starts, so that resuming uses the same."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import logging

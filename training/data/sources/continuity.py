@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from PIL import Image
@@ -21,10 +21,8 @@ MIN_VIDEO_CORRELATION = 0.3  # the same in a video file, which may look sideways
 MIN_PEAK = 0.13  # of their phase correlation, if it pans; that of unrelated images is about 0.07
 FRAME_RATE_ADVICE = ". If these are frames that lie far apart, set data.frame_rate"
 
-File = TypeVar("File")
 
-
-def check_continuity(
+def check_continuity[File](
     videos: Sequence[Sequence[File]], read: Callable[[File, str], np.ndarray], location: object, advice: str = ""
 ) -> None:
     """Refuse image sequences in which consecutive images rarely show the same scene.
@@ -78,7 +76,7 @@ def check_videos(paths: Sequence[str], **options: Any) -> None:
             with open_video(path, **options) as video:
                 first = max(0, len(video) - MIN_PAIRS - 1) // 2
                 frames = video.get_frames(range(len(video))[first : first + MIN_PAIRS + 1])
-        except (VideoError, OSError):  # training reports it
+        except VideoError, OSError:  # training reports it
             continue
 
         related = [are_related(*pair, min_correlation=MIN_VIDEO_CORRELATION) for pair in pairwise(frames)]

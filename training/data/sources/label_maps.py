@@ -31,7 +31,7 @@ def _has_uniform_regions(file: Path) -> bool:
     try:
         with opened_picture(file, file.name) as (image, _):
             pixels = np.atleast_3d(np.asarray(image))
-    except (OSError, ValueError):  # training reports unreadable frames
+    except OSError, ValueError:  # training reports unreadable frames
         return False
 
     changes = (pixels[:, 1:] != pixels[:, :-1]).any(axis=2)

@@ -70,7 +70,7 @@ class Recordings:
             for number in numbers:
                 try:
                     (frame,) = video.get_frames([number])
-                except (VideoError, OSError):
+                except VideoError, OSError:
                     continue
                 yield number, video.timestamps[number], np.asarray(Image.fromarray(frame).resize(size, reducing_gap=2))
 

@@ -7,8 +7,6 @@ Each seed has its own blocks of random numbers, which are read in the same order
 removing or reordering a draw therefore changes the scenes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Render synthetic scenes: the visible layer at each pixel, its correspondence in other frames, and its colour."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import dataclass
 from functools import cached_property, lru_cache

@@ -1,7 +1,5 @@
 """Render synthetic scenes from seeds as pairs, clips and point tracks, with exact flow, occlusion and classes."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterator, Sequence

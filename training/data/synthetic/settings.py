@@ -1,7 +1,5 @@
 """Settings of synthetic scenes: the ranges from which their content and motion are sampled."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Synthetic scenes as training data: clips for pretraining, and mixtures of several families of scenes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property

@@ -3,8 +3,6 @@
 All randomness is drawn here, once per clip, as plain numbers. `transforms` applies the result deterministically.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, fields

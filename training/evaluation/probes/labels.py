@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -28,7 +27,6 @@ BDD100K = ("bdd100k/train", "bdd100k/val")
 
 _SPLIT_NAME = re.compile(rf"(?P<split>{'|'.join(SPLITS)})(?P<suffix>[\d_-].*)?")
 
-T = TypeVar("T")
 
 ReadExample = Callable[[], tuple[np.ndarray, np.ndarray]]
 """Returns an image (H, W, 3) uint8 and its class ids (H, W) uint8, in which 255 is unlabelled."""
@@ -165,7 +163,7 @@ def split_by_video(videos: Sequence[str]) -> tuple[list[int], list[int], str]:
     return train, [index for index in indices if videos[index] not in training], "by video"
 
 
-def evenly_spaced(items: Sequence[T], limit: int) -> list[T]:
+def evenly_spaced[T](items: Sequence[T], limit: int) -> list[T]:
     """Return at most `limit` items from all over a sequence."""
     count = min(limit, len(items))
     return [items[index * len(items) // count] for index in range(count)]

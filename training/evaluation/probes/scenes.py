@@ -4,8 +4,6 @@ A network needs an `encode` method, and a `config` with `patch_size` and `dynami
 `probe/variant/metric`; those that need dynamics are omitted for networks without them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path

@@ -1,11 +1,9 @@
 """One pass of the encoders that probes share, and the errors of predictions from it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -15,8 +13,6 @@ from midway_hub import MidwayNetwork
 from midway_hub.models.outputs import Motion
 from midway_hub.models.processing import IMAGENET, Normalisation
 from midway_hub.models.running.encoded_frame import EncodedFrame
-
-Key = TypeVar("Key")
 
 
 @dataclass(frozen=True)
@@ -80,7 +76,7 @@ def normalisation_of(encoder: Any) -> Normalisation:
     return processor.normalisation if processor else IMAGENET
 
 
-def concatenated(batches: Iterable[Mapping[Key, Tensor]]) -> dict[Key, Tensor]:
+def concatenated[Key](batches: Iterable[Mapping[Key, Tensor]]) -> dict[Key, Tensor]:
     """Concatenate the tensors that have the same key in all batches."""
     batches = list(batches)
     return {key: torch.cat([batch[key] for batch in batches]) for key in batches[0]}

@@ -47,7 +47,7 @@ class CachedFrame:
     flow: np.ndarray
 
     @classmethod
-    def load(cls, file: Path) -> "CachedFrame":
+    def load(cls, file: Path) -> CachedFrame:
         return cls(**load_file(file))
 
 

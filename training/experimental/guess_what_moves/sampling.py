@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -22,7 +22,6 @@ from midway_hub.training.experimental.guess_what_moves.settings import VideoSett
 
 logger = logging.getLogger("midway_hub")
 
-T = TypeVar("T")
 
 OFFSETS = (1, -1, 2, -2)  # from a frame to its neighbours, in units of `data.gap`
 WINDOW = Frames("window", 1 + len(OFFSETS))
@@ -174,7 +173,7 @@ def _samples(frames: Mapping[str, Sequence[int]], cuts: Mapping[str, Sequence[in
     return samples
 
 
-def evenly_spaced(samples: Sequence[T], count: int) -> list[T]:
+def evenly_spaced[T](samples: Sequence[T], count: int) -> list[T]:
     """Return at most `count` of the samples, spread over all of them."""
     count = min(count, len(samples))
     return [samples[(2 * index + 1) * len(samples) // (2 * count)] for index in range(count)]

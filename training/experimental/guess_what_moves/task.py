@@ -53,7 +53,7 @@ class RegionNetwork(TaskNetwork):
     def classifier(self) -> PatchClassifier:
         return cast(GuidedHead, self.model.segmentation_head).classifier
 
-    def train(self, mode: bool = True) -> "RegionNetwork":
+    def train(self, mode: bool = True) -> RegionNetwork:
         """Keep the head's BatchNorm from gathering statistics; see `scale_features`."""
         super().train(mode)
         self.model.eval()

@@ -13,8 +13,6 @@ ViT's CLS token replaces a ResNet's pooled features. One optimizer with three cl
 Covariances are computed per micro-batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, Literal
 

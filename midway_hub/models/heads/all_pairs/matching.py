@@ -5,8 +5,6 @@ from much larger cells, and lose it there for good. Iterations then repair the w
 hypotheses by how well they match, and searches around the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import cycle

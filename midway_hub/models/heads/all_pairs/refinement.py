@@ -3,8 +3,6 @@
 The same weights serve every level of an image pyramid, from the one that was matched down to the frame's size.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -1,7 +1,5 @@
 """The state that passes between the steps of a coarse-to-fine flow head."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

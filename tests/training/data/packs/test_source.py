@@ -101,7 +101,6 @@ def test_jpeg_shards_are_standard_tar_files(packs, tmp_path):
     numbers = []
     for shard in sorted((packs["jpeg"] / "shards").glob("*.tar")):
         with tarfile.open(shard) as tar:
-            tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
             tar.extractall(tmp_path)
             numbers += [member.name for member in tar]
     assert numbers[:2] == ["day/plain.mp4/000000.jpg", "day/plain.mp4/000001.jpg"]

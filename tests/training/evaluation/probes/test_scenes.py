@@ -135,7 +135,7 @@ def test_correct_perturbation_peaks_have_zero_error(pairs):
             return torch.cat([source[:, :1], grid.flatten(1, 2)], dim=1)
 
     net = make_deep_net()
-    motions = list(map(net.infer_motion, pairs.source.split(1), pairs.target.split(1)))
+    motions = list(map(net.infer_motion, pairs.source.split(1), pairs.target.split(1), strict=True))
     net.dynamics.levels["5"] = MovesRight()
     remembered = iter(motions)
     net.infer_motion = lambda source, target: next(remembered)
