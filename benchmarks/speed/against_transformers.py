@@ -1,9 +1,10 @@
 """The default model's speed over that of transformers' DINOv2-small, which has the same encoder.
 
-    python benchmarks/speed/against_transformers.py                   # net.encode at three sizes
+    python benchmarks/speed/against_transformers.py                   # encoding, preprocessing, loading, clips
     python benchmarks/speed/against_transformers.py --videos FOLDER   # also `features`, over a script with PyAV
 
-Both run in float32 at the same size, in turn. Figures are medians, and do not include loading the models.
+Both run in float32 at the same size, in turn. Figures are medians. Only `from_pretrained` includes loading the models,
+from the cache. A clip with its motion is compared with transformers' encoding of its frames.
 """
 
 import argparse
@@ -14,18 +15,34 @@ from itertools import islice
 from pathlib import Path
 
 import av
+import numpy as np
 import torch
 from encode import Case, medians
 from everything import processor
 from transformers import AutoImageProcessor, AutoModel
+from transformers.utils.logging import disable_progress_bar
 
 import midway_hub as mh
 from midway_hub._utils import console
 
+MODEL = "midway_dinov2_v3"
 BASELINE = "facebook/dinov2-small"
 SHAPES = ((1, 3, 224, 224), (4, 3, 224, 406), (1, 3, 336, 588))
+FRAME_SHAPES = ((1, 1080, 1920, 3), (8, 1080, 1920, 3), (1, 240, 320, 3), (8, 240, 320, 3))  # for the processor
+SHORT_SIDE = 224  # pixels that the processors resize to
+PROCESSOR_ROUNDS = 51
+CLIP_SHAPE = (1, 8, 3, 224, 392)
 NUM_VIDEOS = 20
 BATCH_SIZE = 8  # frames, of the script
+
+
+def processor_cases(net: mh.MidwayNetwork, shape: tuple[int, ...]) -> dict[str, Case]:
+    frames = list(np.random.default_rng(0).integers(256, size=shape, dtype=np.uint8))
+    ours = net.image_processor.with_short_side(SHORT_SIDE)
+    height, width = ours.resized(frames[0].shape[:2])
+    size = {"height": height, "width": width}
+    baseline = AutoImageProcessor.from_pretrained(BASELINE, size=size, do_center_crop=False)
+    return {"ours": partial(ours, frames), "baseline": partial(baseline, frames, return_tensors="pt")}
 
 
 def feature_cases(net: mh.MidwayNetwork, baseline: torch.nn.Module, videos: list[Path], every: int) -> dict[str, Case]:
@@ -49,12 +66,25 @@ def feature_cases(net: mh.MidwayNetwork, baseline: torch.nn.Module, videos: list
 
 def comparisons(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, Case], int]]:
     """Yield the title, the two cases and the number of rounds of each comparison."""
-    net = mh.MidwayNetwork.from_pretrained("midway_dinov2_v3")
+    net = mh.MidwayNetwork.from_pretrained(MODEL)
     baseline = AutoModel.from_pretrained(BASELINE)
     for shape in SHAPES:
         images = torch.randn(shape)
         cases = {"ours": partial(net.encode, images), "baseline": partial(baseline, images)}
         yield f"net.encode, {shape[0]} of {shape[2]}×{shape[3]}", cases, options.rounds
+    for shape in FRAME_SHAPES:
+        yield f"processor, {shape[0]} of {shape[1]}×{shape[2]}", processor_cases(net, shape), PROCESSOR_ROUNDS
+
+    cases = {
+        "ours": partial(mh.MidwayNetwork.from_pretrained, MODEL),
+        "baseline": partial(AutoModel.from_pretrained, BASELINE),
+    }
+    yield "from_pretrained", cases, options.rounds
+
+    clip = torch.randn(CLIP_SHAPE)
+    cases = {"ours": partial(net, clip), "baseline": partial(baseline, clip[0])}
+    yield f"clip, {CLIP_SHAPE[1]} of {CLIP_SHAPE[3]}×{CLIP_SHAPE[4]}", cases, options.rounds
+
     if options.videos:
         videos = sorted(options.videos.rglob("*.mp4"))[:NUM_VIDEOS]
         yield f"features, {len(videos)} videos", feature_cases(net, baseline, videos, options.every), 1
@@ -65,18 +95,19 @@ def main() -> None:
     parser.add_argument("--videos", type=Path, help=f"a folder, whose first {NUM_VIDEOS} MP4 files are read")
     parser.add_argument("--every", type=int, default=5, help="read every n-th frame")
     parser.add_argument("--threads", type=int, nargs="+", default=[1, 2])
-    parser.add_argument("--rounds", type=int, default=7, help="of net.encode")
+    parser.add_argument("--rounds", type=int, default=7, help="of net.encode, from_pretrained and the clip")
     parser.add_argument("--cpu-time", action="store_true", help="measure CPU time, as on a busy machine")
     options = parser.parse_args()
     clock = time.process_time if options.cpu_time else time.perf_counter
 
     torch.set_grad_enabled(False)
+    disable_progress_bar()
     rows = []
     for title, cases, rounds in comparisons(options):
         for threads in options.threads:
             torch.set_num_threads(threads)
             ours, baseline = medians(cases, rounds, torch.device("cpu"), clock, warm_up=rounds > 1).values()
-            rows.append([title, str(threads), f"{ours:.3f}", f"{baseline:.3f}", f"{baseline / ours:.2f}"])
+            rows.append([title, str(threads), f"{ours:.4f}", f"{baseline:.4f}", f"{baseline / ours:.2f}"])
     console.table(processor(), ["what", "threads", "seconds", "transformers", "speed-up"], rows)
 
 
