@@ -34,6 +34,11 @@ def pixels_from_array(array: np.ndarray | Tensor, name: str, stretch: Range | No
     Returns:
         (..., 3, H, W) float32 in [0, 1], contiguous, on the tensor's device. A float tensor keeps its gradient.
     """
+    return unit_pixels(compact_pixels(array, name, stretch))
+
+
+def compact_pixels(array: np.ndarray | Tensor, name: str, stretch: Range | None = None) -> Tensor:
+    """Do as `pixels_from_array`, but leave grey and RGB of 8 bits as uint8, in the array's memory and layout."""
     shape = tuple(array.shape)
     if 0 in shape:
         raise ValueError(f"{name} is empty: shape {shape}")
@@ -45,7 +50,8 @@ def pixels_from_array(array: np.ndarray | Tensor, name: str, stretch: Range | No
         pixels = pixels.movedim(-1, -3)
     if stretch is None and pixels.dtype == torch.uint16:
         stretch = default_range(colour_values(array, name))
-    pixels = _to_unit(pixels, name, is_stretched=stretch is not None)
+    if pixels.dtype != torch.uint8 or stretch is not None or pixels.shape[-3] == 4:
+        pixels = _to_unit(pixels, name, is_stretched=stretch is not None)
 
     alpha = None
     if pixels.shape[-3] == 4:
@@ -55,7 +61,14 @@ def pixels_from_array(array: np.ndarray | Tensor, name: str, stretch: Range | No
         pixels = ((pixels - low) / (high - low or 1.0)).clamp(0, 1)
     if alpha is not None:
         pixels = _composite(pixels, alpha)
-    return pixels.expand(*pixels.shape[:-3], 3, *pixels.shape[-2:]).contiguous()
+    return pixels.expand(*pixels.shape[:-3], 3, *pixels.shape[-2:])
+
+
+def unit_pixels(pixels: Tensor) -> Tensor:
+    """Return pixels that are uint8, or floats in [0, 1] already, as contiguous floats in [0, 1]."""
+    if pixels.is_floating_point():
+        return pixels.contiguous()
+    return pixels.to(torch.float32, memory_format=torch.contiguous_format).div_(_FULL_SCALE[pixels.dtype])
 
 
 def colour_values(array: np.ndarray | Tensor, name: str) -> np.ndarray:
@@ -122,10 +135,9 @@ def _as_tensor(array: np.ndarray | Tensor, name: str) -> Tensor:
 
 
 def _to_unit(pixels: Tensor, name: str, *, is_stretched: bool) -> Tensor:
-    full = _FULL_SCALE.get(pixels.dtype)
+    if not pixels.is_floating_point():
+        return unit_pixels(pixels)
     pixels = pixels.to(torch.float32, memory_format=torch.contiguous_format)
-    if full is not None:
-        return pixels.div_(full)
     low, high = bounds(pixels)
     if not (math.isfinite(low) and math.isfinite(high)):
         broken = int((~pixels.isfinite()).sum())

@@ -1,4 +1,4 @@
-"""Loads frames and clips from files, arrays, lists and stacks as float tensors in [0, 1]."""
+"""Loads frames and clips from files, arrays, lists and stacks as RGB tensors."""
 
 import os
 from typing import Any
@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.media.arrays import colour_values, is_uint16, layout, pixels_from_array
+from midway_hub.media.arrays import colour_values, compact_pixels, is_uint16, layout, pixels_from_array, unit_pixels
 from midway_hub.media.picture_files import opened_picture, upright_pixels
 from midway_hub.media.video.depth import StreamScale, default_range
 from midway_hub.models.processing.validation import check_dense_tensor
@@ -62,28 +62,28 @@ def load_frames(source: Any, *, name: str = "frames") -> list[Tensor]:
     """Read one image, or a list or stack (T, H, W, C) or (T, C, H, W) of them; errors are those of `load_frame`.
 
     Returns:
-        One (3, H, W) float32 tensor in [0, 1] per image, in order; sizes may differ.
+        One (3, H, W) tensor per image, in order, as `compact_pixels` returns it; sizes may differ.
     """
     depth = nesting(source, name)
     if depth == 0:
-        return [load_frame(source, name=name)]
+        return [compact_pixels(*decode_frame(source, name))]
     if depth > 1:
         raise ValueError(f"{name} contains clips (lists of frames); expected single frames")
     if not isinstance(source, (list, tuple)):
-        return list(pixels_from_array(source, name).unbind(0))
+        return list(compact_pixels(source, name).unbind(0))
 
     # As in a stack, all frames of 16 bits get one scale, so that unchanged pixels stay unchanged
     decoded = [decode_frame(_flat(item, f"{name}[{i}]"), f"{name}[{i}]") for i, item in enumerate(source)]
     deep = [colour_values(pixels, title).ravel() for pixels, title in decoded if is_uint16(pixels)]
     scale = default_range(np.concatenate(deep)) if deep else None
-    return [pixels_from_array(pixels, title, scale if is_uint16(pixels) else None) for pixels, title in decoded]
+    return [compact_pixels(pixels, title, scale if is_uint16(pixels) else None) for pixels, title in decoded]
 
 
 def load_clips(source: Any, *, name: str = "clips") -> list[Tensor]:
     """Read one clip (a list of frames or a stack), or a list or stack of them; errors are those of `load_frame`.
 
     Returns:
-        One (T, 3, H, W) float32 tensor in [0, 1] per clip, in order; sizes and lengths may differ between clips.
+        One (T, 3, H, W) tensor per clip, in order, as `compact_pixels` returns it; sizes and lengths may differ.
     """
     depth = nesting(source, name)
     if depth == 0:
@@ -94,7 +94,7 @@ def load_clips(source: Any, *, name: str = "clips") -> list[Tensor]:
         raise ValueError(f"{name} is nested {depth} deep; expected a list of clips, each a list of frames")
     if isinstance(source, (list, tuple)):
         return [_load_clip(item, f"{name}[{i}]") for i, item in enumerate(source)]
-    return list(pixels_from_array(source, name).unbind(0))
+    return list(compact_pixels(source, name).unbind(0))
 
 
 def nesting(source: Any, name: str = "frames") -> int:
@@ -113,11 +113,15 @@ def _load_clip(source: Any, name: str) -> Tensor:
     if depth != 1:
         raise ValueError(f"{name} is {'a single frame' if depth == 0 else 'nested deeper'}; a clip is a list of frames")
     if isinstance(source, (np.ndarray, Tensor)):
-        return pixels_from_array(source, name)
+        return compact_pixels(source, name)
     frames = load_frames(source, name=name)
     sizes = sorted({f"{frame.shape[-2]}×{frame.shape[-1]}" for frame in frames})
     if len(sizes) > 1:
         raise ValueError(f"{name} contains frames of {', '.join(sizes)}; the frames of a clip must be of one size")
+    if len({frame.dtype for frame in frames}) > 1:
+        frames = [*map(unit_pixels, frames)]
+    if all(frame.stride(0) == 1 for frame in frames):  # keeping the channels last makes the copy several times as fast
+        return stack([frame.movedim(0, -1) for frame in frames], name).movedim(-1, 1)
     return stack(frames, name)
 
 

@@ -6,6 +6,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from midway_hub.media.arrays import unit_pixels
+from midway_hub.models.processing.resizing import resize_uint8, suits_resize_uint8
+
 Size = tuple[int, int]
 
 FITS = ("pad", "patches", "resize", "shortest", "contain", "crop")
@@ -93,10 +96,14 @@ def place(source: Size, fit: str, size: Size | None, multiple: int) -> tuple[Pla
 
 
 def to_model(frames: Tensor, placement: Placement, model_size: Size, resample: str) -> Tensor:
-    """Resize, crop and pad frames (..., 3, H, W) in [0, 1] as their placement says; differentiable."""
+    """Resize, crop and pad frames (..., 3, H, W), uint8 or in [0, 1], to floats in [0, 1]; differentiable."""
     (top, left), (height, width) = placement.offset, placement.kept
-    if placement.resized != placement.source:
-        frames = _interpolate(frames, placement.resized, resample).clamp(0, 1)  # bicubic overshoots at edges
+    if placement.resized == placement.source:
+        frames = unit_pixels(frames)
+    elif suits_resize_uint8(frames, placement.resized):
+        frames = resize_uint8(frames, placement.resized, resample).clamp_(0, 1)  # bicubic overshoots at edges
+    else:
+        frames = _interpolate(unit_pixels(frames), placement.resized, resample).clamp(0, 1)
     frames = frames[..., top : top + height, left : left + width]
     return _pad_edges(frames, (0, model_size[1] - width, 0, model_size[0] - height))
 

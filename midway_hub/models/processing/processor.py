@@ -12,7 +12,7 @@ from typing import Any, TypedDict, overload
 from torch import Tensor
 from transformers.image_processing_utils import BaseImageProcessor, BatchFeature
 
-from midway_hub.media.arrays import pixels_from_array
+from midway_hub.media.arrays import compact_pixels
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.outputs import FlowOutput
 from midway_hub.models.processing.description import fit_in_words, placement_in_words
@@ -327,7 +327,7 @@ class MidwayImageProcessor(BaseImageProcessor):
         if (images is None) == (clips is None):
             raise ValueError(f"pass either images or clips, got {'neither' if images is None else 'both'}")
         if isinstance(images, Tensor) and nesting(images, "images") == 1:
-            return self._preprocess_stack(pixels_from_array(images, "images"))
+            return self._preprocess_stack(compact_pixels(images, "images"))
         if images is not None:
             name, load = "images", load_clips if nesting(images, "images") > 1 else load_frames
             items = load(images, name=name)
@@ -479,7 +479,7 @@ class MidwayImageProcessor(BaseImageProcessor):
         return " ".join(sentences)
 
     def _preprocess_stack(self, frames: Tensor) -> MidwayInputs:
-        """Fit frames (B, 3, H, W) in [0, 1] all at once."""
+        """Fit frames (B, 3, H, W), uint8 or in [0, 1], all at once."""
         geometry = self._geometry([(int(frames.shape[-2]), int(frames.shape[-1]))] * len(frames), "images")
         fitted = to_model(frames, geometry.placements[0], geometry.model_size, self.resample)
         return MidwayInputs({"pixel_values": self.normalisation(fitted)}, geometry=geometry)

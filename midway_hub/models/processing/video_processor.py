@@ -180,7 +180,7 @@ def _is_batch(videos: Any) -> bool:
 
 
 def _sections(video: Any, num_frames: int | None) -> Iterator[Tensor]:
-    """Yield the sampled frames (n, 3, H, W) of each section of a video, in [0, 1]; without `num_frames`, all frames."""
+    """Yield the sampled frames (n, 3, H, W) of each section of a video; without `num_frames`, all frames."""
     if isinstance(video, str | os.PathLike):
         path = cached_download(video) if isinstance(video, str) and is_url(video) else Path(video).expanduser()
         if not path.is_dir():

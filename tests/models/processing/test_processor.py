@@ -15,6 +15,7 @@ from processes import run_python
 from torch.nn import functional as F
 from transformers import AutoImageProcessor, PreTrainedConfig
 
+from midway_hub.media.arrays import unit_pixels
 from midway_hub.models.outputs import FlowOutput
 from midway_hub.models.processing import (
     IMAGENET_MEAN,
@@ -306,12 +307,12 @@ def test_gradients_reach_a_float_tensor(fit: str, size: int | tuple[int, int] | 
     assert (pixels.grad[..., 20, 25] > 0).all()
 
 
-def test_load_frames_gives_unit_range_tensors_in_order() -> None:
+def test_load_frames_gives_compact_tensors_in_order() -> None:
     images = [picture(5, 9, seed=seed) for seed in range(3)]
     frames = load_frames([images[0], Image.fromarray(images[1]), torch.from_numpy(images[2]).permute(2, 0, 1)])
     for frame, image in zip(frames, images, strict=True):
-        assert frame.dtype == torch.float32
-        torch.testing.assert_close(frame, torch.from_numpy(image).permute(2, 0, 1) / 255)
+        assert frame.dtype == torch.uint8
+        torch.testing.assert_close(unit_pixels(frame), torch.from_numpy(image).permute(2, 0, 1) / 255)
     assert [frame.shape for frame in load_frames(np.stack(images))] == [(3, 5, 9)] * 3
     assert [frame.shape for frame in load_frames(images[0])] == [(3, 5, 9)]
 
