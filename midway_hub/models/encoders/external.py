@@ -2,7 +2,7 @@
 
 import copy
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -63,8 +63,7 @@ class ExternalEncoder(PublishedMixin):
         parameters = dict(module.named_parameters())
         self._has_cls = any(name.endswith(CLS) for name in parameters)
         self.embed_dim = self._width(config)
-        used = (value for name, value in parameters.items() if not name.endswith("mask_token"))
-        self.config = replace(config, sha256=values_digest(used))
+        self.config = replace(config, sha256=values_digest(parameters))
 
     @property
     def blocks(self) -> Sequence[nn.Module]:
@@ -205,10 +204,13 @@ class ExternalEncoder(PublishedMixin):
 
 
 @torch.no_grad()
-def values_digest(tensors: Iterable[Tensor]) -> str:
-    """Return the sha256 of shapes and values in no order, for weights of a library whose versions rename them."""
+def values_digest(weights: Mapping[str, Tensor]) -> str:
+    """Return the sha256 of shapes and values in no order, since versions of a library rename its weights.
+
+    A mask token is left out, because features do not depend on it.
+    """
     digests = []
-    for tensor in tensors:
+    for tensor in (value for name, value in weights.items() if not name.endswith("mask_token")):
         values = tensor.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()
         digest = hashlib.sha256(f"{tuple(tensor.shape)}".encode())
         digest.update(values.data)

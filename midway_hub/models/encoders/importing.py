@@ -2,15 +2,20 @@
 
 import copy
 from collections.abc import Container, Mapping
+from dataclasses import replace
 from typing import Any
 
 import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+from torch import Tensor
 
+from midway_hub.hub.repository import commit_of
 from midway_hub.models.auto.global_state import TRANSFORMERS_LOCK
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.encoders.external import ExternalEncoder
-from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.external import ExternalEncoder, values_digest
+from midway_hub.models.encoders.libraries import download_external, load_external
 from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.encoders.vit import MidwayEncoder, timm_keys
 from midway_hub.models.layers.initialisation import SkipMetaInitialisation
@@ -52,6 +57,37 @@ CHECKSUMS = {
 
 
 @torch.inference_mode(False)
+def load_encoder(source: FrozenEncoderConfig, **access: Any) -> ExternalEncoder | MidwayEncoder:
+    """Load an encoder as a network has it; the arguments and errors are those of `load_external`."""
+    encoder = _read_known(source, access)
+    return imported(load_external(source, **access)) if encoder is None else encoder
+
+
+def _read_known(source: FrozenEncoderConfig, access: Mapping[str, Any]) -> MidwayEncoder | None:
+    """Read an encoder of `ARCHITECTURES` from its file, which saves building the model of its library.
+
+    Returns:
+        None for another encoder, or if the file does not contain exactly the pinned weights.
+    """
+    known = known_source(source.source)
+    file = download_external(source, **access) if known and known.sha256 == source.sha256 else None
+    if file is None:
+        return None
+    try:
+        weights = load_file(file)
+    except OSError, SafetensorError:
+        return None
+    if values_digest(weights) != source.sha256:
+        return None
+
+    revision = commit_of(file) if source.library == "transformers" else source.revision
+    try:
+        return _with_weights(replace(source, revision=revision), weights)
+    except KeyError, RuntimeError:  # the hash does not cover the names
+        return None
+
+
+@torch.inference_mode(False)
 def imported(encoder: ExternalEncoder | MidwayEncoder) -> ExternalEncoder | MidwayEncoder:
     """Record a newly loaded encoder's weights as published, and move them to a `MidwayEncoder` if one can run them."""
     if encoder.published is not None:
@@ -59,9 +95,13 @@ def imported(encoder: ExternalEncoder | MidwayEncoder) -> ExternalEncoder | Midw
     if not _is_known(encoder.config):
         encoder.published = PublishedWeights.of(encoder.config, encoder.state_dict(), load_published)
         return encoder
+    return _with_weights(encoder.config, encoder.state_dict())
 
-    vit = empty_encoder(encoder.config)
-    weights = timm_keys(encoder.state_dict())
+
+def _with_weights(source: FrozenEncoderConfig, state: Mapping[str, Tensor]) -> MidwayEncoder:
+    """Build an encoder of `ARCHITECTURES` with a copy of weights that are named as in its library."""
+    vit = empty_encoder(source)
+    weights = timm_keys(state)
     vit.load_state_dict({name: tensor.clone() for name, tensor in weights.items()}, assign=True)  # they map a file
     return vit
 
@@ -111,11 +151,11 @@ def _is_known(source: FrozenEncoderConfig) -> bool:
 
 
 def load_published(source: FrozenEncoderConfig) -> MidwayEncoder | ExternalEncoder:
-    """Load an encoder as a network has it. The random state is not affected, so seeded initialisation is not either."""
+    """Do as `load_encoder` without affecting the random state, and with it seeded initialisation."""
     with TRANSFORMERS_LOCK, torch.random.fork_rng(devices=()):
         dtype = torch.get_default_dtype()
         torch.set_default_dtype(torch.float32)  # its hash is that of float32 weights
         try:
-            return imported(load_external(source))
+            return load_encoder(source)
         finally:
             torch.set_default_dtype(dtype)

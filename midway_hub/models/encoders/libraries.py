@@ -72,16 +72,27 @@ def load_external(source: FrozenEncoderConfig | str, **access: Any) -> ExternalE
     return encoder
 
 
+def download_external(config: FrozenEncoderConfig, **access: Any) -> Path | None:
+    """Download an encoder as `load_external` does, and return its weight file; None if it is not on the Hub."""
+    with _naming_encoder(config):
+        download = _download(config, access)
+    return None if download is None else download[1]
+
+
+def _download(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> tuple[Repository, Path] | None:
+    """Download a model of timm or transformers, and return its repository and weight file; None if it has none."""
+    if config.is_local or not config.trained or config.library == "midway":
+        return None
+    return _download_timm(config.name, access) if config.library == "timm" else _fetch_transformers(config, access)
+
+
 def _remove_unverified(config: FrozenEncoderConfig, access: Mapping[str, Any]) -> None:
     """Remove the download of an encoder with unexpected weights, unless a checksum shows that they were published so.
 
     Raises:
         CorruptWeightsError: It was removed.
     """
-    if config.is_local or not config.trained or config.library == "midway":
-        return
-    cached = {**access, "local_files_only": True, "force_download": False}
-    download = _download_timm(config.name, cached) if config.library == "timm" else _fetch_transformers(config, cached)
+    download = _download(config, {**access, "local_files_only": True, "force_download": False})
     if download is None:
         return
     repository, file = download

@@ -30,8 +30,7 @@ from midway_hub.models.auto.global_state import quiet_loading
 from midway_hub.models.config import DEFAULT_LABELS, LABEL_KEYWORDS, MidwayConfig, checked_precision
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
-from midway_hub.models.encoders.importing import empty_encoder, imported, includes_encoder, is_importable
-from midway_hub.models.encoders.libraries import load_external
+from midway_hub.models.encoders.importing import empty_encoder, includes_encoder, is_importable, load_encoder
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.running.devices import checked_device, choose_device
 from midway_hub.models.running.precision import best_precision, explain_precision
@@ -319,7 +318,7 @@ def _load_encoder_of(
             encoder = empty_encoder(source).to_empty(device="cpu").float()
     else:
         try:
-            encoder = imported(load_external(source, **access))
+            encoder = load_encoder(source, **access)
         except NOT_DOWNLOADED as error:
             if is_importable(config) and files.kind != "registry name":
                 error.args = (f"{error} A folder from save_pretrained(..., include_encoder=True) needs no download.",)
