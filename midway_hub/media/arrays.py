@@ -164,6 +164,9 @@ def frame_tensor(frame: np.ndarray, device: torch.device | str = "cpu") -> Tenso
 
 
 def bounds(tensor: Tensor) -> tuple[float, float]:
-    """Return the least and the largest value in one reduction; both are NaN where any value is."""
-    low, high = torch.stack(torch.aminmax(tensor.detach())).tolist()
+    """Return the least and the largest value with one synchronisation; both are NaN where any value is."""
+    values = tensor.detach()
+    # `aminmax` copies a tensor that is not contiguous, which takes several times as long as reading it twice.
+    extremes = torch.aminmax(values) if values.is_contiguous() else (values.amin(), values.amax())
+    low, high = torch.stack(extremes).tolist()
     return low, high

@@ -57,7 +57,7 @@ def sizes_are_free() -> bool:
 def need_finite(values: Tensor | np.ndarray, name: str, *, where: str = "") -> None:
     """Refuse results that hold NaN or infinity, before a file, a picture or a number is made of them.
 
-    Where all is well it costs one reduction, so it is called once per batch, and not by what training runs. Nothing is
+    It costs one synchronisation, so it is called once per batch, and not by what training runs. Nothing is
     refused while values cannot be looked at, as in `torch.compile`. The error calls them `name`, and may say `where`.
     """
     if isinstance(values, Tensor):
@@ -143,7 +143,7 @@ def check_size(height: int, width: int, *, name: str, multiple: int) -> None:
 
 
 def check_values(frames: Tensor, name: str, normalisation: Callable[[], Normalisation]) -> None:
-    """Refuse values that no normalised frame has, in one reduction; `check_frames` describes the arguments."""
+    """Refuse values that no normalised frame has, with one synchronisation; `check_frames` describes the arguments."""
     if is_recorded(frames):
         return
     low, high = bounds(frames)

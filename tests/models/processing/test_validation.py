@@ -225,6 +225,15 @@ def test_one_value_that_is_not_finite_is_enough(kind, value):
         need_finite(zeros, "it")
 
 
+@pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
+def test_cropped_tensor_is_checked_within_the_crop(value):
+    logits = torch.zeros(2, 40, 40)
+    logits[1, 35, 35] = value
+    need_finite(logits[:, :35, :35], "it")
+    with pytest.raises(ValueError, match=f"it contains 1 {SAID}"):
+        need_finite(logits[:, :36, :36], "it")
+
+
 @pytest.mark.parametrize("largest", [3e38, 6e4])
 def test_values_that_are_large_but_finite_are_results(largest):
     need_finite(torch.full((1000,), largest), "it")
