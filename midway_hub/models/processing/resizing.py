@@ -15,8 +15,8 @@ from torch import Tensor
 from midway_hub.models.processing.validation import is_recorded
 
 KERNEL_WIDTH = 4  # pixels of the coarser grid that the bicubic kernel covers; the bilinear one is narrower
-BAND_VALUES = 2**19  # about as many are read at a time, so that they stay in the processor's cache
-BAND_MULTIPLE = 16  # output rows; transposed, they fill a cache line
+STRIP_VALUES = 2**19  # about as many are converted at a time, so that they stay in the processor's cache
+STRIP_MULTIPLE = 64  # columns; in uint8, they fill a cache line
 
 
 def suits_resize_uint8(frames: Tensor, size: tuple[int, int]) -> bool:
@@ -37,20 +37,25 @@ def resize_uint8(frames: Tensor, size: tuple[int, int], mode: str) -> Tensor:
     Returns:
         (..., C, h, w) float32, in which 1 is white.
     """
-    *batch, channels, height, width = frames.shape
+    height, width = frames.shape[-2:]
     rows, row_weights = _taps(height, size[0], mode)
     columns, column_weights = _taps(width, size[1], mode)
     row_weights /= 255
 
-    resized = frames.new_empty((*batch, channels, *size), dtype=torch.float32)
-    transposed = resized.new_empty(width, channels, size[0])
-    for index in np.ndindex(*batch):
-        _sum_rows(frames[index].permute(1, 0, 2), rows, row_weights, out=transposed.permute(2, 1, 0))
-        _sum_rows(transposed, columns, column_weights, out=resized[index].permute(2, 0, 1))
+    # Interleaved channels are resized together, and planes one by one, so that rows are read in the order of memory.
+    images = frames.movedim(-3, -1) if frames.stride(-3) == 1 else frames[..., None]
+    channels = images.shape[-1]
+
+    # Each pass resizes the first axis and moves it last: (H, W, C) becomes (W, C, h), and then (C, h, w).
+    resized = frames.new_empty((*frames.shape[:-2], *size), dtype=torch.float32)
+    halfway = resized.new_empty(width * channels, size[0])
+    for index in np.ndindex(images.shape[:-3]):
+        _sum_rows(images[index].flatten(1), rows, row_weights, out=halfway.T)
+        _sum_rows(halfway.view(width, -1), columns, column_weights, out=resized[index].view(-1, size[1]).T)
     return resized
 
 
-def _taps(source: int, target: int, mode: str) -> tuple[np.ndarray, Tensor]:
+def _taps(source: int, target: int, mode: str) -> tuple[Tensor, Tensor]:
     """Return the K consecutive input pixels that each output pixel reads, and their weights; both (target, K)."""
     scale = source / target
     count = min(math.ceil(KERNEL_WIDTH * max(scale, 1)), source)
@@ -61,19 +66,11 @@ def _taps(source: int, target: int, mode: str) -> tuple[np.ndarray, Tensor]:
     # Column k of the comb is 1 at every K-th pixel from k on. A kernel covers one of them, so torch returns its weight.
     comb = torch.from_numpy((np.arange(source)[:, None] % count == np.arange(count)).astype(np.float32))
     weights = F.interpolate(comb[None, None], (target, count), mode=mode, antialias=True)[0, 0]
-    return indices, weights.gather(1, torch.from_numpy(indices % count))
+    return torch.from_numpy(indices), weights.gather(1, torch.from_numpy(indices % count))
 
 
-def _sum_rows(values: Tensor, indices: np.ndarray, weights: Tensor, *, out: Tensor) -> None:
-    """Write weighted sums of the rows of `values` (N, A, B) into `out` (M, A, B), given their `_taps`."""
-    if values.stride(1) < values.stride(2):  # read in the order of memory
-        values, out = values.mT, out.mT
-    step = BAND_MULTIPLE * math.ceil(len(out) * BAND_VALUES / values.numel() / BAND_MULTIPLE)
-
-    for start in range(0, len(out), step):
-        band = slice(start, start + step)
-        first, last = int(indices[band][0, 0]), int(indices[band][-1, -1])
-        rows = values[first : last + 1].to(torch.float32, memory_format=torch.contiguous_format).flatten(1)
-        terms = torch.from_numpy(indices[band] - first)
-        sums = F.embedding_bag(terms, rows, mode="sum", per_sample_weights=weights[band])
-        out[band] = sums.unflatten(1, out.shape[1:])
+def _sum_rows(values: Tensor, indices: Tensor, weights: Tensor, *, out: Tensor) -> None:
+    """Write weighted sums of the rows of `values` (N, L) into `out` (M, L), given their `_taps`."""
+    step = STRIP_MULTIPLE * math.ceil(STRIP_VALUES / len(values) / STRIP_MULTIPLE)
+    for strip, sums in zip(values.split(step, 1), out.split(step, 1), strict=True):
+        sums.copy_(F.embedding_bag(indices, strip.float(), mode="sum", per_sample_weights=weights))

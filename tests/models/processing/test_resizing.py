@@ -54,6 +54,8 @@ def test_batch_and_layout_change_no_bit():
     alone = torch.stack([resize_uint8(frame, (40, 51), "bicubic") for frame in clips.flatten(0, 1)])
     channels_last = clips.movedim(2, -1).contiguous().movedim(-1, 2)
     cropped = F.pad(clips, (3, 3, 2, 2))[..., 2:-2, 3:-3]
+    rotated = clips.mT.contiguous().mT
+    assert_close(resize_uint8(rotated, (40, 51), "bicubic").flatten(0, 1), alone, atol=2e-6, rtol=0)
     for frames in (clips, channels_last, cropped):
         assert torch.equal(resize_uint8(frames, (40, 51), "bicubic").flatten(0, 1), alone)
 
