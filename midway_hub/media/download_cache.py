@@ -127,7 +127,8 @@ class _Copy:
 
 def _file_name(url: str) -> str:
     """Return the last part of a URL's path, without parameters such as `;jsessionid=...`."""
-    return UNSAFE.sub("_", PurePosixPath(unquote(urlparse(url).path)).name) or "download"
+    name = UNSAFE.sub("_", PurePosixPath(unquote(urlparse(url).path)).name)
+    return name if name.strip(".") else "download"  # `...png` has no extension
 
 
 def _adopt(incoming: Path, folder: Path, url: str) -> str:

@@ -226,7 +226,7 @@ MP4 = b"\0\0\0\x18ftypisom\0\0\2\0isomiso2" + bytes(100)
         ("still.jpg", "image/jpeg", MP4, "still.jpg.mp4"),
         ("clip.mp4", "video/mp4", OLD, "clip.mp4.png"),
         ("photo.jpg", "image/jpeg", OLD, "photo.jpg"),
-        ("%2e%2e", "image/png", OLD, "...png"),
+        ("%2e%2e", "image/png", OLD, "download.png"),
         ("a%3Ab%5Cc.png", "image/png", OLD, "a_b_c.png"),
         ("%E8%B5%B0" * 100 + ".png", "image/png", OLD, None),
     ],

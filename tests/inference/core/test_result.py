@@ -150,7 +150,7 @@ def test_numpy_stores_results_as_objects(net, source, tmp_path):
         np.asarray(result, dtype=np.uint8)
 
 
-@pytest.mark.parametrize("name", ["run_0.5", "run.old/"])
+@pytest.mark.parametrize("name", ["run_0.5", "run.old/", "run."])
 def test_slices_share_a_folder(net, tmp_path, name):
     result = mh.segment(FRAMES, model=net)
     result[:2].save(f"{tmp_path}/{name}")

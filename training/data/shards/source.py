@@ -323,7 +323,7 @@ def _list_shards(address: str, *, must_exist: bool = False) -> list[str]:
 
     # A URL is a folder if it has neither an extension nor a query
     if is_url(address):
-        if PurePosixPath(url_path(address)).suffix or urlsplit(address).query:
+        if PurePosixPath(url_path(address)).suffix.strip(".") or urlsplit(address).query:
             return [address]
         return _select_tar_files(list_folder(address), redacted(address))
 
