@@ -53,7 +53,7 @@ def _check_writable(outputs: Iterable[Path]) -> None:
     """Take the first step of an atomic write in each folder, since permissions do not tell whether it works."""
     for folder, path in {path if path.is_dir() else path.parent: path for path in outputs}.items():
         try:
-            with scratch_folder(folder / path.name):
+            with scratch_folder(folder / (path.name or "output")):
                 pass
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -77,7 +77,7 @@ def output_suffix(path: str | os.PathLike[str]) -> str:
     """Return the extension of an output in lower case; it is empty for a folder, such as `run_0.5` or `run.old/`."""
     out = Path(path).expanduser()
     is_decimal = out.suffix[1:2].isdigit() and kind_of(out) is None
-    return "" if out.is_dir() or is_decimal or os.fspath(path).endswith(("/", os.sep)) else out.suffix.lower()
+    return "" if out.is_dir() or is_decimal or os.fspath(path).endswith(("/", os.sep, ".")) else out.suffix.lower()
 
 
 def output_folder(path: str | os.PathLike[str]) -> Path:
