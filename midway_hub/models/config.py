@@ -247,9 +247,10 @@ class MidwayConfig(BackboneConfigMixin, PreTrainedConfig):
 
         access = {name: kwargs[name] for name in ("cache_dir", "local_files_only", "token") if name in kwargs}
         if registry.is_encoder(pretrained_model_name_or_path):  # only its own library knows its shape
-            from midway_hub import MidwayNetwork
+            from transformers import MODEL_MAPPING  # the network's own module imports this one
 
-            return MidwayNetwork.from_pretrained(str(pretrained_model_name_or_path), **access).config.to_dict(), kwargs
+            net = MODEL_MAPPING[MidwayConfig].from_pretrained(str(pretrained_model_name_or_path), **access)
+            return net.config.to_dict(), kwargs
 
         source: Any = locate(
             pretrained_model_name_or_path, kwargs.pop("revision", None), kwargs.get("subfolder") or "", **access

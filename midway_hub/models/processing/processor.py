@@ -212,9 +212,12 @@ class MidwayImageProcessor(BaseImageProcessor):
             options |= {"force_download": force_download, "revision": revision or "main"}
             return super().from_pretrained(pretrained_model_name_or_path, **options, **kwargs)
         if is_encoder(pretrained_model_name_or_path):  # only its own library knows its patches and normalisation
-            from midway_hub import MidwayNetwork
+            from transformers import MODEL_MAPPING  # the network's own module imports this one
 
-            net = MidwayNetwork.from_pretrained(str(pretrained_model_name_or_path), revision=revision, **options)
+            from midway_hub.models.config import MidwayConfig
+
+            network_class = MODEL_MAPPING[MidwayConfig]
+            net = network_class.from_pretrained(str(pretrained_model_name_or_path), revision=revision, **options)
             return cls.from_dict(net.image_processor.to_dict(), **kwargs)
         if kwargs.pop("_from_auto", False) and Path(pretrained_model_name_or_path).exists():
             revision = None  # AutoImageProcessor names one for folders too
