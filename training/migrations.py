@@ -292,7 +292,7 @@ def upgrade_architecture(architecture: dict[str, Any], head: object) -> dict[str
     """Give a run's stored segmentation head the `scale` of its settings. Guided heads on a cache had none."""
     stored = architecture.get("segmentation_head") or {}
     scale = getattr(head, "scale", None)
-    if scale is None or stored.get("name") != "guided" or stored.get("scale"):
+    if scale is None or getattr(head, "max_patches", None) is None or stored.get("scale"):
         return architecture
     return architecture | {"segmentation_head": stored | {"scale": list(scale)}}
 

@@ -18,7 +18,6 @@ from torch.optim import Optimizer
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.dynamics.subpatch import MATCH_SHARPNESS
-from midway_hub.models.heads.all_pairs.head import AllPairsHead
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import MOST_UPDATES, FlowSequence, Matching
 from midway_hub.models.layers.flow import latent_flow, resize_flow
@@ -152,8 +151,8 @@ class FlowNetwork(TaskNetwork):
         if model.config.has_warp_dynamics:  # pretraining fits these to the encoder, which is frozen
             model.dynamics.positions.requires_grad_(False)
 
-        if isinstance(head, AllPairsHead):
-            head.draw = batch_draw  # type: ignore[method-assign]
+        if hasattr(head, "draw"):  # a random choice of the head, which all passes of a step must share
+            head.draw = batch_draw  # type: ignore[assignment]
 
         self.settings = settings
         self.done = 0.0
