@@ -289,10 +289,11 @@ def _stage_folders(
     folders: dict[str, StageFolder] = {}
     for stage in chain.stages:
         settings = [*stage.overrides, *stage.scales.get(scale or "", ())]
-        if stage.benchmarks and any(each.partition("=")[0] in OTHER_IMAGES for each in overrides[stage.name]):
+        given = overrides.get(stage.name, ())
+        if stage.benchmarks and any(each.partition("=")[0] in OTHER_IMAGES for each in given):
             settings = [each for each in settings if not each.startswith("evaluation")]  # on the replaced dataset
         settings += [f"{key}={paths[name].absolute()}" for name, key in stage.inputs.items() if name in paths]
-        settings += overrides.get(stage.name, ())
+        settings += given
         if stage.start is not None:
             settings.append(f"start.weights={folders[stage.start].output}")
         try:
