@@ -203,7 +203,7 @@ class Repository:
 
     def _write_ref(self, commit: str) -> None:
         with suppress(OSError):  # the cache may be read-only
-            if not self.is_commit and not (self._ref.exists() and self._ref.read_text() == commit):
+            if not self.is_commit and not (self._ref.exists() and self._ref.read_text(encoding="utf-8") == commit):
                 self._ref.parent.mkdir(parents=True, exist_ok=True)
                 write_text(self._ref, commit)
 
