@@ -32,7 +32,7 @@ def test_earlier_adapter_loads(name, prefix, selection, tmp_path):
     for parameter in adapted.parameters():
         if parameter.requires_grad:
             parameter.add_(0.05 * torch.randn_like(parameter))
-    adapted.save_pretrained(tmp_path / "new")
+    adapted.save_pretrained(tmp_path / "new", save_embedding_layers=False)  # PEFT would look for the base on the Hub
 
     LoraConfig(**OPTIONS[selection](OLD)).save_pretrained(tmp_path)
     weights = load_file(tmp_path / "new/adapter_model.safetensors")

@@ -19,6 +19,7 @@ from midway_hub.models.encoders.published import PublishedWeights
 from midway_hub.models.running.pixel_flow import PixelFlow
 from midway_hub.models.storage.cards import generated_card
 from midway_hub.models.storage.states import stored_form
+from midway_hub.models.storage.weight_checks import WeightsMismatchError
 from midway_hub.tracking.points.flow_tracker import flow_network
 
 DEFAULT = "midway_dinov2_v2"
@@ -240,7 +241,7 @@ def test_lora(net, published, tmp_path):
 
     adapted = get_peft_model(net, LoraConfig(target_modules=["qkv"]))
     train(adapted)
-    adapted.save_pretrained(tmp_path / "adapter")
+    adapted.save_pretrained(tmp_path / "adapter", save_embedding_layers=False)  # PEFT would ask the Hub
     restored = PeftModel.from_pretrained(copy.deepcopy(published), tmp_path / "adapter")
     restored.merge_and_unload().save_pretrained(tmp_path / "merged")
     assert_saved(tmp_path / "merged", adapted, published)
@@ -259,15 +260,18 @@ def test_lora_trains_and_saves_a_new_head(tmp_path):
         adapted(pixel_values=IMAGES, labels=labels).loss.backward()
         optimizer.step()
 
-    adapted.save_pretrained(tmp_path / "adapter")
-    with pytest.raises(FileNotFoundError, match="merge_and_unload"):
+    adapted.save_pretrained(tmp_path / "adapter", save_embedding_layers=False)  # PEFT would ask the Hub
+    with pytest.raises(WeightsMismatchError, match="id2label"):
         MidwayNetwork.from_pretrained(tmp_path / "adapter")
+    restored = AutoModelForSemanticSegmentation.from_pretrained(tmp_path / "adapter", id2label={0: "a", 1: "b"})
+    assert restored.segment(IMAGES).labels.eq(1).all()
     adapted.merge_and_unload().save_pretrained(tmp_path / "merged")
     assert MidwayNetwork.from_pretrained(tmp_path / "merged").segment(IMAGES).labels.eq(1).all()
 
 
 DDP = f"""
 import torch
+from midway_hub.models.storage.weight_checks import WeightsMismatchError
 from midway_hub import MidwayNetwork
 
 torch.distributed.init_process_group("gloo")
@@ -300,6 +304,7 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from midway_hub.models.storage.weight_checks import WeightsMismatchError
 from midway_hub import MidwayNetwork
 
 torch.distributed.init_process_group("gloo")

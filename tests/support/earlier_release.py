@@ -40,7 +40,7 @@ def write(folder, name):
         from peft import LoraConfig, get_peft_model
 
         adapted = get_peft_model(copy.deepcopy(net), LoraConfig(r=2, target_modules=["fc1"], init_lora_weights=False))
-        adapted.save_pretrained(folder / "adapter")
+        adapted.save_pretrained(folder / "adapter", save_embedding_layers=False)  # PEFT would ask the Hub
         torch.save(features(adapted).detach(), folder / "adapter.pt")
 
     # The encoder is trained, and then trained on, to show what resuming must give

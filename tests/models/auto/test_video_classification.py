@@ -122,7 +122,7 @@ def test_finetuned_encoder_is_saved(model, checkpoints, videos, tmp_path, method
     if method == "lora":
         wrapped = get_peft_model(model, LoraConfig(target_modules=["qkv"], modules_to_save=["classifier"]))
         expected = probabilities(train(wrapped, videos, tmp_path), files)
-        wrapped.save_pretrained(tmp_path / "adapter")
+        wrapped.save_pretrained(tmp_path / "adapter", save_embedding_layers=False)  # PEFT would ask the Hub
         base = AutoModelForVideoClassification.from_pretrained(checkpoints / "warping", id2label=NAMES)
         base.video_processor = model.video_processor
         model = PeftModel.from_pretrained(base, tmp_path / "adapter").merge_and_unload()
@@ -214,7 +214,8 @@ def test_processor_saved_later_counts(model, tmp_path):
 
 
 def test_adapter_keeps_its_processor(model, tmp_path):
-    get_peft_model(model, LoraConfig(target_modules=["qkv"], modules_to_save=["classifier"])).save_pretrained(tmp_path)
+    wrapped = get_peft_model(model, LoraConfig(target_modules=["qkv"], modules_to_save=["classifier"]))
+    wrapped.save_pretrained(tmp_path, save_embedding_layers=False)
     AutoVideoProcessor.from_pretrained(model.name_or_path, size=48, num_frames=6).save_pretrained(tmp_path)
     for loader in (AutoModelForVideoClassification, type(model)):
         loaded = loader.from_pretrained(tmp_path, id2label=NAMES)

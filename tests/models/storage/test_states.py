@@ -101,7 +101,7 @@ def test_states_load_at_every_stage(stages):
 
 def test_adapters_load_at_every_stage(stages, tmp_path):
     adapted = stages["adapted"]
-    adapted.save_pretrained(tmp_path)
+    adapted.save_pretrained(tmp_path, save_embedding_layers=False)  # PEFT would look for the base on the Hub
     assert not torch.allclose(features(adapted), features(stages["frozen"]), atol=1e-3)
     merged = copy.deepcopy(adapted).merge_and_unload().state_dict()
     for target in ("frozen", "partly unfrozen", "trained"):
@@ -239,5 +239,5 @@ def test_student_and_teacher_load_before_and_after_unfreezing(tmp_path):
     assert_close(features(tuned), features(fresh))
 
     adapted = get_peft_model(tuned, LoraConfig(**LORA))
-    adapted.save_pretrained(tmp_path)
+    adapted.save_pretrained(tmp_path, save_embedding_layers=False)  # PEFT would look for the base on the Hub
     assert_close(features(PeftModel.from_pretrained(fresh, tmp_path)), features(adapted))
