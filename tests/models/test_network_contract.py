@@ -175,12 +175,18 @@ def test_finetuning_survives_saving(net, images, expected, blocks, tmp_path):
 
     encoder = tuned.encoder()
     calls = []
-    with encoder.blocks[-1].register_forward_pre_hook(lambda *_: calls.append(1)):
+    with encoder.blocks[-1].norm1.register_forward_pre_hook(lambda *_: calls.append(1)):
         tuned.train()(images[None]).motion.predicted[-1].square().mean().backward()
     assert len(calls) == 2  # the backward pass repeats it
     trained = encoder if blocks is None else nn.ModuleList([*encoder.blocks[-blocks:], encoder.norm])
     assert {each for each in encoder.parameters() if each.grad is not None} == set(trained.parameters())
-    torch.optim.Adam(encoder.parameters(), lr=1e-4).step()
+
+    # Heads that are not trained along with the encoder would be refused after saving.
+    if tuned.has_flow_head:
+        tuned.flow(images[:1], images[1:]).flow.square().mean().backward()
+    if tuned.has_segmentation_head:
+        tuned.segment(images).logits.square().mean().backward()
+    torch.optim.Adam(nn.ModuleList([encoder, *tuned.heads.values()]).parameters(), lr=1e-4).step()
 
     tuned.eval().save_pretrained(tmp_path)
     after = outputs(tuned, images)

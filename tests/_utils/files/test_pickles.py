@@ -71,7 +71,7 @@ LIVE: dict[str, tuple[Callable[[str], object], str]] = {
     "subprocess.Popen": (lambda file: Calls(subprocess.Popen, ["touch", file]), "(subprocess|commands).Popen"),
     "eval": (lambda file: Calls(eval, f"open({file!r}, 'w')"), "builtins.eval"),
     "exec": (lambda file: Calls(exec, f"open({file!r}, 'w')"), "builtins.exec"),
-    "open": (lambda file: Calls(open, file, "w"), "io.open"),
+    "open": (lambda file: Calls(open, file, "w"), "_io.open"),
     "getattr": (lambda file: Calls(getattr, Calls(builtins.__import__, "os"), "system"), "builtins.__import__"),
     "a partial": (lambda file: functools.partial(open, file, "w"), "functools.partial"),
     "torch.load": (lambda file: Calls(torch.load, file), "torch.serialization.load"),

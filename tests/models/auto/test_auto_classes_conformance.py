@@ -4,6 +4,7 @@ import re
 import unittest
 from functools import cache
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -93,6 +94,19 @@ def model_case(model_class, settings, shape, tokens, labels=None, mixin=("test_m
     return type("Case", (getattr(common_module(mixin[0]), mixin[1]), unittest.TestCase), attributes)
 
 
+def segmenter_case():
+    """Return the common tests of the segmenter, whose loss must reach all weights but those of the dynamics."""
+    model_class = MidwayForSemanticSegmentation
+
+    class Case(model_case(model_class, OURS | {"segmentation_head": HEAD}, IMAGES, 1 + PATCHES, labels=(2, 32, 32))):
+        def check_training_gradient_checkpointing(self, *args, **kwargs):
+            # It exempts only frozen weights. The dynamics stay trainable, as in the optimizers of stored runs.
+            with patch.object(model_class, "_unused_parts", lambda net: [net.dynamics]):
+                super().check_training_gradient_checkpointing(*args, **kwargs)
+
+    return Case
+
+
 def backbone_case(model_class, settings):
     return model_case(model_class, settings, IMAGES, 1 + PATCHES, mixin=("test_backbone_common", "BackboneTesterMixin"))
 
@@ -154,13 +168,7 @@ SUITES = {  # each makes the test cases of our class and of its control
     ),
     "backbone": lambda: (backbone_case(mh.MidwayBackbone, OURS), backbone_case(transformers.Dinov2Backbone, SIZES)),
     "segmentation": lambda: (
-        model_case(
-            MidwayForSemanticSegmentation,
-            OURS | {"segmentation_head": HEAD},
-            IMAGES,
-            1 + PATCHES,
-            labels=(2, 32, 32),
-        ),
+        segmenter_case(),
         model_case(transformers.SegformerForSemanticSegmentation, SEGFORMER, IMAGES, PATCHES, labels=(2, 32, 32)),
     ),
     "video_classification": lambda: (

@@ -138,7 +138,7 @@ PLAIN = {
     "dual": dual,
     "jvp": lambda function, x: torch.func.jvp(function, (x,), (x,))[1],
     "vmap": lambda function, x: torch.func.vmap(function)(x),
-    "trace": lambda function, x: torch.jit.trace(function, x, check_trace=False)(x),
+    "trace": lambda function, x: torch.jit._get_trace_graph(function, x)[1],  # as the legacy ONNX exporter does
     "compile": lambda function, x: torch.compile(function, backend="eager", fullgraph=True)(x),
     "subclass": lambda function, x: function(x.as_subclass(Subclass)),
     "empty": lambda function, x: function(x[:0]),
