@@ -38,7 +38,7 @@ FAILING = [
     (app, f"segment {SAMPLE} -o out.txt --labels out --size 32 -m midway_pico"),
     (training, "pack broken --out out"),
     (training, "pretrain smoke --run-dir out data.source=videos data.path=nothing"),
-    (training, "init nothing out"),
+    (training, "init nothing -o out"),
 ]
 
 

@@ -76,7 +76,7 @@ WRITERS = {
     "train evaluate segment-motion": (f"{EVALUATION} --size 32", ANOTHER_SCENE),
     "train evaluate segmentation": (EVALUATION, ANOTHER_SCENE),
     "train evaluate tapvid": (f"{EVALUATION} --trackers still --clip-frames 3", ANOTHER_SCENE),
-    "train export": ("run OUT", "--dtype float16"),
+    "train export": ("run -o OUT", "--dtype float16"),
     "train flow": (f"flow_synthetic_small {FINETUNING}", "seed=1"),
     "train init": ("pico_untrained -o OUT", ""),
     "train pack": ("actions -s processes=1 -o OUT", "-s short_side=32"),

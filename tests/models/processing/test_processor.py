@@ -759,7 +759,7 @@ def test_a_postscript_drawing_is_not_run(tmp_path: Path) -> None:
         ({"fit": "shortest"}, ValueError, r"fit='shortest'.*size"),
         ({"fit": "shortest", "size": (3, 4)}, ValueError, r"size.*number.*got \(3, 4\)"),
         ({"fit": "crop", "size": (0, 4)}, ValueError, r"size.*\(height, width\).*pixels, at least 1"),
-        ({"fit": "crop", "size": {"height": 4}}, ValueError, r"size must be \(height, width\).* got \{'height': 4\}"),
+        ({"fit": "crop", "size": {"height": 4}}, ValueError, r"size.*height and width.* got \{'height': 4\}"),
         ({"fit": "crop", "size": (1, 2, 3)}, ValueError, r"size must be \(height, width\)"),
         ({"multiple": 0}, ValueError, r"multiple.*got 0"),
         ({"multiple": True}, ValueError, "multiple.*positive integer"),

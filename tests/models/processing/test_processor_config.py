@@ -306,7 +306,7 @@ def test_segmentation_is_evaluated_as_the_checkpoint_says(seen, net):
 
 
 def test_the_page_shows_features_as_the_checkpoint_says(seen, net, black):
-    features(net, VideoClip(black / "clip.mp4", "clip.mp4"), 2)
+    features(net, VideoClip(black / "clip.mp4", "clip.mp4"), range(2), 2)
     assert_black(seen)
 
 
