@@ -126,6 +126,7 @@ def flow(
       midway-hub flow a.png b.png -o flow.flo -m midway_dinov2_v3
       midway-hub flow videos/ -o flow/ --format npy --bidirectional
     """
+    from midway_hub._utils.validation import check_integer
     from midway_hub.inference.core.inputs import first_frames, open_source
     from midway_hub.inference.core.models import get_estimator
     from midway_hub.inference.core.stored_models import model_of_record
@@ -134,7 +135,6 @@ def flow(
     from midway_hub.inference.flow.function import FlowOptions, computed_ahead
     from midway_hub.inference.flow.writer import write_flow_pair, write_flow_video
     from midway_hub.jobs.records import read_record
-    from midway_hub.media.clip import check_integer
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.sources import PAIRS, RECORD, find_clips
     from midway_hub.models.storage.default_heads import name_with_default_heads

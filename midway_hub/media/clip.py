@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import numpy as np
 
 from midway_hub._utils.iterators import with_keys
+from midway_hub._utils.validation import check_integer
 from midway_hub.media.video import FrameReader, VideoError, as_uint8, open_video
 from midway_hub.media.video.images import FOLDER_FPS, ImageFilesReader, ImageReader
 from midway_hub.media.video.writer import SQUARE, write_video
@@ -27,12 +27,6 @@ BLOCK_PIXELS = 2**24  # pixels that are decoded at a time when a clip is read ba
 
 type Pixels = np.ndarray | Tensor
 """RGB values: an array (H, W, 3), uint8 or float32 in [0, 1], or a float32 tensor (3, H, W) in [0, 1] on any device."""
-
-
-def check_integer(name: str, value: Any, *, minimum: int) -> None:
-    """Raise a ValueError unless an option is an integer of at least `minimum`."""
-    if not isinstance(value, Integral) or isinstance(value, bool) or int(value) < minimum:
-        raise ValueError(f"{name} must be an integer of at least {minimum}, got {value!r}")
 
 
 @dataclass(frozen=True)

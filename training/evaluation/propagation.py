@@ -15,9 +15,9 @@ from torch import Tensor, nn
 from midway_hub import MidwayNetwork, propagate
 from midway_hub._utils.files.arrays import save_npy
 from midway_hub._utils.files.reuse import IDENTITY
+from midway_hub._utils.validation import check_integer
 from midway_hub.checkpoints import encoders
 from midway_hub.inference.masks.keyframes import propagate_by_keyframes
-from midway_hub.media.clip import check_integer
 from midway_hub.media.drawing import strip
 from midway_hub.media.labels import IGNORE, label_map, object_numbers
 from midway_hub.media.outputs import refuse_existing

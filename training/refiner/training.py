@@ -11,7 +11,7 @@ from torch.utils.data import default_collate
 
 from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.media.clip import check_integer
+from midway_hub._utils.validation import check_integer
 from midway_hub.media.identity import files_identity
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.storage.identity import network_identity

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from midway_hub._utils.files.json import read_json
 from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.media.clip import check_integer
+from midway_hub._utils.validation import check_integer
 from midway_hub.media.identity import files_identity
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.auxiliary import auxiliary_of

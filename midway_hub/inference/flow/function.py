@@ -15,6 +15,7 @@ from torch import Tensor
 
 from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.progress import Progress
+from midway_hub._utils.validation import check_integer
 from midway_hub.inference.core.collecting import (
     GB,
     MEMORY_SHARE,
@@ -40,7 +41,7 @@ from midway_hub.inference.flow.reliability import unreliable_pairs
 from midway_hub.inference.flow.result import FlowResult
 from midway_hub.media.arrays import pixels_from_array
 from midway_hub.media.bars import cropped, find_bars, uncropped, without_bars
-from midway_hub.media.clip import Clip, Frame, Reading, as_pixels, check_integer, size_of
+from midway_hub.media.clip import Clip, Frame, Reading, as_pixels, size_of
 from midway_hub.models.batching import Batcher, Marked, Row, check_batch, download, gather, upload
 from midway_hub.models.batching.workers import ahead, map_with_workers, with_workers
 from midway_hub.models.heads.flow import Tile

@@ -16,9 +16,9 @@ from transformers.loss.loss_utils import ForSequenceClassificationLoss
 from transformers.modeling_outputs import ImageClassifierOutput
 from transformers.utils import VIDEO_PROCESSOR_NAME
 
+from midway_hub._utils.validation import check_integer
 from midway_hub._utils.warnings import warn_user
 from midway_hub.hub.weight_files import CONFIG, read_object
-from midway_hub.media.clip import check_integer
 from midway_hub.models.config import DEFAULT_LABELS, MidwayConfig
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.layers.clip_pooling import embedding_dim, join_sections, pair_descriptors, pool_frames

@@ -15,7 +15,8 @@ from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.memory import is_out_of_memory
-from midway_hub.media.clip import Clip, Frame, VideoClip, check_integer, size_of
+from midway_hub._utils.validation import check_integer
+from midway_hub.media.clip import Clip, Frame, VideoClip, size_of
 from midway_hub.models.batching.clips import Marked, results_by_clip
 from midway_hub.models.batching.pairs import CONSECUTIVE, Pairing
 from midway_hub.models.batching.rows import Row, gather

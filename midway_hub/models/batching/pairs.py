@@ -7,7 +7,8 @@ from dataclasses import dataclass, replace
 from itertools import count
 from typing import Self
 
-from midway_hub.media.clip import Clip, Frame, Reading, check_integer
+from midway_hub._utils.validation import check_integer
+from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.models.batching.clips import Marked
 
 

@@ -14,7 +14,8 @@ from transformers.video_processing_utils import BaseVideoProcessor
 
 from midway_hub import registry
 from midway_hub._utils.urls import is_url
-from midway_hub.media.clip import VideoClip, check_integer
+from midway_hub._utils.validation import check_integer
+from midway_hub.media.clip import VideoClip
 from midway_hub.media.download_cache import cached_download
 from midway_hub.media.finding import kind_of
 from midway_hub.media.series import select_frames

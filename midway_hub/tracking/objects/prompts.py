@@ -11,10 +11,10 @@ from scipy import ndimage
 from torch import Tensor
 
 from midway_hub._utils.messages import shown
+from midway_hub._utils.validation import check_integer
 from midway_hub.hub.errors import WeightsError
 from midway_hub.hub.repository import Repository
 from midway_hub.media.bars import Bars
-from midway_hub.media.clip import check_integer
 from midway_hub.models.auto.global_state import quiet_loading
 from midway_hub.models.layers.products import fast_products
 from midway_hub.models.processing import IMAGENET

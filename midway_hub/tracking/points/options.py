@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Literal, get_args
 
-from midway_hub.media.clip import check_integer
+from midway_hub._utils.validation import check_integer
 
 if TYPE_CHECKING:
     from midway_hub.models.network import MidwayNetwork
