@@ -30,7 +30,7 @@ LABELS = {
     "gives": "outputs",
     "hidden_at_the_end": "occluded in the last frame",
     "holds": "contents",
-    "keyframes": "keyframe interval",
+    "keyframes": "longest keyframe interval",
     "longest_flow": "max flow (px)",
     "lost_at_the_end": "lost in the last frame",
     "mean_flow": "mean flow (px)",

@@ -97,6 +97,8 @@ def _describe_changes(file: Path, stored: dict[str, Any], record: dict[str, Any]
         if old is True and new is None:
             return f"it was created with --{option}"
         if name == "keyframes":
+            if isinstance(old, list):  # the bounds of an automatic interval
+                return "it was created without --keyframes"
             return f"it was created with --keyframes {old or 1}, not {new or 1}"
     changed = changes(before, now)
     return changed and f"it was created with other settings: {changed}"

@@ -1,7 +1,7 @@
 """The segmentation of many images and videos, one file each, in a folder that a later run can resume."""
 
 from collections.abc import Generator, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from pathlib import Path, PurePosixPath
@@ -13,9 +13,9 @@ from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub.inference.core.inputs import open_source, with_shared_scales
 from midway_hub.inference.core.writer import joined_notes
 from midway_hub.inference.masks.drawing import DEFAULT_LOOK, Classes, LabelStyle
-from midway_hub.inference.masks.keyframes import keyframe_interval
 from midway_hub.inference.masks.per_frame import SegmentOptions, caps_size
 from midway_hub.inference.masks.result import SegmentationResult
+from midway_hub.inference.masks.spacing import Spacing, keyframe_spacing
 from midway_hub.inference.masks.writer import write_label_image, write_label_video
 from midway_hub.inference.segmentation.function import picture_to_segment, predict_clips
 from midway_hub.jobs.folder_job import FolderJob, FolderTask
@@ -73,15 +73,17 @@ def run_segmentation_job(
     """
     net.require_head("segmentation")
     net.segmentation_head.config.class_set(options.classes)  # before the folder records them
-    keyframes = options.keyframes
-    if keyframes is None and not overwrite and (begun := read_record(Path(out, RECORD))):
-        keyframes = begun["request"].get("keyframes", 1)
+    spacing = keyframe_spacing(net, options.keyframes, every=reading.every)
+    if options.keyframes is None and not overwrite and (begun := read_record(Path(out, RECORD))):
+        stored = begun["request"].get("keyframes", 1)
+        spacing = Spacing(*stored) if isinstance(stored, list) else keyframe_spacing(net, stored)
     job = LabelJob(
         net=net,
         sources=sources,
         folder=Path(out),
         maps=None if labels_out is None else Path(labels_out),
-        options=replace(options, keyframes=keyframe_interval(net, keyframes, every=reading.every)),
+        options=options,
+        spacing=spacing,
         reading=reading,
         look=look,
         overwrite=overwrite,
@@ -111,6 +113,7 @@ class LabelJob(FolderJob[LabelTask]):
 
     maps: Path | None
     options: SegmentOptions
+    spacing: Spacing
     look: LabelStyle
 
     def __post_init__(self) -> None:
@@ -141,8 +144,9 @@ class LabelJob(FolderJob[LabelTask]):
             request["processor"] = {"size": processor.size, "fit": processor.fit, "multiple": processor.multiple}
         if scales := sorted({source.scale for source in self.sources if source.scale}):
             request["scales of deep frames"] = scales
-        if self.options.keyframes != 1:
-            request["keyframes"] = self.options.keyframes
+        shortest, longest = self.spacing
+        if longest != 1:
+            request["keyframes"] = longest if shortest == longest else [shortest, longest]
         if self.options.classes is not None:
             request["classes"] = self.options.classes
         return request
@@ -190,12 +194,12 @@ class LabelJob(FolderJob[LabelTask]):
 
     def process(self, tasks: Sequence[LabelTask]) -> Generator[Outcome]:
         for kind, group in groupby(tasks, lambda task: task.source.kind):
-            options = replace(self.options, keyframes=1) if kind == "image" else self.options
+            spacing = Spacing(1, 1) if kind == "image" else self.spacing
             yield from batched_outcomes(
                 [*group],
                 open_task=lambda task: open_source(task.source, self.reading),
-                read=partial(_read, self.net, options=options),
-                compute=partial(predict_clips, self.net, options=options),
+                read=partial(_read, self.net, spacing=spacing),
+                compute=partial(predict_clips, self.net, options=self.options, spacing=spacing),
                 write=self._write,
             )
 
@@ -222,8 +226,8 @@ class LabelJob(FolderJob[LabelTask]):
         return written
 
 
-def _read(net: MidwayNetwork, clip: Clip, options: SegmentOptions) -> Iterator[Frame]:
-    return iter(picture_to_segment(net, clip, options))
+def _read(net: MidwayNetwork, clip: Clip, spacing: Spacing) -> Iterator[Frame]:
+    return iter(picture_to_segment(net, clip, spacing))
 
 
 def _file_of(source: Source) -> str:

@@ -16,7 +16,7 @@ from PIL import Image, ImageDraw
 from midway_hub import MidwayNetwork, propagate
 from midway_hub._utils.files.json import read_json
 from midway_hub.inference.core.stored_models import DAMAGE, StoredModel, located_model, object_at, split_source, text_at
-from midway_hub.inference.masks.keyframes import PROPAGATION_INTERVAL
+from midway_hub.inference.masks.spacing import PROPAGATION_INTERVAL
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.csv_numbers import read_table
 from midway_hub.media.drawing import strip

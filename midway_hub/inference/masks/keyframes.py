@@ -22,7 +22,7 @@ from midway_hub._utils.memory import release_free_memory
 from midway_hub._utils.transfer import to_device
 from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.sizes import of_one_clip
-from midway_hub.inference.flow.reliability import unreliable_pairs
+from midway_hub.inference.flow.reliability import MAX_UNEXPLAINED, unexplained_share
 from midway_hub.inference.masks.per_frame import (
     Labelling,
     SegmentOptions,
@@ -30,8 +30,9 @@ from midway_hub.inference.masks.per_frame import (
     segment_batch,
     segmentation_sizes,
 )
+from midway_hub.inference.masks.spacing import Spacing, unexplained_change
 from midway_hub.media.arrays import pixels_from_array
-from midway_hub.media.clip import Clip, Frame, VideoClip, check_integer, size_of
+from midway_hub.media.clip import Frame, size_of
 from midway_hub.media.edits import Opening
 from midway_hub.models.batching import Batcher, Marked, mark_first, upload
 from midway_hub.models.layers.conv import channels_last
@@ -45,9 +46,6 @@ from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.tracking.objects.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
 from midway_hub.tracking.objects.protocols import PropagationProtocol
 
-DEFAULT_INTERVAL = 5  # frames from one keyframe to the next
-PROPAGATION_INTERVAL = 4  # the same for propagation, at most
-MIN_ENCODER_WIDTH = 384  # ViT-S; a smaller encoder costs no more than the flow
 FLOW_SIDE = 128  # short side in pixels at which flow is estimated
 SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
@@ -61,41 +59,13 @@ SPREAD_CELL = 4  # pixels; that range is taken over 3×3 such cells
 MIN_KEPT = 0.6  # share of a keyframe's mask that the average must have, or else the mask stays as it is
 
 
-def keyframe_interval(
-    net: MidwayNetwork, keyframes: int | None = None, *, every: int = 1, default: int = DEFAULT_INTERVAL
-) -> int:
-    """Choose how many frames lie from one keyframe to the next.
-
-    Args:
-        net: The network whose encoder runs on the keyframes.
-        keyframes: The user's choice; None: `default` frames of the video, or 1 for a tiny encoder.
-        every: The stride at which the video is read.
-
-    Returns:
-        The interval in frames that are read; 1 runs the encoder on every frame.
-
-    Raises:
-        ValueError: `keyframes` is not a positive integer.
-    """
-    if keyframes is None:
-        return max(1, default // max(every, 1)) if net.config.embed_dim >= MIN_ENCODER_WIDTH else 1
-    check_integer("keyframes", keyframes, minimum=1)
-    return int(keyframes)
-
-
-def clip_keyframes(net: MidwayNetwork, clip: Clip, keyframes: int | None, default: int = DEFAULT_INTERVAL) -> int:
-    """Do as `keyframe_interval` for a clip. Separate images may be unrelated, so by default each is a keyframe."""
-    if keyframes is None and not isinstance(clip, VideoClip):
-        return 1
-    return keyframe_interval(net, keyframes, every=clip.every, default=default)
-
-
 @dataclass(frozen=True)
 class _Step:
     """A frame at the size of the flow, and how it was reached."""
 
     pixels: Tensor  # (1, 3, h, w), normalised
     flow: Tensor | None  # (1, 2, h, w) from the previous frame; None if there is none, or if it is unreliable
+    change: float  # its `unexplained_change`
 
 
 @dataclass(frozen=True)
@@ -113,33 +83,32 @@ class Segmenter:
 
     Args:
         net: A network with a segmentation head. The flow comes from the fast head of its `Release`.
-        options: The encoder runs on every `keyframes`-th frame, on the last one, and on both sides of a cut or of
-            unreliable flow. Default: `keyframe_interval`'s choice.
+        spacing: Of the keyframes. The last frame is one too, as are both sides of a cut or of unreliable flow.
 
     Raises:
-        ValueError: At once, `keyframes` is invalid. While iterating, frames differ in size, unless all are keyframes.
+        ValueError: While iterating, frames differ in size, unless all are keyframes.
         MissingHeadError: The network has no segmentation head.
     """
 
-    def __init__(self, net: MidwayNetwork, options: SegmentOptions, batcher: Batcher) -> None:
+    def __init__(self, net: MidwayNetwork, options: SegmentOptions, spacing: Spacing, batcher: Batcher) -> None:
         net.require_head("segmentation")
         self.classes = net.segmentation_head.config.class_set(options.classes)
         self._net = net
         self._options = options
         self._batcher = batcher
-        self._interval = keyframe_interval(net, options.keyframes)
+        self._spacing = spacing
 
     def checked(self, frames: Iterable[Frame]) -> Iterable[Frame]:
         """Pass on the frames of a clip. Those that flow links must be of one size."""
-        return frames if self._interval == 1 else of_one_clip(frames)
+        return frames if self._spacing.longest == 1 else of_one_clip(frames)
 
     def __call__(self, frames: Iterable[Marked[Frame]]) -> Iterator[Labelling]:
         """Yield the classes of every frame."""
-        if self._interval == 1:
+        if self._spacing.longest == 1:
             return self._batcher.map(self._label, (frame for _, frame in frames), self._sizes)
         keyframes = partial(self._batcher.map, self._keyframes, sizes=self._sizes)
         steps = partial(_steps, self._batcher, auxiliary_of(self._net))
-        results = _interpolated(_restarted_in_openings(frames), self._interval, steps, keyframes, self._between)
+        results = _interpolated(_restarted_in_openings(frames), self._spacing, steps, keyframes, self._between)
         return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
 
     def _sizes(self, frame: Frame) -> list[tuple[int, int]]:
@@ -222,7 +191,8 @@ def propagate_by_keyframes(
     batcher = batcher or Batcher.for_frames(frames, torch.device(device))
     marked = mark_first(of_one_clip(open_clip(iter(frames), stream=True)))
     steps = partial(_steps, batcher, auxiliary)
-    return (soft.labels() for soft in _interpolated(marked, interval, steps, propagate, between, _follows_objects))
+    spacing = Spacing(interval, interval)
+    return (soft.labels() for soft in _interpolated(marked, spacing, steps, propagate, between, _follows_objects))
 
 
 def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
@@ -236,7 +206,7 @@ def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
 
 def _interpolated[K, T](
     frames: Iterable[Marked[Frame]],
-    interval: int,
+    spacing: Spacing,
     steps_to: Callable[[Iterable[Marked[Frame]]], Iterator[_Step]],
     compute: Callable[[Iterator[Frame]], Iterable[K]],
     between: Callable[[K, K, Sequence[_Step]], Iterable[T]],
@@ -252,7 +222,7 @@ def _interpolated[K, T](
     """
     start: Any = None
     steps = with_keys(((marked[1], marked) for marked in frames), steps_to)
-    spans = _spans(steps, interval, lambda span: can_bridge(start, span))
+    spans = _spans(steps, spacing, lambda span: can_bridge(start, span))
 
     for span, end in with_keys(((span, keyframe) for keyframe, span in spans), compute):
         if len(span) > 2:
@@ -262,7 +232,7 @@ def _interpolated[K, T](
 
 
 def _spans(
-    steps: Iterable[tuple[Frame, _Step]], interval: int, can_bridge: Callable[[Sequence[_Step]], bool]
+    steps: Iterable[tuple[Frame, _Step]], spacing: Spacing, can_bridge: Callable[[Sequence[_Step]], bool]
 ) -> Iterator[tuple[Frame, list[_Step]]]:
     """Yield every keyframe with the steps from the previous keyframe to it; after a cut, with its own step alone."""
     span: list[_Step] = []
@@ -274,7 +244,7 @@ def _spans(
                 span = span[-1:]
             span = [step] if step.flow is None else [*span, step]
             latest = frame
-            if step.flow is None or len(span) > interval:
+            if step.flow is None or spacing.is_due([each.change for each in span[1:]]):
                 yield latest, span
                 span = [step]
     except Exception:  # of a later frame, or of the next clip
@@ -300,16 +270,19 @@ def _steps(batcher: Batcher, auxiliary: Release, frames: Iterable[Marked[Frame]]
         return estimator.frames(torch.stack(images))
 
     @torch.inference_mode()
-    def link(sources: FlowFrames, targets: FlowFrames) -> list[Tensor | None]:
+    def link(sources: FlowFrames, targets: FlowFrames) -> list[tuple[Tensor | None, float]]:
         flows = estimator.flow(estimator.encoded(sources), estimator.encoded(targets))
-        unreliable = unreliable_pairs(sources.pixels, targets.pixels, flows)
-        return [None if is_cut else flow for flow, is_cut in zip(flows.split(1), unreliable, strict=True)]
+        pairs = (sources.pixels, targets.pixels, flows)
+        shares, changes = torch.stack([unexplained_share(*pairs), unexplained_change(*pairs)]).tolist()
+        rows = zip(flows.split(1), shares, changes, strict=True)
+        return [(None if share > MAX_UNEXPLAINED else flow, change) for flow, share, change in rows]
 
-    def flows_to(images: Iterable[Marked[Tensor]]) -> Iterator[Tensor | None]:
-        return batcher.map_pairs(link, batcher.map_rows(prepare, images, lambda image: [size_of(image)]))
+    def links_to(images: Iterable[Marked[Tensor]]) -> Iterator[tuple[Tensor | None, float]]:
+        rows = batcher.map_rows(prepare, images, lambda image: [size_of(image)])
+        return (each or (None, 0.0) for each in batcher.map_pairs(link, rows))
 
     reduced = batcher.load(reduce, frames)
-    return (_Step(image[None], flow) for image, flow in with_keys(((each[1], each) for each in reduced), flows_to))
+    return (_Step(image[None], *link) for image, link in with_keys(((each[1], each) for each in reduced), links_to))
 
 
 def carry_between(

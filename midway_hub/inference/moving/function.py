@@ -22,8 +22,9 @@ from midway_hub.inference.core.model_cache import warn_caller
 from midway_hub.inference.core.models import Device, Dtype, Estimator, Model, get_estimator, is_network, model_for
 from midway_hub.inference.core.sizes import Size, check_size, short_side
 from midway_hub.inference.flow.function import FlowOptions, predict_pairs
-from midway_hub.inference.masks.keyframes import carry_between, keyframe_interval, smooth_along_flow
+from midway_hub.inference.masks.keyframes import carry_between, smooth_along_flow
 from midway_hub.inference.masks.result import SegmentationResult
+from midway_hub.inference.masks.spacing import keyframe_interval
 from midway_hub.inference.moving.options import MotionSegmentation, MovingOptions
 from midway_hub.inference.moving.segmenter import SegmenterClip
 from midway_hub.media.bars import uncropped, without_bars

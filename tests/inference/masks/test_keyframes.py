@@ -9,8 +9,8 @@ from PIL import Image
 from tiny_networks import make_minimal_net
 
 import midway_hub as mh
-from midway_hub import MidwayConfig, SegmentationOutput
-from midway_hub.inference.masks import keyframes
+from midway_hub import SegmentationOutput
+from midway_hub.inference.masks import keyframes, spacing
 from midway_hub.inference.masks.per_frame import SegmentOptions
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.jobs.segmentation import run_segmentation_job
@@ -86,11 +86,67 @@ def test_an_invalid_interval_is_refused_at_once(net, value):
         mh.segment(pan(2), model=net, keyframes=value, stream=True)
 
 
-def test_keyframes_are_the_default_only_for_large_encoders_and_nearby_frames(net):
-    assert keyframes.keyframe_interval(net) == 1
-    net.config = MidwayConfig()
-    assert keyframes.keyframe_interval(net) == keyframes.DEFAULT_INTERVAL
-    assert keyframes.keyframe_interval(net, every=30) == 1
+def encoded_frames(net, frames, file, **options):
+    """Segment frames as a video, and return the result and how many of them were keyframes."""
+    write_video(file, frames, fps=12)
+    net.calls = 0
+    return mh.segment(file, model=net, **options), net.calls
+
+
+def with_square(count, step):
+    """Frames of a fixed camera, in which a small textured square moves by `step` pixels a frame."""
+    frames = np.stack([np.tile(pan(1)[0] // 2, (2, 2, 1))] * count)
+    square = np.random.default_rng(0).integers(150, 256, (4, 4, 3)).repeat(4, 0).repeat(4, 1) * [1, 0.4, 0.4]
+    for number, frame in enumerate(frames):
+        frame[50:66, 8 + step * number :][:, :16] = square
+    return list(frames)
+
+
+@pytest.fixture
+def large(net, monkeypatch):
+    """The network, with the default keyframes of a large one."""
+    monkeypatch.setattr(spacing, "MIN_ENCODER_WIDTH", 1)
+    return net
+
+
+@pytest.mark.parametrize(
+    ("step", "options", "expected"), [(0, {}, 3), (3, {}, 7), (0, {"keyframes": 5}, 7), (3, {"keyframes": 15}, 3)]
+)
+def test_the_default_interval_follows_the_video(large, tmp_path, step, options, expected):
+    assert encoded_frames(large, with_square(31, step), tmp_path / "clip.mp4", **options)[1] == expected
+
+
+def test_a_pan_needs_few_keyframes(large, tmp_path):
+    scene = np.tile(np.hstack([pan(1)[0], pan(1)[0][:, ::-1]]), (2, 2, 1))
+    frames = [scene[:, number : number + 128] for number in range(31)]
+    result, count = encoded_frames(large, frames, tmp_path / "clip.mp4")
+    assert count == 3
+    assert (result.labels == np.stack(frames).argmax(-1)).mean((1, 2)).min() > 0.9
+
+
+def test_a_small_thing_that_shows_briefly_is_found(large, tmp_path):
+    frames = with_square(31, 0)
+    for frame in frames[18:24]:
+        frame[100:108, 100:108] = (0, 255, 0) if frame[104, 104].argmax() != 1 else (0, 0, 255)
+    result, _ = encoded_frames(large, frames, tmp_path / "clip.mp4")
+    assert result.labels[20, 104, 104] == frames[20][104, 104].argmax() != result.labels[10, 104, 104]
+
+
+@pytest.mark.parametrize(("first", "expected"), [(None, 3), (5, 7)])
+def test_a_folder_keeps_its_spacing(large, tmp_path, first, expected):
+    write_video(tmp_path / "clip.mp4", with_square(31, 0), fps=12)
+    sources = find_clips(tmp_path / "clip.mp4").items
+
+    def run(keyframes):
+        large.calls = 0
+        run_segmentation_job(large, sources, tmp_path / "out", SegmentOptions(keyframes=keyframes), Reading())
+        return large.calls
+
+    assert run(first) == expected
+    (tmp_path / "out" / "clip.mp4").unlink()
+    assert run(None) == expected
+    with pytest.raises(OutputExistsError, match="--keyframes"):
+        run(15)
 
 
 def test_a_folder_resumes_with_its_interval_and_gives_the_same_labels(net, tmp_path):
@@ -125,7 +181,7 @@ def test_a_folder_of_an_earlier_release_stays_per_frame(net, tmp_path, monkeypat
     assert "keyframes" not in json.loads((tmp_path / "out" / "classes.json").read_text())["request"]
 
     (tmp_path / "out" / "clip.mp4").unlink()
-    monkeypatch.setattr(keyframes, "MIN_ENCODER_WIDTH", 1)
+    monkeypatch.setattr(spacing, "MIN_ENCODER_WIDTH", 1)
     net.calls = 0
     assert [
         each.source.name

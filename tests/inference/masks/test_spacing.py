@@ -1,0 +1,43 @@
+"""How far apart keyframes are."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from midway_hub.inference.masks.spacing import MAX_CHANGE, Spacing, keyframe_spacing, unexplained_change
+
+
+@pytest.mark.parametrize(
+    ("width", "keyframes", "every", "expected"),
+    [
+        (384, None, 1, (5, 15)),
+        (384, None, 2, (2, 7)),
+        (384, None, 30, (1, 1)),
+        (64, None, 1, (1, 1)),
+        (384, 8, 2, (8, 8)),
+        (64, 8, 1, (8, 8)),
+    ],
+)
+def test_keyframes_are_the_default_only_for_large_encoders_and_nearby_frames(width, keyframes, every, expected):
+    net = SimpleNamespace(config=SimpleNamespace(embed_dim=width))
+    assert keyframe_spacing(net, keyframes, every=every) == expected
+
+
+@pytest.mark.parametrize(("change", "expected"), [(0, 15), (MAX_CHANGE / 7.5, 8), (100, 5)])
+def test_changes_add_up_within_the_bounds(change, expected):
+    assert next(count for count in range(1, 99) if Spacing(5, 15).is_due([change] * count)) == expected
+
+
+@pytest.mark.parametrize("size", [(1, 1), (3, 50), (64, 64)])
+def test_a_rigid_shift_changes_nothing(size):
+    frames = torch.ones(2, 3, *size)
+    assert unexplained_change(frames, frames, torch.full((2, 2, *size), 3.0)).tolist() == [0, 0]
+
+
+def test_a_small_object_counts_at_least_as_much_as_a_large_one():
+    flow = torch.zeros(2, 2, 128, 128)
+    flow[0, 0, 32:48, 32:48] = flow[1, 0, 32:96, 32:96] = 2
+    frames = torch.zeros(2, 3, 128, 128)
+    small, large = unexplained_change(frames, frames, flow)
+    assert small > large > 0
