@@ -43,6 +43,7 @@ from midway_hub.registry import FLOW_MODEL
 RETRIES = 5  # of a request to a busy server, for a file that is not cached
 PATIENCE = 30.0  # seconds of waiting in all, per request
 REFUSALS = (401, 403)  # HTTP statuses
+MAX_TIMEOUT = 86_400  # seconds; httpx2 raises an OverflowError for more than 24 days
 MAX_REDIRECTS = 5
 MAX_REASON = 300  # characters of a server's message that an error quotes
 REMOVED = "The damaged file was removed from the cache; try again to download it."
@@ -178,7 +179,8 @@ class Repository:
         session = get_session()
         url = hf_hub_url(self.repo_id, filename, revision=self.revision)
         headers = build_hf_headers(token=self._token)
-        response = session.head(url, headers=headers, timeout=constants.HF_HUB_ETAG_TIMEOUT, follow_redirects=False)
+        timeout = min(constants.HF_HUB_ETAG_TIMEOUT, MAX_TIMEOUT)
+        response = session.head(url, headers=headers, timeout=timeout, follow_redirects=False)
         for _ in range(MAX_REDIRECTS):  # as of a renamed repository
             if response.next_request is not None and constants.HUGGINGFACE_HEADER_X_REPO_COMMIT not in response.headers:
                 response = session.send(response.next_request, follow_redirects=False)

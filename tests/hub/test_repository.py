@@ -283,6 +283,14 @@ def test_busy_hub_is_asked_again_for_half_a_minute(hub: Hub, tmp_path: Path, mon
     assert waits == [9, 9, 9]
 
 
+def test_timeout_of_years_is_accepted(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    commit = hub.put("org/tiny", TINY)
+    monkeypatch.setattr(repository, "hf_hub_url", partial(hf_hub_url, endpoint=hub.url))
+    monkeypatch.setattr(repository.constants, "HF_HUB_ETAG_TIMEOUT", 10**9)
+    headers = repository.Repository("org/tiny", cache_dir=tmp_path, token=False)._ask("config.json")
+    assert headers["X-Repo-Commit"] == commit
+
+
 def test_repository_without_safetensors_is_refused(hub: Hub, cache: Cache) -> None:
     hub.put("org/old", {"config.json": CONFIG, "pytorch_model.bin": b"pickle"})
     error = cache.refused("org/old")
