@@ -229,11 +229,13 @@ def _file_system(address: str) -> tuple[Any, str]:
 
     full = expanded(address)
     options: dict[str, Any] = {}
-    if urlsplit(full).scheme in ("http", "https") and "client_kwargs" not in fsspec.config.conf.get("http", {}):
+    if urlsplit(full).scheme in ("http", "https"):
         import aiohttp
 
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=HTTP_TIMEOUT, sock_read=HTTP_TIMEOUT)
-        options = {"client_kwargs": {"timeout": timeout}}
+        options["retries"] = 0  # they would multiply those of `with_retries`
+        if "client_kwargs" not in fsspec.config.conf.get("http", {}):
+            timeout = aiohttp.ClientTimeout(total=None, sock_connect=HTTP_TIMEOUT, sock_read=HTTP_TIMEOUT)
+            options["client_kwargs"] = {"timeout": timeout}
     return fsspec.url_to_fs(full, **options)
 
 
