@@ -11,7 +11,6 @@ scaled to all of them; the heatmaps are timed whole, preparation included. Both 
 import argparse
 import statistics
 import time
-import warnings
 from collections.abc import Callable
 
 import torch
@@ -120,7 +119,6 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.threads:
         torch.set_num_threads(arguments.threads)
-    warnings.filterwarnings("ignore", "`torch.jit.script` is deprecated", FutureWarning)
     torch.set_grad_enabled(False)
     torch.manual_seed(0)
     device = torch.device(arguments.device)

@@ -9,7 +9,6 @@ Frames are noise that moves; both run in the same process, in turn, and the figu
 """
 
 import argparse
-import warnings
 from collections.abc import Iterator
 from functools import partial
 from itertools import pairwise
@@ -80,7 +79,6 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.threads:
         torch.set_num_threads(arguments.threads)
-    warnings.filterwarnings("ignore", "`torch.jit.script` is deprecated", FutureWarning)
     torch.manual_seed(0)
     table = Table("network", "method", "frames/s, streaming", "frames/s, pair by pair", "faster by", "same tracks")
     table.title = (

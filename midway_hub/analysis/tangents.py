@@ -1,7 +1,6 @@
 """Pushing perturbations of single source tokens through a forward predictor: two ways to the same tangents."""
 
 import threading
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -24,13 +23,12 @@ _ALONE = threading.RLock()
 
 @contextmanager
 def forward_mode() -> Iterator[None]:
-    """Have `torch.func.jvp` to oneself, and keep quiet that torch compiles parts of it in a way it calls deprecated.
+    """Have `torch.func.jvp` to oneself.
 
-    The level of differentiation that torch counts, the attention kernels that it may take and the filters of warnings
-    are those of the whole process: of two threads, the one that is done first would end the other's.
+    The level of differentiation that torch counts and the attention kernels that it may take are those of the whole
+    process: of two threads, the one that is done first would end the other's.
     """
-    with _ALONE, as_written(), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "`torch.jit.script` is deprecated", FutureWarning)
+    with _ALONE, as_written():
         yield
 
 

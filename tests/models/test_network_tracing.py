@@ -92,18 +92,6 @@ def test_export_through_python_bytecode_takes_any_size(net):
     assert_same_at_every_size(exported(module, frames(1, (64, 48)), strict=True).module(), module, 1)
 
 
-@pytest.mark.matrix(keep=2)
-@pytest.mark.parametrize(("what", "inputs"), [(encode, 1), (infer_motion, 2), (predict_flow, 2), (predict_classes, 1)])
-@pytest.mark.whole
-@pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="this torch has no TorchScript")
-def test_a_traced_network_takes_any_size(net, what, inputs):
-    module = Doing(net, what)
-    with warnings.catch_warnings(), torch.no_grad():
-        warnings.simplefilter("ignore")  # that tracing is old, and of checks that are not recorded
-        traced = torch.jit.trace(module, frames(inputs, (64, 48)), check_trace=False)
-    assert_same_at_every_size(traced, module, inputs)
-
-
 @pytest.mark.slow
 def test_the_network_itself_exports_and_gives_its_own_kind_of_result(net):
     sizes = {axis + 1: side for axis, side in free_sizes().items()}

@@ -9,7 +9,8 @@ from typing import NamedTuple
 import torch.nn.functional as F
 from torch import Tensor
 
-from midway_hub.media.clip import Clip, VideoClip, check_integer
+from midway_hub._utils.validation import check_integer
+from midway_hub.media.clip import Clip, VideoClip
 from midway_hub.models.layers.flow import warp
 from midway_hub.models.network import MidwayNetwork
 

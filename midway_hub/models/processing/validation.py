@@ -50,7 +50,7 @@ def is_recorded(*tensors: Tensor) -> bool:
 
 
 def sizes_are_free() -> bool:
-    """Whether sizes are being recorded as unknowns, which no branch may look at: in `torch.jit.trace` and export."""
+    """Whether sizes are being recorded as unknowns, which no branch may look at: in tracing and export."""
     return torch.jit.is_tracing() or torch.compiler.is_exporting()
 
 
@@ -87,7 +87,7 @@ def check_frames(
 ) -> None:
     """Refuse anything but normalised float frames of a size that the patch grid covers, where the network is.
 
-    While `torch.jit.trace` records, nothing is looked at: sizes and values are those of its example alone. `axes` are 4
+    While a tracer records, nothing is looked at: sizes and values are those of its example alone. `axes` are 4
     for images (B, C, H, W), 5 for clips (B, T, C, H, W); `multiple` is the patch size; `normalisation` says how frames
     are normalised for the network.
     """

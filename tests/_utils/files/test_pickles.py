@@ -287,10 +287,11 @@ def test_random_damage_raises_only_conversion_errors(tmp_path: Path) -> None:
 
 
 def script() -> bytes:
-    if not hasattr(torch.jit, "save"):
-        pytest.skip("this torch has no TorchScript")
+    """Return an archive with the record that marks TorchScript, which torch no longer writes."""
     buffer = io.BytesIO()
-    torch.jit.save(torch.jit.script(torch.nn.Identity()), buffer)
+    torch.save({}, buffer)
+    with zipfile.ZipFile(buffer, "a") as archive:
+        archive.writestr("archive/constants.pkl", pickle.dumps(()))
     return buffer.getvalue()
 
 
