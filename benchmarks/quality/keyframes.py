@@ -22,6 +22,7 @@ from PIL import Image
 
 import midway_hub as mh
 from midway_hub import SegmentationResult
+from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.finding import files_in
 
 SHARED_GROUPS = {"sky": [0], "building": [1], "ground": [3, 4], "plant": [5], "vehicle": [8], "person": [9]}  # CamVid's
@@ -38,7 +39,10 @@ class Runs:
         self.seconds = dict.fromkeys(intervals, 0.0)
 
     def frames(self, video: Path, start: int = 0) -> Iterator[dict[Interval, SegmentationResult]]:
-        streams = {n: mh.segment(video, keyframes=n, start=start, stream=True, progress=False) for n in self.seconds}
+        streams = {}
+        for interval in self.seconds:
+            clip = VideoClip.open(video, Reading(start=start))  # `segment` would take a folder for separate images
+            streams[interval] = mh.segment(clip, keyframes=interval, stream=True, progress=False)
         while True:
             results = {}
             for interval, stream in streams.items():
