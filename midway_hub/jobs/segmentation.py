@@ -1,5 +1,6 @@
 """The segmentation of many images and videos, one file each, in a folder that a later run can resume."""
 
+import copy
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -74,9 +75,13 @@ def run_segmentation_job(
     net.require_head("segmentation")
     net.segmentation_head.config.class_set(options.classes)  # before the folder records them
     spacing = keyframe_spacing(net, options.keyframes, every=reading.every)
-    if options.keyframes is None and not overwrite and (begun := read_record(Path(out, RECORD))):
-        stored = begun["request"].get("keyframes", 1)
+    begun = {} if overwrite else read_record(Path(out, RECORD)).get("request")
+    if begun and options.keyframes is None:
+        stored = begun.get("keyframes", 1)
         spacing = Spacing(*stored) if isinstance(stored, list) else keyframe_spacing(net, stored)
+    if begun and begun.get("size") is None and "processor" not in begun and net.image_processor.size is not None:
+        net = copy.copy(net)  # the folder was begun without the processor's size, as all were up to 0.5
+        net.image_processor = net.image_processor.with_short_side(None)
     job = LabelJob(
         net=net,
         sources=sources,

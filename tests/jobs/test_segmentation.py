@@ -167,11 +167,26 @@ def test_the_frame_may_stand_beside_its_classes(tmp_path, run, name):
             assert (len(video), video.width, video.height) == (3, 2 * WIDTH, HEIGHT)
 
 
-@pytest.mark.parametrize("first", [None, 32])
-def test_other_processor_size_is_refused(tmp_path, tree, first):
+@pytest.mark.parametrize("size", [None, "original"])
+def test_folder_begun_without_a_processor_size_continues_so(tmp_path, tree, size):
+    net = make_minimal_net(segmentation_head={"classes": CLASSES, "palette": PALETTE})
+    job = (find_clips(tree / "b.png").items, tmp_path / "out", SegmentOptions(size), Reading())
+    run_segmentation_job(net, *job)
+    first = (tmp_path / "out/b.png").read_bytes()
+    (tmp_path / "out/b.png").unlink()
+
+    net.image_processor = net.image_processor.with_short_side(16)
+    assert len(run_segmentation_job(net, *job).done) == 1
+    assert (tmp_path / "out/b.png").read_bytes() == first
+    assert net.image_processor.size == 16
+    run_segmentation_job(net, *job, overwrite=True)
+    assert ((tmp_path / "out/b.png").read_bytes() == first) == (size == "original")
+
+
+def test_other_processor_size_is_refused(tmp_path, tree):
     net = make_minimal_net(segmentation_head={"classes": CLASSES, "palette": PALETTE})
     job = (find_clips(tree / "b.png").items, tmp_path / "out", SegmentOptions(), Reading())
-    net.image_processor = net.image_processor.with_short_side(first)
+    net.image_processor = net.image_processor.with_short_side(32)
     run_segmentation_job(net, *job)
     assert len(run_segmentation_job(net, *job).skipped) == 1
 
