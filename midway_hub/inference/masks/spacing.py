@@ -25,6 +25,7 @@ CELL = 4  # pixels that are averaged, along each side
 FLOW_NOISE = 0.25  # pixels
 PIXEL_NOISE = 0.1  # difference of normalised pixels
 PIXEL_WEIGHT = 8.0  # of such a difference, relative to one of the flow
+MAX_TRAVEL = 0.5  # share of the frame that may leave it from one keyframe to the next
 MIN_MOVING = 0.02  # share of the frame that always counts as moving
 
 
@@ -44,6 +45,7 @@ def unexplained_change(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
 
     That is where neighbouring cells move differently, and so cover or reveal something, and where pixels differ along
     the flow. It is relative to the area that moves, so a small object before a fixed camera counts like a large one.
+    What leaves the frame, as in a pan, is added.
 
     Args:
         source: (B, 3, H, W), normalised.
@@ -51,15 +53,19 @@ def unexplained_change(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
         flow: (B, 2, H, W) from source to target in pixels.
 
     Returns:
-        (B,), which is 0 for a still or rigidly shifted picture.
+        (B,), which is 0 for a still picture.
     """
+    height, width = flow.shape[-2:]
+    shift = flow.abs().mean((2, 3))
+    travel = shift[:, 0] / width + shift[:, 1] / height
+
     errors = (warp(target, flow, outside="border") - source).abs().mean(1, keepdim=True)
     errors, flow = (F.avg_pool2d(maps, CELL, ceil_mode=True) for maps in (errors, flow))
     across = flow.diff(dim=-1, prepend=flow[..., :1]).abs()
     down = flow.diff(dim=-2, prepend=flow[..., :1, :]).abs()
     lost = ((across + down).sum(1) - FLOW_NOISE).relu() + PIXEL_WEIGHT * (errors[:, 0] - PIXEL_NOISE).relu()
     moving = (flow.norm(dim=1) > FLOW_NOISE).float()
-    return lost.mean((1, 2)) / (moving.mean((1, 2)) + MIN_MOVING)
+    return lost.mean((1, 2)) / (moving.mean((1, 2)) + MIN_MOVING) + MAX_CHANGE * travel / MAX_TRAVEL
 
 
 def keyframe_interval(

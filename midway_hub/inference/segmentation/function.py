@@ -78,7 +78,8 @@ def segment(
         save_head: A folder to save that head to.
         head: A saved head to use instead of the model's own: a folder, a registry name or a Hub repository.
         keyframes: Run the encoder on every N-th frame and at cuts, and carry its scores to the other frames by optical
-            flow; 1 runs it on every frame. Default: 5 to 15 for a video, as it changes, and 1 for separate images.
+            flow; 1 runs it on every frame. Default: 5 to 15 frames of a video, as it changes; 1 for separate
+            images, a tiny encoder, and an `every` above 2.
         slide: Side and stride of a sliding window in pixels, as for `MidwayNetwork.segment`.
         confidence: Also return the probability of each pixel's class.
 

@@ -1,4 +1,4 @@
-"""Antialiased shrinking of uint8 frames on a CPU, with the values that `F.interpolate` gives for floats.
+"""Antialiased shrinking of uint8 frames on a CPU, with the values of `F.interpolate` on floats, up to rounding.
 
 torch's kernel for floats is slow, and needs the whole frame as floats. Its kernel for uint8 rounds the result.
 Here every output row is a weighted sum of whole input rows, which `F.embedding_bag` computes with vector instructions.

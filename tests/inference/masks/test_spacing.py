@@ -30,9 +30,16 @@ def test_changes_add_up_within_the_bounds(change, expected):
 
 
 @pytest.mark.parametrize("size", [(1, 1), (3, 50), (64, 64)])
-def test_a_rigid_shift_changes_nothing(size):
+def test_a_still_picture_does_not_change(size):
     frames = torch.ones(2, 3, *size)
-    assert unexplained_change(frames, frames, torch.full((2, 2, *size), 3.0)).tolist() == [0, 0]
+    assert unexplained_change(frames, frames, torch.zeros(2, 2, *size)).tolist() == [0, 0]
+
+
+@pytest.mark.parametrize("shift", [(10, 0), (-10, 0), (0, 5), (5, -2.5)])
+def test_a_keyframe_is_due_after_a_pan_over_half_the_frame(shift):
+    frames = torch.ones(1, 3, 60, 120)
+    flow = torch.tensor(shift).float().view(1, 2, 1, 1).expand(1, 2, 60, 120)
+    assert 6 * unexplained_change(frames, frames, flow).item() == pytest.approx(MAX_CHANGE)
 
 
 def test_a_small_object_counts_at_least_as_much_as_a_large_one():
