@@ -283,7 +283,8 @@ def black_pair():
         lambda net: flow_from_heatmaps(net, open_clip([Image.new("RGB", (SIZE[1], SIZE[0]))] * 2), lambda *step: None),
     ],
 )
-def test_evaluations_and_the_page_normalise_as_the_checkpoint_says(seen, net, look):
+def test_evaluations_and_the_page_normalise_as_the_checkpoint_says(seen, net, look, monkeypatch):
+    monkeypatch.setattr("midway_hub.app.figures.INPUT_SIDE", min(SIZE))  # it makes a heatmap for every patch
     look(net)
     assert_black(seen)
 
