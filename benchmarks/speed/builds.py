@@ -110,7 +110,7 @@ def default_task(task: str) -> Callable[[], object]:
 
 
 def continue_small(precision: str) -> Callable[[], object]:
-    from midway_hub.training.engine.processes import make_fabric
+    from midway_hub.training.engine.processes import Collectives, make_fabric
     from midway_hub.training.engine.step import Feed, OptimizerStep
     from midway_hub.training.runs.pretraining import Pretraining
 
@@ -121,6 +121,7 @@ def continue_small(precision: str) -> Callable[[], object]:
         Pretraining.load("continue_small", [*overrides, f"engine.precision={precision}"]), Path(folder.name)
     )
     run.fabric = make_fabric(run.engine)
+    run.collectives = Collectives(run.fabric, run.engine)
     run.open()
     stepper = OptimizerStep(run)
     stepper.wrap(compile=False)
