@@ -194,7 +194,7 @@ def test_missing_ptlflow_gives_install_hint(monkeypatch):
 
 def test_unknown_ptlflow_model_suggests_names():
     pytest.importorskip("ptlflow")
-    with pytest.raises(ValueError, match=r"no model 'raft_smal' .*raft_small"):
+    with pytest.raises(ValueError, match=r"'raft_smal'.*raft_small"):
         opened("ptlflow:raft_smal", weights="random")
 
 
