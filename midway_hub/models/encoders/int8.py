@@ -19,6 +19,7 @@ from midway_hub._utils.plugins import how_to_install
 from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.layers.sampling import sample_weights
+from midway_hub.models.processing.validation import sizes_are_free
 
 MAX_WEIGHT = 64  # without VNNI, x86 adds pairs of products in 16 bits, which larger weights would overflow
 CONTRIB = "com.microsoft"  # domain of ONNX Runtime's own operators
@@ -66,8 +67,7 @@ class Int8Blocks:
 
     def __call__(self, index: int, block: nn.Module, tokens: Tensor) -> Tensor:
         """Apply a block to tokens (B, L, D). Frames run one by one, so that none affects another's quantisation."""
-        is_traced = torch.jit.is_tracing() or torch.compiler.is_exporting()
-        if tokens.device.type != "cpu" or tokens.dtype != torch.float32 or tokens.requires_grad or is_traced:
+        if tokens.device.type != "cpu" or tokens.dtype != torch.float32 or tokens.requires_grad or sizes_are_free():
             raise ValueError(
                 "an int8 encoder runs only on the CPU, and cannot be cast, differentiated or exported; load the "
                 "network with dtype='float32'"
