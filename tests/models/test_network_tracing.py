@@ -3,6 +3,7 @@
 import io
 import warnings
 
+import onnxruntime
 import pytest
 import torch
 from tiny_networks import make_tiny_net
@@ -90,6 +91,29 @@ def test_an_export_at_the_stored_size_is_right_at_others(net):
 def test_export_through_python_bytecode_takes_any_size(net):
     module = Doing(net, encode)
     assert_same_at_every_size(exported(module, frames(1, (64, 48)), strict=True).module(), module, 1)
+
+
+@pytest.mark.matrix(keep=2)
+@pytest.mark.parametrize(("what", "inputs"), [(encode, 1), (infer_motion, 2), (predict_classes, 1)])
+@pytest.mark.whole
+def test_a_traced_network_takes_any_size(net, what, inputs):
+    """The tracer runs in the legacy ONNX exporter. Its graph of the DPT flow head fails at other sizes."""
+    module = Doing(net, what)
+    with warnings.catch_warnings(), torch.no_grad():
+        warnings.simplefilter("ignore")  # that tracing is old, and of checks that are not recorded
+        stored = io.BytesIO()
+        names = [f"frames{number}" for number in range(inputs)]
+        axes = {name: {2: "height", 3: "width"} for name in names}
+        torch.onnx.export(
+            module.eval(), frames(inputs, (64, 48)), stored, dynamo=False, input_names=names, dynamic_axes=axes
+        )
+    session = onnxruntime.InferenceSession(stored.getvalue())
+
+    def traced(*given):
+        outputs = session.run(None, {name: each.numpy() for name, each in zip(names, given, strict=True)})
+        return [*map(torch.from_numpy, outputs)] if len(outputs) > 1 else torch.from_numpy(outputs[0])
+
+    assert_same_at_every_size(traced, module, inputs)
 
 
 @pytest.mark.slow

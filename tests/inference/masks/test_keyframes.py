@@ -117,10 +117,10 @@ def test_the_default_interval_follows_the_video(large, tmp_path, step, options, 
 
 
 def test_a_slow_pan_needs_few_keyframes(large, tmp_path):
-    scene = np.tile(np.hstack([pan(1)[0], pan(1)[0][:, ::-1]]), (2, 2, 1))
-    frames = [scene[:, number : number + 128] for number in range(31)]
+    scene = np.tile(np.hstack([pan(1)[0], pan(1)[0][:, ::-1]]), (2, 3, 1))
+    frames = [scene[:, number : number + 256] for number in range(31)]
     result, count = encoded_frames(large, frames, tmp_path / "clip.mp4")
-    assert count <= 4  # an interval of 5 takes 7
+    assert count == 3
     assert (result.labels == np.stack(frames).argmax(-1)).mean((1, 2)).min() > 0.9
 
 

@@ -35,6 +35,14 @@ def test_a_still_picture_does_not_change(size):
     assert unexplained_change(frames, frames, torch.zeros(2, 2, *size)).tolist() == [0, 0]
 
 
+@pytest.mark.parametrize("size", [(1, 1), (3, 50), (64, 64)])
+def test_a_rigid_shift_counts_only_as_travel(size):
+    frames = torch.ones(2, 3, *size)
+    travel = 3 / size[0] + 3 / size[1]
+    changes = unexplained_change(frames, frames, torch.full((2, 2, *size), 3.0))
+    assert changes.tolist() == pytest.approx([2 * MAX_CHANGE * travel] * 2)
+
+
 @pytest.mark.parametrize("shift", [(10, 0), (-10, 0), (0, 5), (5, -2.5)])
 def test_a_keyframe_is_due_after_a_pan_over_half_the_frame(shift):
     frames = torch.ones(1, 3, 60, 120)
