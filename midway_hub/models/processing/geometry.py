@@ -100,7 +100,7 @@ def to_model(frames: Tensor, placement: Placement, model_size: Size, resample: s
     (top, left), (height, width) = placement.offset, placement.kept
     if placement.resized == placement.source:
         frames = unit_pixels(frames)
-    elif suits_resize_uint8(frames, placement.resized):
+    elif suits_resize_uint8(frames):
         frames = resize_uint8(frames, placement.resized, resample).clamp_(0, 1)  # bicubic overshoots at edges
     else:
         frames = _interpolate(unit_pixels(frames), placement.resized, resample).clamp(0, 1)

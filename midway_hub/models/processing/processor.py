@@ -342,11 +342,11 @@ class MidwayImageProcessor(BaseImageProcessor):
             raise ValueError(
                 f"{name} have {', '.join(map(str, lengths))} frames; clips of a batch must have the same length"
             )
-        fitted = [
-            to_model(item, placement, geometry.model_size, self.resample)
+        fitted = [  # each is normalised while it is in the processor's cache
+            self.normalisation(to_model(item, placement, geometry.model_size, self.resample))
             for item, placement in zip(items, geometry.placements, strict=True)
         ]
-        return MidwayInputs({"pixel_values": self.normalisation(stack(fitted, name))}, geometry=geometry)
+        return MidwayInputs({"pixel_values": stack(fitted, name)}, geometry=geometry)
 
     @overload
     def undo(

@@ -1,4 +1,4 @@
-"""Antialiased shrinking of uint8 frames on a CPU, with the values of `F.interpolate` on floats, up to rounding.
+"""Antialiased resizing of uint8 frames on a CPU, with the values of `F.interpolate` on floats, up to rounding.
 
 torch's kernel for floats is slow, and needs the whole frame as floats. Its kernel for uint8 rounds the result.
 Here every output row is a weighted sum of whole input rows, which `F.embedding_bag` computes with vector instructions.
@@ -6,6 +6,7 @@ Unlike a matrix product, that is not affected by autocast or `torch.set_float32_
 """
 
 import math
+from functools import lru_cache
 
 import numpy as np
 import torch
@@ -17,13 +18,12 @@ from midway_hub.models.processing.validation import is_recorded
 KERNEL_WIDTH = 4  # pixels of the coarser grid that the bicubic kernel covers; the bilinear one is narrower
 STRIP_VALUES = 2**19  # about as many are converted at a time, so that they stay in the processor's cache
 STRIP_MULTIPLE = 64  # columns; in uint8, they fill a cache line
+CACHED_AXES = 64  # whose taps are kept; for a small frame, they take a quarter of the time
 
 
-def suits_resize_uint8(frames: Tensor, size: tuple[int, int]) -> bool:
-    """Return whether `resize_uint8` can resize frames (..., H, W) to a size, and is faster than `F.interpolate`."""
-    if frames.dtype != torch.uint8 or not frames.is_cpu or is_recorded(frames):
-        return False
-    return math.prod(size) < math.prod(frames.shape[-2:])
+def suits_resize_uint8(frames: Tensor) -> bool:
+    """Return whether `resize_uint8` can resize these frames."""
+    return frames.dtype == torch.uint8 and frames.is_cpu and not is_recorded(frames)
 
 
 def resize_uint8(frames: Tensor, size: tuple[int, int], mode: str) -> Tensor:
@@ -40,7 +40,7 @@ def resize_uint8(frames: Tensor, size: tuple[int, int], mode: str) -> Tensor:
     height, width = frames.shape[-2:]
     rows, row_weights = _taps(height, size[0], mode)
     columns, column_weights = _taps(width, size[1], mode)
-    row_weights /= 255
+    row_weights = row_weights / 255
 
     # Interleaved channels are resized together, and planes one by one, so that rows are read in the order of memory.
     images = frames.movedim(-3, -1) if frames.stride(-3) == 1 else frames[..., None]
@@ -50,11 +50,12 @@ def resize_uint8(frames: Tensor, size: tuple[int, int], mode: str) -> Tensor:
     resized = frames.new_empty((*frames.shape[:-2], *size), dtype=torch.float32)
     halfway = resized.new_empty(width * channels, size[0])
     for index in np.ndindex(images.shape[:-3]):
-        _sum_rows(images[index].flatten(1), rows, row_weights, out=halfway.T)
-        _sum_rows(halfway.view(width, -1), columns, column_weights, out=resized[index].view(-1, size[1]).T)
+        _sum_rows(images[index].flatten(1), rows, row_weights, out=halfway)
+        _sum_rows(halfway.view(width, -1), columns, column_weights, out=resized[index].view(-1, size[1]))
     return resized
 
 
+@lru_cache(maxsize=CACHED_AXES)
 def _taps(source: int, target: int, mode: str) -> tuple[Tensor, Tensor]:
     """Return the K consecutive input pixels that each output pixel reads, and their weights; both (target, K)."""
     scale = source / target
@@ -70,7 +71,7 @@ def _taps(source: int, target: int, mode: str) -> tuple[Tensor, Tensor]:
 
 
 def _sum_rows(values: Tensor, indices: Tensor, weights: Tensor, *, out: Tensor) -> None:
-    """Write weighted sums of the rows of `values` (N, L) into `out` (M, L), given their `_taps`."""
+    """Write weighted sums of the rows of `values` (N, L) into the columns of `out` (L, M), given their `_taps`."""
     step = STRIP_MULTIPLE * math.ceil(STRIP_VALUES / len(values) / STRIP_MULTIPLE)
-    for strip, sums in zip(values.split(step, 1), out.split(step, 1), strict=True):
-        sums.copy_(F.embedding_bag(indices, strip.float(), mode="sum", per_sample_weights=weights))
+    for strip, sums in zip(values.split(step, 1), out.split(step), strict=True):
+        sums.copy_(F.embedding_bag(indices, strip.float(), mode="sum", per_sample_weights=weights).T)
