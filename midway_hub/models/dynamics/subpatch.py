@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from midway_hub.models.layers.correlation import Correlations, unit
 from midway_hub.models.layers.flow import constant, places
 from midway_hub.models.layers.modes import stop_gradient
+from midway_hub.models.processing.validation import is_recorded
 
 MATCH = 32  # channels of a quarter's descriptor
 GROUP = 16  # channels of a patch that find the other patches of its object
@@ -46,7 +47,9 @@ class SubpatchRefinement(nn.Module):
 
     def forward(self, queries: Tensor, keys: Tensor, group: Tensor, motion: Tensor) -> Tensor:
         """Refine the patches' motion (B, N, 4), given the `descriptors` of both frames' quarters and of the source."""
-        correlations = Correlations(queries, keys, levels=1, radius=RADIUS)
+        # On a CPU, two lookups take less time than the volume of all pairs. Their gradient and their graph do not.
+        on_demand = queries.is_cpu and not queries.requires_grad and not is_recorded(queries)
+        correlations = Correlations(queries, keys, levels=1, radius=RADIUS, on_demand=on_demand)
 
         # How likely two patches are to belong to one object, (B, N, N), and how far apart they are
         similarity = GROUP_SHARPNESS * group.flatten(2).mT @ group.flatten(2)

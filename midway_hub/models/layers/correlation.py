@@ -21,14 +21,15 @@ class Correlations:
     """Correlations of every place of (B, C, h, w) with a window of others, at every level of a pyramid over the target.
 
     As correlations are linear, means over squares of the target's cells are correlations with means of its features.
-    What a level keeps depends on how much it would be: both kinds give the same numbers.
+    What a level keeps depends on how much it would be: both kinds give the same numbers. With `on_demand`, none keeps
+    its volume.
     """
 
-    def __init__(self, source: Tensor, target: Tensor, *, levels: int, radius: int) -> None:
+    def __init__(self, source: Tensor, target: Tensor, *, levels: int, radius: int, on_demand: bool = False) -> None:
         self.radius = radius
         queries = source.flatten(2).transpose(1, 2)
         kept = len(source) * queries.shape[1]
-        largest = LARGEST_VOLUME if source.is_cpu else ACCELERATOR_VOLUME
+        largest = 0 if on_demand else LARGEST_VOLUME if source.is_cpu else ACCELERATOR_VOLUME
         self.levels = [
             (KeptLevel if kept * level.shape[-2] * level.shape[-1] <= largest else LevelOnDemand)(queries, level)
             for level in pooled(target, levels)
