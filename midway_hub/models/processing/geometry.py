@@ -127,6 +127,8 @@ def from_model(dense: Tensor, placement: Placement, model_size: Size, mode: str,
 def nearest_from_model(dense: Tensor, placement: Placement, model_size: Size) -> Tensor:
     """Do as `from_model` by nearest neighbours; pixels that were cropped away repeat the edge."""
     rows, columns = (_nearest(placement, axis, dense, model_size[axis]) for axis in (0, 1))
+    if len(rows) > dense.shape[-2]:  # columns are copied one by one, so this is done where there are fewer rows
+        return dense.index_select(-1, columns).index_select(-2, rows)
     return dense.index_select(-2, rows).index_select(-1, columns)
 
 
