@@ -6,10 +6,11 @@ not explain a pair, as at a cut, both of its frames become keyframes. `benchmark
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby, pairwise
+from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -22,7 +23,7 @@ from midway_hub._utils.memory import release_free_memory
 from midway_hub._utils.transfer import to_device
 from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.sizes import of_one_clip
-from midway_hub.inference.flow.reliability import MAX_UNEXPLAINED, unexplained_share
+from midway_hub.inference.masks.flow_steps import FLOW_SIDE, FlowStep, flow_steps, flows_of, reduced_size
 from midway_hub.inference.masks.per_frame import (
     Labelling,
     SegmentOptions,
@@ -30,42 +31,25 @@ from midway_hub.inference.masks.per_frame import (
     segment_batch,
     segmentation_sizes,
 )
-from midway_hub.inference.masks.spacing import Spacing, unexplained_change
-from midway_hub.media.arrays import pixels_from_array
+from midway_hub.inference.masks.spacing import Spacing
 from midway_hub.media.clip import Frame, size_of
 from midway_hub.media.edits import Opening
 from midway_hub.models.batching import Batcher, Marked, mark_first, upload
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import constant, inverted, resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.models.processing import IMAGENET, Geometry, load_frame
+from midway_hub.models.processing import Geometry, load_frame
 from midway_hub.models.running.auxiliary import auxiliary_of
-from midway_hub.models.running.flow import FlowEstimator, FlowFrames
-from midway_hub.models.running.pixel_flow import pixel_flow
 from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.tracking.objects.propagation import Encoder, SoftLabels, propagate_labels, propagate_soft_labels
 from midway_hub.tracking.objects.protocols import PropagationProtocol
 
-FLOW_SIDE = 128  # short side in pixels at which flow is estimated
 SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; about twice that of the heads
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
 MAX_OBJECT_ERROR = 0.45  # mean difference of normalised pixels along the flow from which it has lost an object
 
-# The weights of `smooth_along_flow`
-SMOOTHING_DECAY = 0.8  # from one keyframe to the next
-SMOOTHING_TOLERANCE = 0.6  # difference of normalised pixels at which they fall by a further factor of e
-SPREAD_TOLERANCE = 16.0  # the same for the range of the flow in pixels, which is large and unreliable at fast limbs
-SPREAD_CELL = 4  # pixels; that range is taken over 3×3 such cells
-MIN_KEPT = 0.6  # share of a keyframe's mask that the average must have, or else the mask stays as it is
-
-
-@dataclass(frozen=True)
-class _Step:
-    """A frame at the size of the flow, and how it was reached."""
-
-    pixels: Tensor  # (1, 3, h, w), normalised
-    flow: Tensor | None  # (1, 2, h, w) from the previous frame; None if there is none, or if it is unreliable
-    change: float  # its `unexplained_change`
+# Between distant keyframes, the flow takes much of the time. From 96 on, the test for cuts would halve the frames.
+ADAPTIVE_FLOW_SIDE = 92  # in place of `FLOW_SIDE`
 
 
 @dataclass(frozen=True)
@@ -107,7 +91,8 @@ class Segmenter:
         if self._spacing.longest == 1:
             return self._batcher.map(self._label, (frame for _, frame in frames), self._sizes)
         keyframes = partial(self._batcher.map, self._keyframes, sizes=self._sizes)
-        steps = partial(_steps, self._batcher, auxiliary_of(self._net))
+        side = ADAPTIVE_FLOW_SIDE if self._spacing.is_adaptive else FLOW_SIDE
+        steps = partial(flow_steps, self._batcher, auxiliary_of(self._net), side=side)
         results = _interpolated(_restarted_in_openings(frames), self._spacing, steps, keyframes, self._between)
         return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
 
@@ -124,7 +109,7 @@ class Segmenter:
     def _keyframes(self, frames: list[Frame]) -> list[_Keyframe]:
         release_free_memory()  # memory peaks in the encoder
         labellings, output, geometry = segment_batch(self._net, self._upload(frames), self._options)
-        size = _reduced(geometry.model_size, SCORE_SIDE)
+        size = reduced_size(geometry.model_size, SCORE_SIDE)
         scores = F.interpolate(output.logits, size, mode="bilinear").softmax(1)  # smooth, so no antialiasing
         present = scores.new_zeros(scores.shape[:2], dtype=torch.bool).scatter_(1, output.labels.flatten(1), True)
         if output.probabilities is None:
@@ -134,7 +119,7 @@ class Segmenter:
         rows = zip(labellings, scores.split(1), present.cpu(), strict=True)
         return [_Keyframe(*row, geometry=geometry[:1]) for row in rows]
 
-    def _between(self, start: _Keyframe, end: _Keyframe, span: Sequence[_Step]) -> Iterator[Labelling]:
+    def _between(self, start: _Keyframe, end: _Keyframe, span: Sequence[FlowStep]) -> Iterator[Labelling]:
         """Yield the labels of the frames between two keyframes."""
         geometry = start.geometry
 
@@ -183,22 +168,22 @@ def propagate_by_keyframes(
         images = (load_frame(frame.pixels) for frame in keyframes)
         return propagate_soft_labels(encode, images, first_labels=first_labels, protocol=protocol, device=device)
 
-    def between(start: SoftLabels, end: SoftLabels, span: Sequence[_Step]) -> Iterator[SoftLabels]:
-        size = _reduced(start.size, SCORE_SIDE)
+    def between(start: SoftLabels, end: SoftLabels, span: Sequence[FlowStep]) -> Iterator[SoftLabels]:
+        size = reduced_size(start.size, SCORE_SIDE)
         for position in range(1, len(span) - 1):
             yield replace(end, maps=_blend(start.scores(size), end.scores(size), span, [position])[0], normalise=False)
 
     batcher = batcher or Batcher.for_frames(frames, torch.device(device))
     marked = mark_first(of_one_clip(open_clip(iter(frames), stream=True)))
-    steps = partial(_steps, batcher, auxiliary)
+    steps = partial(flow_steps, batcher, auxiliary)
     spacing = Spacing(interval, interval)
     return (soft.labels() for soft in _interpolated(marked, spacing, steps, propagate, between, _follows_objects))
 
 
-def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
+def _follows_objects(start: SoftLabels, span: Sequence[FlowStep]) -> bool:
     """Return whether the flow leads every object of a keyframe to pixels like its own at the end of a span."""
     source = span[0].pixels
-    flow = _chained(_flows_of(span), 1)
+    flow = _chained(flows_of(span), 1)
     errors = (warp(span[-1].pixels, flow, outside="border") - source).abs().mean(1).flatten()
     objects = start.scores((source.shape[-2], source.shape[-1])).argmax(1).flatten()
     return bool((objects.bincount(errors) <= MAX_OBJECT_ERROR * objects.bincount()).all())
@@ -207,10 +192,10 @@ def _follows_objects(start: SoftLabels, span: Sequence[_Step]) -> bool:
 def _interpolated[K, T](
     frames: Iterable[Marked[Frame]],
     spacing: Spacing,
-    steps_to: Callable[[Iterable[Marked[Frame]]], Iterator[_Step]],
+    steps_to: Callable[[Iterable[Marked[Frame]]], Iterator[FlowStep]],
     compute: Callable[[Iterator[Frame]], Iterable[K]],
-    between: Callable[[K, K, Sequence[_Step]], Iterable[T]],
-    can_bridge: Callable[[K, Sequence[_Step]], bool] = lambda start, span: True,
+    between: Callable[[K, K, Sequence[FlowStep]], Iterable[T]],
+    can_bridge: Callable[[K, Sequence[FlowStep]], bool] = lambda start, span: True,
 ) -> Iterator[K | T]:
     """Yield a result per frame.
 
@@ -232,57 +217,28 @@ def _interpolated[K, T](
 
 
 def _spans(
-    steps: Iterable[tuple[Frame, _Step]], spacing: Spacing, can_bridge: Callable[[Sequence[_Step]], bool]
-) -> Iterator[tuple[Frame, list[_Step]]]:
+    steps: Iterable[tuple[Frame, FlowStep]], spacing: Spacing, can_bridge: Callable[[Sequence[FlowStep]], bool]
+) -> Iterator[tuple[Frame, list[FlowStep]]]:
     """Yield every keyframe with the steps from the previous keyframe to it; after a cut, with its own step alone."""
-    span: list[_Step] = []
-    latest: Any = None  # the frame of the span's last step
+    span: list[FlowStep] = []
+    recent: deque[Frame] = deque(maxlen=1 + spacing.lookahead)  # the frames of the span's last steps
     try:
         for frame, step in steps:
             if len(span) > 1 and (step.flow is None or not can_bridge([*span, step])):
-                yield latest, span
+                yield recent[-1], span
                 span = span[-1:]
             span = [step] if step.flow is None else [*span, step]
-            latest = frame
-            if step.flow is None or spacing.is_due([each.change for each in span[1:]]):
-                yield latest, span
-                span = [step]
+            recent.append(frame)
+            interval = 0 if step.flow is None else spacing.next_interval([each.change for each in span[1:]])
+            if interval is not None:
+                yield recent[interval - len(span)], span[: interval + 1]
+                span = span[interval:]
     except Exception:  # of a later frame, or of the next clip
         if len(span) > 1:
-            yield latest, span
+            yield recent[-1], span
         raise
     if len(span) > 1:
-        yield latest, span
-
-
-# -- flow --------------------------------------------------------------------------------------------------------------
-
-
-def _steps(batcher: Batcher, auxiliary: Release, frames: Iterable[Marked[Frame]]) -> Iterator[_Step]:
-    """Yield the step that leads to every frame."""
-    estimator = FlowEstimator(pixel_flow(batcher.device, auxiliary), prefer_nearest=True)
-
-    def reduce(images: Tensor) -> Tensor:
-        return IMAGENET(resized(pixels_from_array(images, "frames"), _reduced(size_of(images), FLOW_SIDE)))
-
-    @torch.inference_mode()
-    def prepare(images: list[Tensor]) -> FlowFrames:
-        return estimator.frames(torch.stack(images))
-
-    @torch.inference_mode()
-    def link(sources: FlowFrames, targets: FlowFrames) -> list[tuple[Tensor | None, float]]:
-        flows = estimator.flow(estimator.encoded(sources), estimator.encoded(targets))
-        pairs = (sources.pixels, targets.pixels, flows)
-        shares, changes = torch.stack([unexplained_share(*pairs), unexplained_change(*pairs)]).tolist()
-        rows = zip(flows.split(1), shares, changes, strict=True)
-        return [(None if share > MAX_UNEXPLAINED else flow, change) for flow, share, change in rows]
-
-    def links_to(images: Iterable[Marked[Tensor]]) -> Iterator[tuple[Tensor | None, float]]:
-        rows = batcher.map_rows(prepare, images, lambda image: [size_of(image)])
-        return (each or (None, 0.0) for each in batcher.map_pairs(link, rows))
-
-    reduced = batcher.load(reduce, frames)
-    return (_Step(image[None], *link) for image, link in with_keys(((each[1], each) for each in reduced), links_to))
+        yield recent[-1], span
 
 
 def carry_between(
@@ -303,7 +259,7 @@ def carry_between(
         for number, (images, start, end) in enumerate(spans)
         for marked in mark_first(open_clip(images))
     )
-    for _, group in groupby(with_keys(frames, partial(_steps, batcher, auxiliary)), lambda keyed: keyed[0][0]):
+    for _, group in groupby(with_keys(frames, partial(flow_steps, batcher, auxiliary)), lambda keyed: keyed[0][0]):
         keys, steps = zip(*group, strict=True)
         _, start, end = keys[0]
         if any(step.flow is None for step in steps[1:]):
@@ -313,87 +269,14 @@ def carry_between(
         yield list(maps.to(start.device).split(1))
 
 
-def smooth_along_flow(
-    batcher: Batcher,
-    images: Sequence[Tensor],
-    keyframes: Iterable[int],
-    compute: Callable[[Sequence[int]], Sequence[Tensor]],
-    auxiliary: Release = FIRST_RELEASE,
-) -> list[Tensor]:
-    """Return a soft mask for every frame, which averages those of the nearby keyframes along the flow.
-
-    Unlike `carry_between`, this changes the masks of keyframes too, so that their separate errors do not flicker.
-
-    Args:
-        batcher: Estimates the flow.
-        images: Consecutive frames (3, H, W) in [0, 1].
-        keyframes: Their positions, with the first and the last. Both frames of a pair without flow are added.
-        compute: Maps positions to their masks (1, 1, h, w), from 0 to 1.
-        auxiliary: Names the flow head.
-    """
-    steps = [*_steps(batcher, auxiliary, mark_first(open_clip(images)))]
-    breaks = [position for position, step in enumerate(steps) if position and step.flow is None]
-    positions = sorted({*keyframes, *breaks, *(position - 1 for position in breaks)})
-    maps = compute(positions)
-
-    # The last channel is the weight, which frames between keyframes lack
-    weighted = to_device(F.pad(torch.cat([*maps]), (0, 0, 0, 0, 0, 1), value=1.0), batcher.device)
-    by_position = dict(zip(positions, weighted.split(1), strict=True))
-    nothing = torch.zeros_like(weighted[:1])
-
-    decay = SMOOTHING_DECAY ** (len(positions) / len(steps))
-    means = []
-    for start, end in pairwise([0, *breaks, len(steps)]):
-        terms = [by_position.get(position, nothing) for position in range(start, end)]
-        sums = torch.cat(terms)
-        if len(terms) > 1:
-            pixels = torch.cat([step.pixels for step in steps[start:end]])
-            flows = _flows_of(steps[start:end])
-            sums[1:] += _sums_of_earlier(terms, pixels, inverted(flows), decay)
-            sums[:-1] += _sums_of_earlier(terms[::-1], pixels.flip(0), flows.flip(0), decay).flip(0)
-        means += (sums[:, :-1] / sums[:, -1:]).to(maps[0].device).split(1)
-
-    # The flow can miss a small, fast object altogether
-    for position, own in zip(positions, maps, strict=True):
-        if (means[position].minimum(own) > 0.5).sum() < MIN_KEPT * (own > 0.5).sum():
-            means[position] = own
-    return means
-
-
-def _sums_of_earlier(terms: Sequence[Tensor], pixels: Tensor, flows: Tensor, decay: float) -> Tensor:
-    """Carry the maps (1, K, h, w) of L + 1 frames to all later ones, with weights that fall on the way.
-
-    Args:
-        terms: The maps.
-        pixels: (L + 1, 3, H, W), normalised.
-        flows: (L, 2, H, W) from each frame but the first to the one before.
-        decay: Of the weights per frame, where the flow is exact.
-
-    Returns:
-        (L, K, h, w), the sum of what arrives in each frame but the first.
-    """
-    size = size_of(terms[0])
-    errors = (warp(pixels[:-1], flows, outside="border") - pixels[1:]).abs().mean(1, keepdim=True)
-    coarse = F.avg_pool2d(flows, SPREAD_CELL, ceil_mode=True)
-    ranges = F.max_pool2d(coarse, 3, stride=1, padding=1) + F.max_pool2d(-coarse, 3, stride=1, padding=1)
-    spreads = resized(ranges.norm(dim=1, keepdim=True), size_of(flows))
-    doubts = (errors / SMOOTHING_TOLERANCE).square() + (spreads / SPREAD_TOLERANCE).square()
-    weights = decay * (-doubts).clamp(min=-8).exp()  # never zero
-
-    sums = [torch.zeros_like(terms[0])]
-    for term, flow, weight in zip(terms[:-1], flows.split(1), weights.split(1), strict=True):
-        sums.append(resized(weight, size) * warp(sums[-1] + term, resize_flow(flow, size), outside="border"))
-    return torch.cat(sums[1:])
-
-
-def _blend(start: Tensor, end: Tensor, steps: Sequence[_Step], positions: Sequence[int]) -> Tensor:
+def _blend(start: Tensor, end: Tensor, steps: Sequence[FlowStep], positions: Sequence[int]) -> Tensor:
     """Carry the scores (1, K, h, w) of the first and the last step to n consecutive `positions`, and blend them.
 
     Returns:
         (n, K, h, w).
     """
     count = len(positions)
-    flows = _flows_of(steps)
+    flows = flows_of(steps)
     to_start = _chained(inverted(flows[: positions[-1]]).flip(0), count).flip(0)
     to_end = _chained(flows[positions[0] :], count)
 
@@ -410,11 +293,6 @@ def _blend(start: Tensor, end: Tensor, steps: Sequence[_Step], positions: Sequen
     return fetch(start, to_start).lerp(fetch(end, to_end), resized(end_weight, size_of(start)))
 
 
-def _flows_of(span: Sequence[_Step]) -> Tensor:
-    """Return the flows (L, 2, h, w) between the L + 1 steps of a span."""
-    return torch.cat([step.flow for step in span[1:] if step.flow is not None])
-
-
 def _chained(flows: Tensor, count: int) -> Tensor:
     """Follow flows (L, 2, h, w) one after the other; return those from the first `count` frames to the last frame."""
     totals = flows[:count].clone()
@@ -423,9 +301,3 @@ def _chained(flows: Tensor, count: int) -> Tensor:
         unfinished = totals[: len(following)]
         unfinished += warp(following, unfinished, outside="border")
     return totals
-
-
-def _reduced(size: Sequence[int], short_side: int) -> tuple[int, int]:
-    """Return a height and width whose shorter one is at most `short_side`."""
-    scale = min(1.0, short_side / min(size))
-    return round(size[0] * scale), round(size[1] * scale)

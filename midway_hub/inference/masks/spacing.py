@@ -20,13 +20,14 @@ PROPAGATION_INTERVAL = 4  # the same for propagation, at most
 MIN_ENCODER_WIDTH = 384  # ViT-S; a smaller encoder costs no more than the flow
 
 # `unexplained_change`
-MAX_CHANGE = 3.0  # its sum from one keyframe to the next
+MAX_CHANGE = 3.5  # its sum from one keyframe to the next
 CELL = 4  # pixels that are averaged, along each side
 FLOW_NOISE = 0.25  # pixels
 PIXEL_NOISE = 0.1  # difference of normalised pixels
 PIXEL_WEIGHT = 8.0  # of such a difference, relative to one of the flow
 MAX_TRAVEL = 0.5  # share of the frame that may leave it from one keyframe to the next
 MIN_MOVING = 0.02  # share of the frame that always counts as moving
+AREA_EXPONENT = 1.5  # of that share; above 1, because the same error in pixels takes more of a small object
 
 
 class Spacing(NamedTuple):
@@ -35,16 +36,33 @@ class Spacing(NamedTuple):
     shortest: int
     longest: int
 
-    def is_due(self, changes: Sequence[float]) -> bool:
-        """Return whether a frame is a keyframe, given the `unexplained_change` of every pair since the last one."""
-        return len(changes) >= self.longest or (len(changes) >= self.shortest and sum(changes) > MAX_CHANGE)
+    @property
+    def is_adaptive(self) -> bool:
+        """Whether the interval depends on the video."""
+        return self.shortest < self.longest
+
+    @property
+    def lookahead(self) -> int:
+        """Frames that must follow one that is due. If its shot ends sooner, the keyframe at that end replaces it."""
+        return self.shortest // 2 + 1 if self.is_adaptive else 0
+
+    def next_interval(self, changes: Sequence[float]) -> int | None:
+        """Return the frames from the last keyframe to the next one; None if that takes more frames to decide.
+
+        Args:
+            changes: The `unexplained_change` of every pair since the last keyframe.
+        """
+        count = len(changes) - self.lookahead
+        if count >= self.shortest and sum(changes[:count]) > MAX_CHANGE:
+            return count
+        return self.longest if len(changes) >= self.longest else None
 
 
 def unexplained_change(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
     """Measure how much of a frame is lost when it is carried to the next one.
 
     That is where neighbouring cells move differently, and so cover or reveal something, and where pixels differ along
-    the flow. It is relative to the area that moves, so a small object before a fixed camera counts like a large one.
+    the flow. It is relative to the area that moves, so a small object before a fixed camera counts most.
     What leaves the frame, as in a pan, is added.
 
     Args:
@@ -65,7 +83,7 @@ def unexplained_change(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
     down = flow.diff(dim=-2, prepend=flow[..., :1, :]).abs()
     lost = ((across + down).sum(1) - FLOW_NOISE).relu() + PIXEL_WEIGHT * (errors[:, 0] - PIXEL_NOISE).relu()
     moving = (flow.norm(dim=1) > FLOW_NOISE).float()
-    return lost.mean((1, 2)) / (moving.mean((1, 2)) + MIN_MOVING) + MAX_CHANGE * travel / MAX_TRAVEL
+    return lost.mean((1, 2)) / (moving.mean((1, 2)) + MIN_MOVING) ** AREA_EXPONENT + MAX_CHANGE * travel / MAX_TRAVEL
 
 
 def keyframe_interval(

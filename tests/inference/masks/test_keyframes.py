@@ -10,8 +10,9 @@ from tiny_networks import make_minimal_net
 
 import midway_hub as mh
 from midway_hub import SegmentationOutput
-from midway_hub.inference.masks import keyframes, spacing
+from midway_hub.inference.masks import spacing
 from midway_hub.inference.masks.per_frame import SegmentOptions
+from midway_hub.inference.masks.smoothing import MaskSmoother
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.jobs.segmentation import run_segmentation_job
 from midway_hub.media.clip import Reading
@@ -116,6 +117,24 @@ def test_the_default_interval_follows_the_video(large, tmp_path, step, options, 
     assert encoded_frames(large, with_square(31, step), tmp_path / "clip.mp4", **options)[1] == expected
 
 
+@pytest.mark.parametrize(("count", "expected"), [(11, 3), (12, 3), (13, 3), (14, 4)])
+def test_the_last_frame_replaces_a_keyframe_just_before_it(large, tmp_path, count, expected):
+    frames = with_square(count, 3)
+    result, encoded = encoded_frames(large, frames, tmp_path / "clip.mp4")
+    every_frame, _ = encoded_frames(large, frames, tmp_path / "clip.mp4", keyframes=1)
+    assert encoded == expected
+    assert (result.labels == every_frame.labels).mean((1, 2)).min() > 0.97
+    np.testing.assert_array_equal(result.labels[[0, 5, -1]], every_frame.labels[[0, 5, -1]])
+
+
+def test_the_default_keyframes_are_on_both_sides_of_a_cut(large, tmp_path):
+    frames = [*with_square(12, 3), *[np.tile(pan(1, seed=1)[0], (2, 2, 1))] * 4]
+    result, encoded = encoded_frames(large, frames, tmp_path / "clip.mp4")
+    every_frame, _ = encoded_frames(large, frames, tmp_path / "clip.mp4", keyframes=1)
+    assert encoded == 5
+    np.testing.assert_array_equal(result.labels[[0, 5, 11, 12, 15]], every_frame.labels[[0, 5, 11, 12, 15]])
+
+
 def test_a_slow_pan_needs_few_keyframes(large, tmp_path):
     scene = np.tile(np.hstack([pan(1)[0], pan(1)[0][:, ::-1]]), (2, 3, 1))
     frames = [scene[:, number : number + 256] for number in range(31)]
@@ -199,7 +218,7 @@ def smoothed(frames, positions, maps):
         asked.extend(positions)
         return [torch.from_numpy(maps[position]).float()[None, None] for position in positions]
 
-    results = keyframes.smooth_along_flow(Batcher(torch.device("cpu")), images, positions, compute)
+    results = MaskSmoother(Batcher(torch.device("cpu")), images)(positions, compute)
     return torch.cat(results)[:, 0].numpy(), asked
 
 

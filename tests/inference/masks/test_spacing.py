@@ -24,9 +24,19 @@ def test_keyframes_are_the_default_only_for_large_encoders_and_nearby_frames(wid
     assert keyframe_spacing(net, keyframes, every=every) == expected
 
 
-@pytest.mark.parametrize(("change", "expected"), [(0, 15), (MAX_CHANGE / 7.5, 8), (100, 5)])
+def first_interval(spacing, change):
+    """Return the first interval, and how many frames were read to decide on it."""
+    return next((interval, count) for count in range(1, 99) if (interval := spacing.next_interval([change] * count)))
+
+
+@pytest.mark.parametrize(("change", "expected"), [(0, (15, 15)), (MAX_CHANGE / 7.5, (8, 11)), (100, (5, 8))])
 def test_changes_add_up_within_the_bounds(change, expected):
-    assert next(count for count in range(1, 99) if Spacing(5, 15).is_due([change] * count)) == expected
+    assert first_interval(Spacing(5, 15), change) == expected
+
+
+@pytest.mark.parametrize("change", [0, 100])
+def test_a_fixed_interval_reads_no_further(change):
+    assert first_interval(Spacing(5, 5), change) == (5, 5)
 
 
 @pytest.mark.parametrize("size", [(1, 1), (3, 50), (64, 64)])

@@ -42,7 +42,7 @@ def test_flow_carries_masks_between_keyframes(monkeypatch, keyframes, reliable, 
     monkeypatch.setattr(moving_section, "FITTED_FRAMES", 3)
     monkeypatch.setattr(moving_section.Background, "fit", lambda frames: None)
     monkeypatch.setattr(
-        "midway_hub.inference.masks.keyframes.unexplained_share",
+        "midway_hub.inference.masks.flow_steps.unexplained_share",
         lambda *pairs: torch.full([len(pairs[0])], float(not reliable)),
     )
     frames = moving_square(7)
@@ -51,6 +51,17 @@ def test_flow_carries_masks_between_keyframes(monkeypatch, keyframes, reliable, 
     truth = frames[..., 0] > 120
     assert ((moving & truth).sum((1, 2)) / (moving | truth).sum((1, 2))).min() > 0.6
     assert encode.call_count == passes
+
+
+@pytest.mark.parametrize(("pan", "step", "keyframes", "passes"), [(1, 0, None, 7), (1, 0, 5, 13), (0, 4, None, 13)])
+@pytest.mark.whole
+def test_a_slow_video_gets_fewer_keyframes(pan, step, keyframes, passes):
+    frames, labels = disc_frames([{1: (30 + (step + 2 * pan) * number, 48)} for number in range(25)])
+    frames, labels = ([each[:, pan * n :][:, :136] for n, each in enumerate(clip)] for clip in (frames, labels))
+    with patch.object(moving_section.Appearance, "of", wraps=moving_section.Appearance.of) as encode:
+        result = mh.segment_motion(frames, model="dinov2_small", size=84, method="features", keyframes=keyframes)
+    assert encode.call_count == passes
+    assert min(map(overlap, result.mask("moving"), np.stack(labels) > 0, strict=True)) > 0.6
 
 
 def moving_masks(frames):
