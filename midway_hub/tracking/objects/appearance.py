@@ -164,20 +164,43 @@ class Response:
     colour: Tensor  # the probability that a cell of its colour is on the object
 
 
-class AppearanceModel:
-    """Predicts an object's mask from the samples of its prompts and of a few tracked frames."""
+class Memory:
+    """The samples that stay for many frames, and the part of the regression that depends only on them.
 
-    def __init__(self, prompts: Sequence[Sample], tracked: Sequence[Sample]) -> None:
-        samples = [*prompts, *tracked]
+    Attributes:
+        samples: Those of the prompts, and then those of earlier frames.
+        factor: The Cholesky factor of their kernel matrix.
+    """
+
+    def __init__(self, prompts: Sequence[Sample], earlier: Sequence[Sample]) -> None:
+        self.samples = (*prompts, *earlier)
+        self.num_prompt_patches = sum(len(sample.targets) for sample in prompts)
+        self.factor = torch.linalg.cholesky(_gram(self.samples))
+
+    def has(self, samples: Sequence[Sample]) -> bool:
+        """Return whether these are its samples."""
+        return [*map(id, samples)] == [*map(id, self.samples)]
+
+
+class AppearanceModel:
+    """Predicts an object's mask from the samples of its memory, and from those that change in every frame."""
+
+    def __init__(self, memory: Memory, recent: Sequence[Sample]) -> None:
+        samples = [*memory.samples, *recent]
         self._features = torch.cat([sample.features for sample in samples])
         targets = torch.cat([sample.targets for sample in samples])
         self._shares = targets.mean(1)
-        gram = self._kernel(self._features)
-        gram.diagonal().add_(torch.cat([sample.ridge for sample in samples]))
 
-        # The leading block of the Cholesky factor is that of the prompts alone
-        factor = torch.linalg.cholesky(gram)
-        count = sum(len(sample.targets) for sample in prompts)
+        # Extend the memory's Cholesky factor by the rows of the recent samples
+        known = len(memory.factor)
+        factor = F.pad(memory.factor, (0, len(targets) - known) * 2)
+        if recent:
+            cross = _kernel(self._features[:known], self._features[known:])
+            rows = factor[known:, :known] = torch.linalg.solve_triangular(memory.factor, cross, upper=False).T
+            factor[known:, known:] = torch.linalg.cholesky(_gram(recent) - rows @ rows.T)
+
+        # Its leading block is that of the prompts alone
+        count = memory.num_prompt_patches
         prompt_weights = torch.zeros_like(targets)
         prompt_weights[:count] = torch.cholesky_solve(targets[:count], factor[:count, :count])
         self._weights = torch.cat([torch.cholesky_solve(targets, factor), prompt_weights], 1)
@@ -187,7 +210,7 @@ class AppearanceModel:
 
     def __call__(self, view: View, area: float) -> Response:
         """Look for the object in a view; `area` is its expected number of pixels."""
-        targets = (self._kernel(view.features) @ self._weights).T.reshape(2, -1, *view.grid)
+        targets = (_kernel(view.features, self._features) @ self._weights).T.reshape(2, -1, *view.grid)
         scores = F.interpolate(F.pixel_shuffle(targets, TARGET_CELLS), view.size, mode="bilinear")
 
         # Scores fall as the object changes, so scale its better half to 1
@@ -204,6 +227,15 @@ class AppearanceModel:
             colour=self._colour_shares[view.colour_bins].view(1, 1, *view.size),
         )
 
-    def _kernel(self, features: Tensor) -> Tensor:
-        """Return the Gaussian kernel between some features and those of the samples."""
-        return (features.flatten(1) @ self._features.flatten(1).T).div_(features.shape[1]).sub_(1).exp_()
+
+def _kernel(features: Tensor, others: Tensor) -> Tensor:
+    """Return the Gaussian kernel (N, M) between features (N, blocks, D) and others (M, blocks, D)."""
+    return (features.flatten(1) @ others.flatten(1).T).div_(features.shape[1]).sub_(1).exp_()
+
+
+def _gram(samples: Sequence[Sample]) -> Tensor:
+    """Return the kernel between all patches of some samples, with their ridge on its diagonal."""
+    features = torch.cat([sample.features for sample in samples])
+    gram = _kernel(features, features)
+    gram.diagonal().add_(torch.cat([sample.ridge for sample in samples]))
+    return gram

@@ -9,6 +9,7 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import torch
@@ -16,7 +17,7 @@ import torch.nn.functional as F
 from scipy import ndimage
 from torch import Tensor
 
-from midway_hub.tracking.objects.appearance import CELLS, AppearanceModel, Sample, Template, View
+from midway_hub.tracking.objects.appearance import CELLS, AppearanceModel, Memory, Sample, Template, View
 from midway_hub.tracking.objects.detection import Detection, Shape, is_scattered
 from midway_hub.tracking.objects.refiner import is_whole, refine_tracked
 from midway_hub.tracking.objects.scene import LARGE_WINDOW, WHOLE_FRAME, Scene
@@ -71,6 +72,7 @@ class ObjectTrack:
     _own_shot: Tensor | None = None  # while another shot is shown, the last frame of the object's own
     _is_refined = False  # whether the mask refiner completes its masks
     _refined: Region | None = None  # the result of that for its last mask
+    _memory: Memory | None = None  # of `_prompts` and `_earlier`, when it was last needed
 
     def __init__(self) -> None:
         self._prompts: deque[Sample] = deque(maxlen=MAX_PROMPT_SAMPLES)
@@ -80,6 +82,9 @@ class ObjectTrack:
         self._recent: list[Sample] = []
         self._earlier: list[Sample] = []
         self._detection: Detection | None = None  # None if the current frame was not encoded
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_memory": None}  # it is large, and follows from the rest
 
     def prompt(self, scene: Scene, mask: np.ndarray, unknown: np.ndarray | None, *, is_one_thing: bool) -> None:
         """Start or correct the object.
@@ -157,7 +162,9 @@ class ObjectTrack:
             own = carried.maps[:, :1]
             return _claim(carried.window, (refined or carried).maps[:, :1], own, own, carried)
 
-        model = AppearanceModel(self._prompts, [*self._earlier, *self._recent, *self._look_alikes])
+        if self._memory is None or not self._memory.has([*self._prompts, *self._earlier]):
+            self._memory = Memory(self._prompts, self._earlier)
+        model = AppearanceModel(self._memory, [*self._recent, *self._look_alikes])
         detection: Detection | None
         if self._is_scattered:
             view = scene.view(scene.whole, WHOLE_FRAME)
