@@ -40,11 +40,17 @@ def fast_products(inputs: Tensor) -> AbstractContextManager[object]:
 
 
 def linear_gelu(x: Tensor, linear: nn.Module, gelu: nn.Module) -> Tensor:
-    """Return `gelu(linear(x))`; from one kernel, if no gradient, hook or adapter needs the values in between."""
-    if _is_plain(x) and _is_stock(linear, nn.Linear) and _is_stock(gelu, nn.GELU) and gelu.approximate == "none":
+    """Return `gelu(linear(x))`; from one kernel or in place, if no gradient, hook or adapter needs the values between.
+
+    On a CPU, the page faults of a second tensor of this size take longer than the activation itself.
+    """
+    is_plain = not _is_transformed() and _is_plain_tensor(x)
+    if is_plain and _is_stock(linear, nn.Linear) and _is_stock(gelu, nn.GELU) and gelu.approximate == "none":
         parameters = linear.weight, linear.bias
-        if _suits_linear(x, *parameters) and not _needs_gradients(x, *parameters):
-            return _product(x.reshape(-1, x.shape[-1]), *parameters, "gelu").view(*x.shape[:-1], -1)
+        if not _needs_gradients(x, *parameters):
+            if _suits_linear(x, *parameters):
+                return _product(x.reshape(-1, x.shape[-1]), *parameters, "gelu").view(*x.shape[:-1], -1)
+            return torch.ops.aten.gelu_(linear(x))
     return gelu(linear(x))
 
 
@@ -70,13 +76,18 @@ def _processor() -> str:
 
 def _is_plain(*tensors: Tensor) -> bool:
     """Return whether these are ordinary float32 tensors on a suitable CPU, and nothing records or transforms calls."""
-    if torch.compiler.is_compiling() or torch.jit.is_tracing() or not prefers_onednn():
-        return False
-    if torch._C._len_torch_dispatch_stack() or torch._C._are_functorch_transforms_active():
+    if _is_transformed() or not prefers_onednn():
         return False
     if torch.is_autocast_enabled("cpu") or not torch.backends.mkldnn.enabled:
         return False
     return all(map(_is_plain_tensor, tensors)) and not _has_saved_tensor_hooks()
+
+
+def _is_transformed() -> bool:
+    """Return whether calls are being compiled, traced, transformed or intercepted."""
+    if torch.compiler.is_compiling() or torch.jit.is_tracing():
+        return True
+    return bool(torch._C._len_torch_dispatch_stack()) or torch._C._are_functorch_transforms_active()
 
 
 def _is_plain_tensor(tensor: Tensor) -> bool:

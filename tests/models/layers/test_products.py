@@ -74,6 +74,22 @@ def test_linear_gelu(calls, activation):
     assert calls
 
 
+@pytest.mark.parametrize("has_hook", [False, True])
+@pytest.mark.parametrize("has_gradient", [False, True])
+def test_linear_gelu_without_onednn_changes_no_bit(monkeypatch, has_hook, has_gradient):
+    monkeypatch.setattr(products, "prefers_onednn", lambda: False)
+    layer, x = nn.Linear(48, 40).requires_grad_(has_gradient), 5 * torch.randn(2, 37, 48)
+    hidden = layer(x)
+    outputs = []
+    if has_hook:
+        layer.register_forward_hook(lambda module, inputs, output: outputs.append(output))
+
+    result = linear_gelu(x, layer, nn.GELU())
+    assert torch.equal(result, F.gelu(hidden))
+    assert result.requires_grad == has_gradient
+    assert [torch.equal(output, hidden) for output in outputs] == [True] * has_hook
+
+
 def test_strided_arguments(calls):
     x, weight, bias = torch.randn(64, 9).T, torch.randn(20, 128)[:, :64], torch.randn(40)[::2]
     assert_close(fast(F.linear, x, weight, bias), F.linear(x, weight, bias))
