@@ -368,7 +368,7 @@ def segment_motion(
             max=opt.MAX_COUNT,
             help="With a moving camera: run the encoder on at least every N-th frame, and carry the masks to the "
             "others by optical flow. 1 is slowest.",
-            show_default="about 4 to 6, as the video changes",
+            show_default="about 4",
         ),
     ] = None,
     size: Annotated[str | None, opt.size_option("238; 128 for a segmenter")] = None,

@@ -32,7 +32,7 @@ from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.pca import PcaBasis, motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.cli import app as hub_commands
-from midway_hub.inference.masks.smoothing import MaskSmoother
+from midway_hub.inference.masks.smoothing import smooth_along_flow
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.batching import Batcher
@@ -121,7 +121,7 @@ def mask_refiner():
         net = MidwayNetwork.from_pretrained("dinov2_small", device=device)
         tracked = midway_hub.propagate(clip[:2], labels[0], model=net, size=112, device=device).labels
         batcher = Batcher(net.device)
-        smoothed = MaskSmoother(batcher, images)([0, 3], lambda positions: [masks[each] for each in positions])
+        smoothed = smooth_along_flow(batcher, images, [0, 3], lambda positions: [masks[each] for each in positions])
         SEEN.waits.clear()
         outputs[device] = [torch.tensor(tracked).float(), *smoothed, *refine_moving(net, batcher, images, masks)]
     assert sum(SEEN.waits.values()) == 1, SEEN.waits

@@ -48,8 +48,9 @@ SCORE_SIDE = 192  # short side in pixels at which scores are carried, at most; a
 MATCH_TOLERANCE = 0.2  # difference of normalised pixels at which a keyframe's weight falls by a factor of e
 MAX_OBJECT_ERROR = 0.45  # mean difference of normalised pixels along the flow from which it has lost an object
 
-# Between distant keyframes, the flow takes much of the time. From 96 on, the test for cuts would halve the frames.
-ADAPTIVE_FLOW_SIDE = 92  # in place of `FLOW_SIDE`
+# Between distant keyframes, the flow takes much of the time. From 1.5 times its `SHORT_SIDE` on, `unexplained_share`
+# would halve the frames, and miss more cuts.
+ADAPTIVE_FLOW_SIDE = 92  # pixels, in place of `FLOW_SIDE`
 
 
 @dataclass(frozen=True)
@@ -229,9 +230,11 @@ def _spans(
                 span = span[-1:]
             span = [step] if step.flow is None else [*span, step]
             recent.append(frame)
-            interval = 0 if step.flow is None else spacing.next_interval([each.change for each in span[1:]])
-            if interval is not None:
-                yield recent[interval - len(span)], span[: interval + 1]
+            if step.flow is None:
+                yield frame, span
+            elif interval := spacing.next_interval([each.change for each in span[1:]]):
+                frames_since = len(span) - 1 - interval
+                yield recent[-1 - frames_since], span[: interval + 1]
                 span = span[interval:]
     except Exception:  # of a later frame, or of the next clip
         if len(span) > 1:

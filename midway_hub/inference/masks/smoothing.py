@@ -23,59 +23,51 @@ SPREAD_CELL = 4  # pixels; that range is taken over 3×3 such cells
 MIN_KEPT = 0.6  # share of a keyframe's mask that the average must have, or else the mask stays as it is
 
 
-class MaskSmoother:
-    """Consecutive frames and the flow between them.
+def smooth_along_flow(
+    batcher: Batcher,
+    images: Sequence[Tensor],
+    keyframes: Iterable[int],
+    compute: Callable[[Sequence[int]], Sequence[Tensor]],
+    auxiliary: Release = FIRST_RELEASE,
+) -> list[Tensor]:
+    """Return a soft mask for every frame, which averages those of the nearby keyframes along the flow.
+
+    Unlike `carry_between`, this changes the masks of keyframes too, so that their separate errors do not flicker.
 
     Args:
         batcher: Estimates the flow.
-        images: The frames (3, H, W) in [0, 1].
+        images: Consecutive frames (3, H, W) in [0, 1].
+        keyframes: Their positions, with the first and the last. Both frames of a pair without flow are added.
+        compute: Maps positions to their masks (1, 1, h, w), from 0 to 1.
         auxiliary: Names the flow head.
-
-    Attributes:
-        change: The sum of their `unexplained_change`.
     """
+    steps = [*flow_steps(batcher, auxiliary, mark_first(open_clip(images)))]
+    breaks = [position for position, step in enumerate(steps) if position and step.flow is None]
+    positions = sorted({*keyframes, *breaks, *(position - 1 for position in breaks)})
+    maps = compute(positions)
 
-    def __init__(self, batcher: Batcher, images: Sequence[Tensor], auxiliary: Release = FIRST_RELEASE) -> None:
-        self._device = batcher.device
-        self._steps = [*flow_steps(batcher, auxiliary, mark_first(open_clip(images)))]
-        self.change = sum(step.change for step in self._steps)
+    # The last channel is the weight, which frames between keyframes lack
+    weighted = to_device(F.pad(torch.cat([*maps]), (0, 0, 0, 0, 0, 1), value=1.0), batcher.device)
+    by_position = dict(zip(positions, weighted.split(1), strict=True))
+    nothing = torch.zeros_like(weighted[:1])
 
-    def __call__(self, keyframes: Iterable[int], compute: Callable[[Sequence[int]], Sequence[Tensor]]) -> list[Tensor]:
-        """Return a soft mask for every frame, which averages those of the nearby keyframes.
+    decay = SMOOTHING_DECAY ** (len(positions) / len(steps))
+    means = []
+    for start, end in pairwise([0, *breaks, len(steps)]):
+        terms = [by_position.get(position, nothing) for position in range(start, end)]
+        sums = torch.cat(terms)
+        if len(terms) > 1:
+            pixels = torch.cat([step.pixels for step in steps[start:end]])
+            flows = flows_of(steps[start:end])
+            sums[1:] += _sums_of_earlier(terms, pixels, inverted(flows), decay)
+            sums[:-1] += _sums_of_earlier(terms[::-1], pixels.flip(0), flows.flip(0), decay).flip(0)
+        means += (sums[:, :-1] / sums[:, -1:]).to(maps[0].device).split(1)
 
-        Unlike `carry_between`, this changes the masks of keyframes too.
-
-        Args:
-            keyframes: Their positions, with the first and the last. Both frames of a pair without flow are added.
-            compute: Maps positions to their masks (1, 1, h, w), from 0 to 1.
-        """
-        steps = self._steps
-        breaks = [position for position, step in enumerate(steps) if position and step.flow is None]
-        positions = sorted({*keyframes, *breaks, *(position - 1 for position in breaks)})
-        maps = compute(positions)
-
-        # The last channel is the weight, which frames between keyframes lack
-        weighted = to_device(F.pad(torch.cat([*maps]), (0, 0, 0, 0, 0, 1), value=1.0), self._device)
-        by_position = dict(zip(positions, weighted.split(1), strict=True))
-        nothing = torch.zeros_like(weighted[:1])
-
-        decay = SMOOTHING_DECAY ** (len(positions) / len(steps))
-        means = []
-        for start, end in pairwise([0, *breaks, len(steps)]):
-            terms = [by_position.get(position, nothing) for position in range(start, end)]
-            sums = torch.cat(terms)
-            if len(terms) > 1:
-                pixels = torch.cat([step.pixels for step in steps[start:end]])
-                flows = flows_of(steps[start:end])
-                sums[1:] += _sums_of_earlier(terms, pixels, inverted(flows), decay)
-                sums[:-1] += _sums_of_earlier(terms[::-1], pixels.flip(0), flows.flip(0), decay).flip(0)
-            means += (sums[:, :-1] / sums[:, -1:]).to(maps[0].device).split(1)
-
-        # The flow can miss a small, fast object altogether
-        for position, own in zip(positions, maps, strict=True):
-            if (means[position].minimum(own) > 0.5).sum() < MIN_KEPT * (own > 0.5).sum():
-                means[position] = own
-        return means
+    # The flow can miss a small, fast object altogether
+    for position, own in zip(positions, maps, strict=True):
+        if (means[position].minimum(own) > 0.5).sum() < MIN_KEPT * (own > 0.5).sum():
+            means[position] = own
+    return means
 
 
 def _sums_of_earlier(terms: Sequence[Tensor], pixels: Tensor, flows: Tensor, decay: float) -> Tensor:

@@ -43,7 +43,10 @@ class Spacing(NamedTuple):
 
     @property
     def lookahead(self) -> int:
-        """Frames that must follow one that is due. If its shot ends sooner, the keyframe at that end replaces it."""
+        """Frames that must follow before a change makes a keyframe.
+
+        The end of a shot is a keyframe anyway, and replaces one that is at most half of `shortest` before it.
+        """
         return self.shortest // 2 + 1 if self.is_adaptive else 0
 
     def next_interval(self, changes: Sequence[float]) -> int | None:

@@ -24,7 +24,7 @@ from midway_hub.inference.core.sizes import Size, check_size, short_side
 from midway_hub.inference.flow.function import FlowOptions, predict_pairs
 from midway_hub.inference.masks.keyframes import carry_between
 from midway_hub.inference.masks.result import SegmentationResult
-from midway_hub.inference.masks.smoothing import MaskSmoother
+from midway_hub.inference.masks.smoothing import smooth_along_flow
 from midway_hub.inference.masks.spacing import keyframe_interval
 from midway_hub.inference.moving.options import MotionSegmentation, MovingOptions
 from midway_hub.inference.moving.segmenter import SegmenterClip
@@ -94,7 +94,7 @@ def segment_motion(
         size: Short side of the network's input in pixels, or `"original"`; default: 238, and 128 for a segmenter.
         keyframes: With a moving camera, run the encoder on at least every N-th frame, and carry the masks to the others
             by optical flow; 1 runs it on every frame. Refined masks are always averaged over nearby keyframes.
-            Default: about every fourth frame of the video, and up to every sixth where little changes.
+            Default: about every fourth frame of the video.
         method: `"background"` subtraction for a fixed camera, or `"features"`; default: chosen for every section.
         flow: The flow estimator, as `model` of `flow`; default: the fast flow head that goes with `model`.
 
@@ -216,8 +216,7 @@ class SectionSegmentation(MotionSegmentation):
         batcher = Batcher(net.device, options.batch)
         refinement = Refinement(
             complete=partial(refine_moving, net, batcher),
-            smoother=partial(MaskSmoother, batcher, auxiliary=auxiliary_of(net)),
-            is_adaptive=options.keyframes is None and clip.every == 1,
+            smooth=partial(smooth_along_flow, batcher, auxiliary=auxiliary_of(net)),
         )
         self._new_section = partial(
             MovingSection,

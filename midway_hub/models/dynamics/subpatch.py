@@ -47,8 +47,9 @@ class SubpatchRefinement(nn.Module):
 
     def forward(self, queries: Tensor, keys: Tensor, group: Tensor, motion: Tensor) -> Tensor:
         """Refine the patches' motion (B, N, 4), given the `descriptors` of both frames' quarters and of the source."""
-        # On a CPU, two lookups take less time than the volume of all pairs. Their gradient and their graph do not.
-        on_demand = queries.is_cpu and not queries.requires_grad and not is_recorded(queries)
+        # On a CPU, two lookups take less time than the volume of all pairs. They are slow to differentiate, and their
+        # loops would fix the sizes of a recorded graph.
+        on_demand = queries.is_cpu and not (queries.requires_grad or keys.requires_grad or is_recorded(queries, keys))
         correlations = Correlations(queries, keys, levels=1, radius=RADIUS, on_demand=on_demand)
 
         # How likely two patches are to belong to one object, (B, N, N), and how far apart they are

@@ -29,7 +29,9 @@ class Correlations:
         self.radius = radius
         queries = source.flatten(2).transpose(1, 2)
         kept = len(source) * queries.shape[1]
-        largest = 0 if on_demand else LARGEST_VOLUME if source.is_cpu else ACCELERATOR_VOLUME
+        largest = LARGEST_VOLUME if source.is_cpu else ACCELERATOR_VOLUME
+        if on_demand:
+            largest = 0
         self.levels = [
             (KeptLevel if kept * level.shape[-2] * level.shape[-1] <= largest else LevelOnDemand)(queries, level)
             for level in pooled(target, levels)
@@ -74,7 +76,7 @@ class LevelOnDemand:
             for own, some in zip(source.split(at_once), all_points.split(at_once), strict=True):
                 window = Window(some, level, radius, *self.size)
                 features = target.index_select(0, window.cells.flatten()).view(*window.cells.shape, -1)
-                found.append(window.interpolated(torch.bmm(features, own[:, :, None])[..., 0]))
+                found.append(window.interpolated(torch.bmm(features, own[:, :, None])[..., 0].float()))
         return torch.cat(found)
 
 

@@ -342,7 +342,7 @@ class MidwayImageProcessor(BaseImageProcessor):
             raise ValueError(
                 f"{name} have {', '.join(map(str, lengths))} frames; clips of a batch must have the same length"
             )
-        fitted = [  # each is normalised while it is in the processor's cache
+        fitted = [  # each is normalised while it is in the CPU's cache
             self.normalisation(to_model(item, placement, geometry.model_size, self.resample))
             for item, placement in zip(items, geometry.placements, strict=True)
         ]

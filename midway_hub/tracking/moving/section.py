@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import islice, pairwise
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -33,9 +33,6 @@ WELL_EXPLAINED = 0.85  # the same, unless the features show that the subjects mo
 MAX_LINGERING = 0.25  # share of their area that is then covered in most frames
 MODEL_FRAMES = 48  # that one `MovingObjectModel` serves
 FITTED_FRAMES = 13  # of these, with flow
-MIN_FITTED_FRAMES = 7  # the same where little changes
-MAX_FITTED_INTERVAL = 6  # frames from one of them to the next in that case
-MAX_FITTED_CHANGE = 2.0  # of `Smoother.change` from one to the next, on average
 TRAVEL_PROBES = 7  # of these, which say whether the camera travels
 PARALLAX = 0.025  # short sides of `TravelCues.parallax` that flow should span, so that slow things exceed its noise
 
@@ -43,22 +40,13 @@ Span = tuple[Sequence[Tensor], Tensor, Tensor]
 """Consecutive frames, and the masks of the first and of the last."""
 
 
-class Smoother(Protocol):
-    """Averages masks along the flow of some frames, as `MaskSmoother` does."""
-
-    change: float
-
-    def __call__(
-        self, keyframes: Iterable[int], compute: Callable[[Sequence[int]], Sequence[Tensor]]
-    ) -> list[Tensor]: ...
-
-
 class Refinement(NamedTuple):
     """The steps from the rough masks of keyframes to whole objects in every frame."""
 
     complete: Callable[..., list[Tensor]]  # as `refine_moving`
-    smoother: Callable[[Sequence[Tensor]], Smoother]  # given the frames
-    is_adaptive: bool  # whether the keyframes are only the fitted frames, and fewer where little changes
+    smooth: Callable[  # as `smooth_along_flow`
+        [Sequence[Tensor], Iterable[int], Callable[[Sequence[int]], Sequence[Tensor]]], list[Tensor]
+    ]
 
 
 class _Fit(NamedTuple):
@@ -164,26 +152,16 @@ class MovingSection:
     def _by_features(self) -> Iterator[Tensor]:
         """Yield the masks of the distinct frames. A model serves few of them, so that it sees brief events."""
         for positions in np.array_split(self.distinct, math.ceil(len(self.distinct) / MODEL_FRAMES)):
-            yield from self._by_one_model(positions.tolist())
-
-    def _by_one_model(self, positions: list[int]) -> Iterable[Tensor]:
-        """Fit a model to some of these frames, and return the masks of all."""
-        fitted = evenly_spaced(len(positions), FITTED_FRAMES)
-        travels = self._choose_gap(positions[fitted[len(fitted) // 2]])
-
-        refinement = self._refinement
-        smoother = refinement and refinement.smoother([*map(self._flow_frame, positions)])
-        count = FITTED_FRAMES
-        if refinement and smoother and refinement.is_adaptive and not travels:  # that finds little in each frame
-            intervals = max(smoother.change / MAX_FITTED_CHANGE, (len(positions) - 1) / MAX_FITTED_INTERVAL)
-            count = min(count, max(MIN_FITTED_FRAMES, 1 + math.ceil(intervals)))
-
-        cues = self._cues_of(positions, count)
-        if not (travels or any(each.saliency.any() for each in cues.values())):
-            return [torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")] * len(positions)
-        if refinement and smoother:
-            return self._refined(positions, self._fit(cues), refinement, smoother)
-        return self._carried(positions, self._fit(cues))
+            fitted = evenly_spaced(len(positions), FITTED_FRAMES)
+            travels = self._choose_gap(int(positions[fitted[len(fitted) // 2]]))
+            cues = self._cues_of(positions.tolist(), FITTED_FRAMES)
+            if not (travels or any(each.saliency.any() for each in cues.values())):
+                yield from [torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")] * len(positions)
+                continue
+            if self._refinement is None:
+                yield from self._carried(positions.tolist(), self._fit(cues))
+            else:
+                yield from self._refined(positions.tolist(), self._fit(cues), self._refinement)
 
     def _choose_gap(self, position: int) -> bool:
         """Return whether the camera travels at a frame. If it does so slowly, let the next flows span more frames."""
@@ -201,7 +179,7 @@ class MovingSection:
         bounds = [*map(positions.index, fitted), len(positions)]
         return [index for start, end in pairwise(bounds) for index in range(start, end, self._interval)]
 
-    def _refined(self, positions: list[int], fit: _Fit, refinement: Refinement, smoother: Smoother) -> list[Tensor]:
+    def _refined(self, positions: list[int], fit: _Fit, refinement: Refinement) -> list[Tensor]:
         """Return a model's masks, completed on keyframes and averaged along the flow."""
 
         def rough_mask(position: int) -> Tensor:
@@ -220,9 +198,8 @@ class MovingSection:
             pairs = zip(completed, masks, strict=True)
             return [mask.maximum(F.interpolate(rough, size, mode="bilinear")) for mask, rough in pairs]
 
-        if refinement.is_adaptive:
-            return smoother(map(positions.index, fit.appearances), masks_at)
-        return smoother(self._keyframes(positions, fit.appearances), masks_at)
+        keyframes = self._keyframes(positions, fit.appearances)
+        return refinement.smooth([*map(self._flow_frame, positions)], keyframes, masks_at)
 
     def _carried(self, positions: list[int], fit: _Fit) -> Iterator[Tensor]:
         """Yield a model's masks, smoothed along edges on keyframes and carried to the frames between them."""

@@ -169,6 +169,7 @@ class Memory:
 
     Attributes:
         samples: Those of the prompts, and then those of earlier frames.
+        num_prompt_patches: How many of their patches are those of the prompts.
         factor: The Cholesky factor of their kernel matrix.
     """
 
@@ -177,8 +178,8 @@ class Memory:
         self.num_prompt_patches = sum(len(sample.targets) for sample in prompts)
         self.factor = torch.linalg.cholesky(_gram(self.samples))
 
-    def has(self, samples: Sequence[Sample]) -> bool:
-        """Return whether these are its samples."""
+    def is_of(self, samples: Sequence[Sample]) -> bool:
+        """Return whether it was made of exactly these samples."""
         return [*map(id, samples)] == [*map(id, self.samples)]
 
 
@@ -196,7 +197,8 @@ class AppearanceModel:
         factor = F.pad(memory.factor, (0, len(targets) - known) * 2)
         if recent:
             cross = _kernel(self._features[:known], self._features[known:])
-            rows = factor[known:, :known] = torch.linalg.solve_triangular(memory.factor, cross, upper=False).T
+            rows = torch.linalg.solve_triangular(memory.factor, cross, upper=False).T
+            factor[known:, :known] = rows
             factor[known:, known:] = torch.linalg.cholesky(_gram(recent) - rows @ rows.T)
 
         # Its leading block is that of the prompts alone

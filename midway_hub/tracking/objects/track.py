@@ -162,7 +162,7 @@ class ObjectTrack:
             own = carried.maps[:, :1]
             return _claim(carried.window, (refined or carried).maps[:, :1], own, own, carried)
 
-        if self._memory is None or not self._memory.has([*self._prompts, *self._earlier]):
+        if self._memory is None or not self._memory.is_of([*self._prompts, *self._earlier]):
             self._memory = Memory(self._prompts, self._earlier)
         model = AppearanceModel(self._memory, [*self._recent, *self._look_alikes])
         detection: Detection | None

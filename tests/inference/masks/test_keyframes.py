@@ -12,7 +12,7 @@ import midway_hub as mh
 from midway_hub import SegmentationOutput
 from midway_hub.inference.masks import spacing
 from midway_hub.inference.masks.per_frame import SegmentOptions
-from midway_hub.inference.masks.smoothing import MaskSmoother
+from midway_hub.inference.masks.smoothing import smooth_along_flow
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.jobs.segmentation import run_segmentation_job
 from midway_hub.media.clip import Reading
@@ -218,7 +218,7 @@ def smoothed(frames, positions, maps):
         asked.extend(positions)
         return [torch.from_numpy(maps[position]).float()[None, None] for position in positions]
 
-    results = MaskSmoother(Batcher(torch.device("cpu")), images)(positions, compute)
+    results = smooth_along_flow(Batcher(torch.device("cpu")), images, positions, compute)
     return torch.cat(results)[:, 0].numpy(), asked
 
 

@@ -53,15 +53,12 @@ def test_flow_carries_masks_between_keyframes(monkeypatch, keyframes, reliable, 
     assert encode.call_count == passes
 
 
-@pytest.mark.parametrize(("pan", "step", "keyframes", "passes"), [(1, 0, None, 7), (1, 0, 5, 13), (0, 4, None, 13)])
 @pytest.mark.whole
-def test_a_slow_video_gets_fewer_keyframes(pan, step, keyframes, passes):
-    frames, labels = disc_frames([{1: (30 + (step + 2 * pan) * number, 48)} for number in range(25)])
-    frames, labels = ([each[:, pan * n :][:, :136] for n, each in enumerate(clip)] for clip in (frames, labels))
-    with patch.object(moving_section.Appearance, "of", wraps=moving_section.Appearance.of) as encode:
-        result = mh.segment_motion(frames, model="dinov2_small", size=84, method="features", keyframes=keyframes)
-    assert encode.call_count == passes
-    assert min(map(overlap, result.mask("moving"), np.stack(labels) > 0, strict=True)) > 0.6
+def test_brief_motion_in_a_slow_pan_is_found():
+    frames, labels = disc_frames([{1: (30 + 5 * number, 48)} if 7 <= number <= 11 else {} for number in range(48)])
+    frames, labels = ([each[:, n:][:, :112] for n, each in enumerate(clip)] for clip in (frames, labels))
+    moving = mh.segment_motion(frames, model="dinov2_small", size=84, method="features").mask("moving")
+    assert overlap(moving[8], labels[8] > 0) > 0.6
 
 
 def moving_masks(frames):

@@ -88,6 +88,17 @@ def test_correlations_are_those_of_a_reference_kept_or_on_demand(size, kept, mon
     torch.testing.assert_close(found.double(), looked_up_by_hand(source, target, points, 3, 1), rtol=1e-4, atol=1e-4)
 
 
+def test_both_kinds_of_levels_give_float32_under_autocast():
+    source, target = torch.randn(2, 3, 6, 5, 4)
+    points = places(source) + torch.randn(3, 2, 5, 4)
+    with torch.autocast("cpu"):
+        kept, on_demand = (
+            Correlations(source, target, levels=1, radius=1, on_demand=on)(points) for on in (False, True)
+        )
+    assert on_demand.dtype == torch.float32
+    torch.testing.assert_close(on_demand, kept, atol=0.05, rtol=0)
+
+
 def test_both_kinds_of_levels_serve_batches_and_gradients(monkeypatch):
     torch.manual_seed(0)
     source, target = (maps.requires_grad_() for maps in torch.randn(2, 3, 6, 5, 4))
