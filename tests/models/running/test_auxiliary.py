@@ -11,7 +11,7 @@ from task_values import frames
 import midway_hub as mh
 from midway_hub import MidwayNetwork
 from midway_hub.inference.core import models as loading
-from midway_hub.inference.masks import keyframes
+from midway_hub.inference.masks import flow_steps
 from midway_hub.inference.objects import tracker as trackers
 from midway_hub.models.running.auxiliary import auxiliary_of
 from midway_hub.models.storage.identity import network_digest
@@ -75,7 +75,7 @@ def test_tasks_run_only_the_networks_of_their_checkpoint(monkeypatch, model, exp
         function = getattr(module, name)
         monkeypatch.setattr(module, name, lambda *arguments: used.append(read(*arguments)) or function(*arguments))
 
-    for module in (keyframes, flow_tracking, loading):
+    for module in (flow_steps, flow_tracking, loading):
         record(module, "pixel_flow", lambda device, auxiliary: auxiliary)
     record(online_tracker, "bundled_network", lambda device, auxiliary: auxiliary)
     record(trackers, "ObjectFlow", auxiliary_of)
