@@ -9,7 +9,7 @@ from torch.testing import assert_close
 
 from midway_hub.models.processing import IMAGENET, MidwayImageProcessor
 from midway_hub.models.processing.geometry import place, to_model
-from midway_hub.models.processing.resizing import resize_uint8
+from midway_hub.models.processing.resizing import _taps, resize_uint8
 
 SIZES = [
     ((1080, 1920), (224, 392)),
@@ -63,8 +63,10 @@ def test_batch_and_layout_change_no_bit():
 def test_global_settings_change_no_bit():
     frame = noise(3, 91, 123)
     expected = resize_uint8(frame, (40, 51), "bicubic")
+    _taps.cache_clear()  # so that they are computed under these settings, and then used without them
     with torch.autocast("cpu", torch.bfloat16), torch.device("meta"), torch.inference_mode():
         assert torch.equal(resize_uint8(frame, (40, 51), "bicubic"), expected)
+    assert torch.equal(resize_uint8(frame, (40, 51), "bicubic"), expected)
 
 
 KINDS = {
