@@ -4,8 +4,6 @@ A record is upgraded here as it is read, so that a run resumes as it began and o
 To rename or remove a setting, or to change a default or a bundled recipe, add a line to one of the tables below.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import json

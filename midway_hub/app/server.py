@@ -1,7 +1,5 @@
 """The web app's server."""
 
-from __future__ import annotations
-
 import importlib.util
 import ipaddress
 import os

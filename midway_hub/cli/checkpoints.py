@@ -1,7 +1,5 @@
 """The commands for checkpoints: `list`, `info`, `download`, `convert`, `verify`, `export` and `publish`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Options that several commands share, and the functions that parse their values and load their models."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Callable
 from dataclasses import dataclass, fields

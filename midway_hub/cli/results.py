@@ -1,7 +1,5 @@
 """Printing a command's result as text or JSON."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from pathlib import Path

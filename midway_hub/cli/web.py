@@ -1,7 +1,5 @@
 """The commands whose results are shown in a browser: `demo` and `app`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,7 +1,5 @@
 """A `Clip` is the frames that a task works on, each with its file, number and time, wherever they come from."""
 
-from __future__ import annotations
-
 import copy
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right

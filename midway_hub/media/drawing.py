@@ -1,7 +1,5 @@
 """What pictures for people are made of: a heat scale, captions, panels in strips and on sheets, marks, legends."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """The pages of a TIFF file: microscopes and thermal cameras save a clip as one file with a page per frame."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`MidwayNetwork`: encoder, dynamics and heads behind one interface (paper Figure 2)."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace

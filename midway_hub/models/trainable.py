@@ -1,7 +1,5 @@
 """Which weights of a network are trained: unfreezing its encoder, moving averages, and what files record of it."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Look up registered checkpoints and heads, and say what to type instead of an unknown name."""
 
-from __future__ import annotations
-
 import difflib
 import fnmatch
 import json

@@ -1,7 +1,5 @@
 """What the commands share: options, and the log."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commands to print when a run was started in the wrong way, or has to be started again."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Commands that list recipes, start and resume runs, and write their results."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path

@@ -4,8 +4,6 @@ It is a store (see `store`) whose `features.json` describes the features. Its `p
 (h, w) is the patch grid.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, astuple, dataclass, replace

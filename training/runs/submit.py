@@ -1,7 +1,5 @@
 """Training as a Slurm job, through submitit. Before its time limit, a job saves a checkpoint and is requeued."""
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Networks that are loaded on first use, once for all threads, and kept for later calls."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import OrderedDict

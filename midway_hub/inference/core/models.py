@@ -3,8 +3,6 @@
 `MidwayNetwork` is imported on first use: that takes seconds, and the default flow does not need it.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A damaged file counts as one that records nothing. The code that goes on to use it reports the damage.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping

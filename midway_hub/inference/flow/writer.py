@@ -1,7 +1,5 @@
 """Write optical flow as arrays, images and videos."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Objects in the formats of other tools: CSV, MOTChallenge's text files, and COCO's JSON."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

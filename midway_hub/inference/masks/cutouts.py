@@ -1,7 +1,5 @@
 """Cut-outs: objects on a transparent background, which are written as the results pass by."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Segmentation of frames, each by itself."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

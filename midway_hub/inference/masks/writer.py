@@ -1,7 +1,5 @@
 """Write segmentations and objects as overlays and label maps."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext

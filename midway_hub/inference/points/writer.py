@@ -1,7 +1,5 @@
 """Write point tracks as videos and coordinates."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from functools import partial

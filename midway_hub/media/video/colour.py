@@ -1,7 +1,5 @@
 """FFmpeg filters that convert decoded frames to RGB in BT.709 by their colour tags, and tone-map HDR to SDR."""
 
-from __future__ import annotations
-
 import functools
 import tempfile
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """What a video file holds, learnt once at opening with one pass over its packets and a look at its first frames."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import mmap

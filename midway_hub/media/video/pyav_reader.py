@@ -3,8 +3,6 @@
 In H.264 and HEVC, pictures that are neither requested nor referred to are skipped.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`MidwayForVideoClassification`: the embedding of `midway_hub.embed_clip`, and a linear layer that is trained."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterator

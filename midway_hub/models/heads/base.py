@@ -1,7 +1,5 @@
 """The interface of all heads, and their registry."""
 
-from __future__ import annotations
-
 import pkgutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

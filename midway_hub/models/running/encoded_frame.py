@@ -1,7 +1,5 @@
 """`EncodedFrame`: one encoder pass that features, dynamics and heads share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 

@@ -1,7 +1,5 @@
 """Running any flow head on frames of any size: padding, windows, octaves and both directions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache

@@ -1,7 +1,5 @@
 """`FlowStream`: flow between the consecutive frames of a video, with warm starts."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING

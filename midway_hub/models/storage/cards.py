@@ -1,7 +1,5 @@
 """Model cards, and the description of a checkpoint."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -9,8 +9,6 @@ transformers' pipeline attach the head that they need. The segmentation head no 
 finetuned.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable, Iterator

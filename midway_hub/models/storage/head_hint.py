@@ -1,7 +1,5 @@
 """What stands in for a missing head, and the advice in the error for one."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any

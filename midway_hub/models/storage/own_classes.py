@@ -1,7 +1,5 @@
 """Your own classes in the way of transformers: `num_labels`, `id2label` and `label2id` of `from_pretrained`."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 from collections.abc import Container, Mapping, Sequence

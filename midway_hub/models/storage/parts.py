@@ -9,8 +9,6 @@ A saved head is a folder with `model.safetensors`, whose keys are those of a who
 - `model`: the checkpoint that runs it unless another is named.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Upload a checkpoint's files to the Hub in one commit, keeping any hand-written card."""
 
-from __future__ import annotations
-
 import logging
 import re
 import tempfile

@@ -1,7 +1,5 @@
 """The methods of point tracking, their hyperparameters and their limits."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Literal, get_args
 

@@ -1,7 +1,5 @@
 """Point tracking in a part of a video: the image between its bars, or one of its shots."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

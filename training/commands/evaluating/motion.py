@@ -1,7 +1,5 @@
 """Commands that evaluate optical flow and the dynamics."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

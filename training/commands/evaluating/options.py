@@ -1,7 +1,5 @@
 """Groups of options that the evaluation commands share: data, device and precision, results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Commands that evaluate point tracking."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any

@@ -1,7 +1,5 @@
 """Read training clips from local and remote packs, and verify packs."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import tarfile

@@ -4,8 +4,6 @@ The key of a tar member is its path up to the first dot of the file name: `day/0
 belong to the sample `day/0007`.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,6 +1,6 @@
 """The all-pairs head: matching on one level of an image pyramid, then refinement down to the frame's size."""
 
-from __future__ import annotations
+from __future__ import annotations  # torch.export evaluates the signature of `forward`
 
 import math
 from collections.abc import Mapping
