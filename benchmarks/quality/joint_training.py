@@ -24,7 +24,7 @@ from midway_hub import MidwayNetwork
 from midway_hub._utils import console
 from midway_hub._utils.files.reuse import cached
 from midway_hub.media.identity import files_identity
-from midway_hub.models.running.windows import round_up
+from midway_hub.models.layers.windows import round_up
 from midway_hub.models.storage.identity import network_identity
 from midway_hub.tracking.objects.protocols import find_protocol
 from midway_hub.training.data.segmentation import build_segmentation_dataset

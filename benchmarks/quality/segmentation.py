@@ -26,7 +26,7 @@ from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.labels import IGNORE, class_legend, most_common, overlay_labels
-from midway_hub.models.running.windows import round_up
+from midway_hub.models.layers.windows import round_up
 from midway_hub.registry import DEFAULT_CHECKPOINT
 from midway_hub.segmentation import fit_examples
 from midway_hub.training.data.segmentation import LabelledImage, build_segmentation_dataset

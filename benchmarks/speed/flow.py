@@ -28,7 +28,7 @@ from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.models.heads.correlation import CorrelationHeadConfig
 from midway_hub.models.heads.dpt import FlowHeadConfig
 from midway_hub.models.heads.flow import BaseFlowConfig
-from midway_hub.models.running.windows import Size, pad_to, round_up
+from midway_hub.models.layers.windows import Size, pad_to, round_up
 from midway_hub.training.recipes import load_recipe
 
 SIZES = ((218, 512), (436, 1024), (720, 1280), (1080, 1920))

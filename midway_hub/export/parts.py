@@ -8,11 +8,11 @@ from midway_hub.export.operations import ReplacedOperations
 from midway_hub.inference.flow.function import FlowInput, restore_flow
 from midway_hub.inference.masks.per_frame import SegmentOptions, segmentation_sizes, slide_for
 from midway_hub.media.clip import size_of
+from midway_hub.models.layers.windows import Size, round_up
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.geometry import place, to_model
 from midway_hub.models.running.flow import FlowEstimator, predict_flow
 from midway_hub.models.running.segmentation import predict_classes
-from midway_hub.models.running.windows import Size, round_up
 
 PARTS = ("encoder", "motion", "flow", "segmentation")
 

@@ -13,8 +13,8 @@ from torch import Tensor
 
 from midway_hub.models.heads.flow import Matching, bounded_scale
 from midway_hub.models.layers.flow import warp
+from midway_hub.models.layers.windows import pad_to, round_up
 from midway_hub.models.processing.validation import lengths
-from midway_hub.models.running.windows import pad_to, round_up
 from midway_hub.training.engine.whole_batch import batch_share
 from midway_hub.training.methods.losses import at_least_float32
 

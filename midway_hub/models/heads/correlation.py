@@ -29,9 +29,9 @@ from midway_hub.models.layers.conv import PartialConv, Residual, SpaceNorm, chan
 from midway_hub.models.layers.correlation import Correlations, global_matching, local_correlation, unit
 from midway_hub.models.layers.flow import places, resize_flow, upsample_convex, warp
 from midway_hub.models.layers.modes import stop_gradient
+from midway_hub.models.layers.windows import Size
 from midway_hub.models.outputs import Motion
 from midway_hub.models.rules import LARGEST, SWITCH, WIDTH, Rule, between, one_of, several
-from midway_hub.models.running.windows import Size
 
 FIRST_SCALE = 4.0  # initial inverse temperature of the correlations
 MASK_SCALE = 0.25  # of upsampling weights, which otherwise learn too fast (RAFT)

@@ -12,10 +12,10 @@ from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import HeadInput, head_config, patch_map, register_head
 from midway_hub.models.heads.flow import BaseFlowConfig, FlowHead, FlowSequence, Tile
 from midway_hub.models.layers.modes import full_precision
+from midway_hub.models.layers.windows import Size, round_up
 from midway_hub.models.outputs import Motion
 from midway_hub.models.processing.validation import sizes_are_free
 from midway_hub.models.rules import WIDTH, Rule, one_of, several
-from midway_hub.models.running.windows import Size, round_up
 
 WINDOWS_PER_SIDE = 2  # along the short side of a frame, by default, for a tiled head
 LARGEST_SIDE = 384  # default limit of the short side in pixels; the paper trains on 320 (App. B.4)

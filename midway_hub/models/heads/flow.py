@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from midway_hub._utils.records import TensorRecord
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.heads.base import Head, HeadConfig, HeadInput
+from midway_hub.models.layers.windows import Size, round_up
 from midway_hub.models.rules import BOUNDS, WIDTH, Rule, between, check, one_of, several
-from midway_hub.models.running.windows import Size, round_up
 
 STRIDE = 8  # pixels per cell of a recurrent head's correlations; its frames are multiples of it
 MOST_UPDATES = 256

@@ -23,8 +23,8 @@ from midway_hub.models.layers.correlation import local_correlation, unit
 from midway_hub.models.layers.flow import doubled, halved, upsample_convex, warp
 from midway_hub.models.layers.lucas_kanade import lucas_kanade
 from midway_hub.models.layers.modes import stop_gradient, without_gradients
+from midway_hub.models.layers.windows import pad_to, round_up
 from midway_hub.models.rules import LARGEST, Rule, between
-from midway_hub.models.running.windows import pad_to, round_up
 
 COARSEST = 40  # pixels of the short side at which halving ends
 RIDGE = 3e-4  # of the Lucas-Kanade step

@@ -12,8 +12,8 @@ from midway_hub.models.heads.base import HeadInput, register_head
 from midway_hub.models.heads.flow import STRIDE, FlowSequence, FrameFeatures, RecurrentHead, RecurrentHeadConfig, Tile
 from midway_hub.models.layers.flow import places, resize_flow
 from midway_hub.models.layers.modes import stop_gradient
+from midway_hub.models.layers.windows import pad_to
 from midway_hub.models.processing import IMAGENET
-from midway_hub.models.running.windows import pad_to
 
 LEAST_SIDE = 128  # pixels; below, the coarsest correlation map has fewer than two rows
 LOOKUP_RADIUS = 192  # pixels: 3 cells of the coarsest of 4 levels

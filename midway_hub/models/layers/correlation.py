@@ -6,7 +6,7 @@ from torch import Tensor
 
 from midway_hub.models.layers.flow import places, resize_flow
 from midway_hub.models.layers.modes import full_precision
-from midway_hub.models.running.windows import round_up
+from midway_hub.models.layers.windows import round_up
 
 LARGEST_VOLUME = 2**26
 """Correlations of one level that are kept in memory, 256 MiB; level 0 of frames above half a megapixel has more."""

@@ -5,7 +5,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub.models.layers.flow import doubled, halved, warp
-from midway_hub.models.running.windows import pad_to, round_up
+from midway_hub.models.layers.windows import pad_to, round_up
 
 REACH = 2  # cells of 2x2 pixels to each side of a window that flow is taken to be constant in; a power of 2
 RIDGE = 3e-3  # keeps flow where a window shows no texture; of squared differences of normalised frames

@@ -8,8 +8,8 @@ from torch import Tensor
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.encoders.base import Trace
 from midway_hub.models.layers.modes import need_gradients
+from midway_hub.models.layers.windows import Size, pad_to
 from midway_hub.models.processing.validation import check_size
-from midway_hub.models.running.windows import Size, pad_to
 
 if TYPE_CHECKING:
     from midway_hub.models.outputs import Motion

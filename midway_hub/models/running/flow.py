@@ -13,9 +13,9 @@ from midway_hub.models.heads.flow import UPDATES, FlowHead, FlowSequence, Tile, 
 from midway_hub.models.layers.flow import occluded, resized
 from midway_hub.models.layers.lucas_kanade import polish
 from midway_hub.models.layers.modes import exact_gradients
+from midway_hub.models.layers.windows import Size, overlapping_windows, pad_to, predict_in_windows
 from midway_hub.models.processing.validation import need_finite
 from midway_hub.models.running.encoded_frame import Encode, EncodedFrame, MotionCache, Network, Parts
-from midway_hub.models.running.windows import Size, overlapping_windows, pad_to, predict_in_windows
 
 if TYPE_CHECKING:
     from midway_hub.models.outputs import FlowOutput, Motion

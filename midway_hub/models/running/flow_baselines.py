@@ -15,8 +15,8 @@ from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub._utils.files.hashes import hash_file
 from midway_hub._utils.plugins import how_to_install
 from midway_hub.media.arrays import frame_tensor
+from midway_hub.models.layers.windows import pad_to, round_up
 from midway_hub.models.running.devices import checked_device
-from midway_hub.models.running.windows import pad_to, round_up
 from midway_hub.registry import FLOW_BASELINES
 
 DIS_PRESETS = ("ultrafast", "fast", "medium")

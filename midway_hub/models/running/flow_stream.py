@@ -10,10 +10,10 @@ from torch import Tensor
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.layers.flow import best_explained, carried_on, resize_flow
 from midway_hub.models.layers.modes import exact_gradients, need_gradients
+from midway_hub.models.layers.windows import pad_to
 from midway_hub.models.processing.validation import check_pair
 from midway_hub.models.running.encoded_frame import Encode, EncodedFrame, Frames, MotionCache, as_frame
 from midway_hub.models.running.flow import FlowEstimator, PreparedFrame, prepare_frame, shares_frames
-from midway_hub.models.running.windows import pad_to
 
 if TYPE_CHECKING:
     from midway_hub.models.outputs import FlowOutput

@@ -9,10 +9,10 @@ from torch import Tensor
 from midway_hub.models.heads.base import patch_map
 from midway_hub.models.heads.class_sets import ClassSet, ListWithProbabilities
 from midway_hub.models.layers.flow import resized
+from midway_hub.models.layers.windows import predict_in_windows, stepped_windows
 from midway_hub.models.outputs import Rollout, SegmentationOutput
 from midway_hub.models.processing.validation import need_finite
 from midway_hub.models.running.encoded_frame import EncodedFrame, Parts, as_frame
-from midway_hub.models.running.windows import predict_in_windows, stepped_windows
 
 FRAMES_AT_ONCE = 8  # windows, over all frames of a batch, that go through the network together
 

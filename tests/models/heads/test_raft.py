@@ -7,8 +7,8 @@ from torchvision.models.optical_flow import raft_small
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.heads.raft import RaftHeadConfig
+from midway_hub.models.layers.windows import pad_to
 from midway_hub.models.processing import IMAGENET
-from midway_hub.models.running.windows import pad_to
 
 HEAD = {"kind": "raft_small", "updates": 3, "tile": (64, 96)}
 

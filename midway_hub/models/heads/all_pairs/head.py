@@ -23,8 +23,8 @@ from midway_hub.models.heads.flow import FlowSequence, Matching, RecurrentHead, 
 from midway_hub.models.layers.candidates import normed
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, latent_flow, resize_flow
 from midway_hub.models.layers.modes import stop_gradient
+from midway_hub.models.layers.windows import Size, pad_to, round_up
 from midway_hub.models.rules import LARGEST, SWITCH, Rule, between, one_of
-from midway_hub.models.running.windows import Size, pad_to, round_up
 from midway_hub.registry import RELEASES
 
 if TYPE_CHECKING:

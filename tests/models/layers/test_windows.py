@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from midway_hub.models.running.windows import overlapping_windows, pad_to, predict_in_windows, round_up, stepped_windows
+from midway_hub.models.layers.windows import overlapping_windows, pad_to, predict_in_windows, round_up, stepped_windows
 
 WINDOW = (320, 384)
 
