@@ -29,7 +29,7 @@ from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.identity import InputFiles
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import Source
-from midway_hub.migrations.result_folders import upgrade_request
+from midway_hub.migrations.result_folders import ignores_processor_size, upgrade_request
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.storage.identity import head_request, network_identity, network_request
 
@@ -77,8 +77,8 @@ def run_segmentation_job(
     net.segmentation_head.config.class_set(options.classes)  # before the folder records them
     begun = {} if overwrite else upgrade_request(read_record(Path(out, RECORD)).get("request", {}))
     keyframes = begun.get("keyframes", 1) if begun and options.keyframes is None else options.keyframes
-    if begun and begun.get("size") is None and "processor" not in begun and net.image_processor.size is not None:
-        net = copy.copy(net)  # the folder was begun without the processor's size, as all were up to 0.5
+    if ignores_processor_size(begun) and net.image_processor.size is not None:
+        net = copy.copy(net)
         net.image_processor = net.image_processor.with_short_side(None)
     keyframes = keyframe_interval(net, keyframes, every=reading.every, sample_fps=reading.sample_fps)
     job = LabelJob(

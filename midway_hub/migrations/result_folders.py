@@ -70,6 +70,11 @@ def upgrade_request(request: Record) -> dict[str, Any]:
     return {**request, "keyframes": keyframes[0]} if isinstance(keyframes, list) else {**request}
 
 
+def ignores_processor_size(request: Record) -> bool:
+    """Return whether a folder of `segment` was begun without the processor's size, as all were up to 0.5."""
+    return bool(request) and request.get("size") is None and "processor" not in request
+
+
 def adaptive_videos(record: Record, folder: Path) -> dict[str, Any]:
     """Return the entry of a record that names the videos which were finished before `upgrade_request` applied."""
     bounds = record["request"].get("keyframes")
