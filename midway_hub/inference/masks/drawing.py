@@ -1,15 +1,16 @@
 """How segmentations are drawn: semantic classes, propagated objects and moving objects."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache, cached_property, lru_cache
 from typing import ClassVar, Self
 
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.threads import map_in_threads
 from midway_hub.inference.masks.printable_names import drawable_names
-from midway_hub.inference.masks.region_names import RegionNamer
+from midway_hub.inference.masks.region_names import PlacedName, Region, RegionNamer, find_regions, write_names
 from midway_hub.media.drawing import inset, plotted
 from midway_hub.media.labels import IGNORE, LINE, Palette, are_of_worlds, class_legend, label_map, overlay_labels
 from midway_hub.tracking.objects.protocols import object_legend_names, object_palette
@@ -165,6 +166,20 @@ class LabelStyle:
 DEFAULT_LOOK = LabelStyle()
 
 
+@dataclass
+class _Drawing:
+    """A frame on its way through a `LabelPainter`."""
+
+    frame: np.ndarray
+    labels: np.ndarray
+    classes: Classes
+    areas: np.ndarray
+    regions: Sequence[Region]
+    legend: Image.Image | None = None
+    names: Sequence[str] = ()
+    placed: Sequence[PlacedName] = ()
+
+
 class LabelPainter:
     """Draws consecutive frames. The legend lists the largest classes of recent ones, so that it does not flicker."""
 
@@ -173,31 +188,52 @@ class LabelPainter:
         self._areas = np.zeros(256)
         self._frames_absent = np.full(256, np.inf)
         self._namer = RegionNamer()
-        self._names: dict[tuple[str, ...], list[str]] = {}  # so that a video warns of missing fonts once
+        self._drawable_names = cache(drawable_names)  # so that a video warns of missing fonts once
+        self._legend = lru_cache(maxsize=1)(class_legend)
 
     def draw(self, frame: np.ndarray, labels: np.ndarray, classes: Classes) -> Image.Image:
         """Draw the labels (H, W) uint8 of the next frame (H, W, 3) uint8."""
+        return self._render(self._lay_out(self._measure(frame, labels, classes)))
+
+    def draw_all(self, frames: Iterable[tuple[np.ndarray, np.ndarray, Classes]]) -> Iterator[np.ndarray]:
+        """Do as `draw`, in threads but for the layout, which depends on the frames before."""
+        drawings = map(self._lay_out, map_in_threads(lambda each: self._measure(*each), frames))
+        return map_in_threads(lambda drawing: np.asarray(self._render(drawing)), drawings)
+
+    def _measure(self, frame: np.ndarray, labels: np.ndarray, classes: Classes) -> _Drawing:
         areas = np.bincount(labels.ravel(), minlength=len(self._areas))
-        self._areas = AREA_DECAY * self._areas + areas
-        self._frames_absent = np.where(areas > 0, 0, self._frames_absent + 1)
+        is_named = classes.names_regions and self._look.legend
+        return _Drawing(frame, labels, classes, areas, find_regions(labels, _name_size(labels)) if is_named else ())
+
+    def _lay_out(self, drawing: _Drawing) -> _Drawing:
+        classes = drawing.classes
+        self._areas = AREA_DECAY * self._areas + drawing.areas
+        self._frames_absent = np.where(drawing.areas > 0, 0, self._frames_absent + 1)
         listable = range(classes.first_listed, len(classes.classes))
         present = [label for label in listable if self._frames_absent[label] <= LISTED_FRAMES]
 
-        font_size, lines = legend_layout(labels.shape)
+        height, width = drawing.labels.shape
+        font_size, lines = legend_layout((height, width))
         room = max(1, lines - are_of_worlds(classes.classes))  # such a legend has a heading
         listed = sorted(sorted(present, key=lambda label: -self._areas[label])[:room])
-        overlay = classes.overlay(frame, labels, self._look.opacity)
         if not listed or not self._look.legend:
-            return self._look.compose(frame, overlay, None)
+            return drawing
 
-        key = classes.current_names
-        if key not in self._names:
-            self._names[key] = drawable_names(key)
-        legend = class_legend(self._names[key], classes.palette, listed, font_size=font_size)
-        if classes.names_regions:
-            corner = (overlay.width - legend.width, overlay.height - legend.height, overlay.width, overlay.height)
-            self._namer.draw(overlay, labels, self._names[key], font_size=round(NAME_SCALE * font_size), avoid=[corner])
-        return self._look.compose(frame, overlay, legend)
+        names = tuple(self._drawable_names(classes.current_names))
+        legend = self._legend(names, tuple(map(tuple, classes.palette)), tuple(listed), font_size=font_size)
+        corner = (width - legend.width, height - legend.height, width, height)
+        name_size = _name_size(drawing.labels)
+        placed = self._namer.place(drawing.regions, drawing.labels, names, font_size=name_size, avoid=corner)
+        return replace(drawing, legend=legend, names=names, placed=placed)
+
+    def _render(self, drawing: _Drawing) -> Image.Image:
+        overlay = drawing.classes.overlay(drawing.frame, drawing.labels, self._look.opacity)
+        write_names(overlay, drawing.placed, drawing.names, _name_size(drawing.labels))
+        return self._look.compose(drawing.frame, overlay, drawing.legend)
+
+
+def _name_size(labels: np.ndarray) -> int:
+    return round(NAME_SCALE * legend_layout(labels.shape)[0])
 
 
 def legend_layout(shape: Sequence[int]) -> tuple[int, int]:

@@ -1,7 +1,7 @@
 """Writing the names of classes on their large regions."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -29,38 +29,84 @@ class Anchor:
     column: int
 
 
+@dataclass(frozen=True)
+class Region:
+    """A connected part of one class."""
+
+    deepest: Anchor
+    depths: np.ndarray  # on the grid: the distance of its cells from the nearest border, and 0 outside it
+
+    def keeps(self, anchor: Anchor) -> bool:
+        """Return whether a name of the previous frame can stay in its place."""
+        rows, columns = self.depths.shape
+        if anchor.label != self.deepest.label or anchor.row >= rows or anchor.column >= columns:
+            return False
+        return bool(
+            self.depths[anchor.row, anchor.column] >= KEPT_DEPTH * self.depths[self.deepest.row, self.deepest.column]
+        )
+
+
+type PlacedName = tuple[str, tuple[float, float]]
+"""A name, and x and y of its centre in pixels."""
+
+
+def find_regions(labels: np.ndarray, font_size: int) -> list[Region]:
+    """Return the regions of labels (H, W) that are wide enough for a name, the widest first."""
+    from scipy import ndimage
+
+    cell = _cell_size(font_size)
+    cells = labels[cell // 2 :: cell, cell // 2 :: cell]
+
+    # The border of the image counts as one too.
+    is_inner = np.zeros(cells.shape, dtype=bool)
+    centre = cells[1:-1, 1:-1]
+    neighbours = (cells[:-2, 1:-1], cells[2:, 1:-1], cells[1:-1, :-2], cells[1:-1, 2:])
+    is_inner[1:-1, 1:-1] = np.logical_and.reduce([centre == neighbour for neighbour in neighbours])
+    if not is_inner.any():
+        return []
+    depth = ndimage.distance_transform_edt(is_inner)
+
+    numbers, _ = ndimage.label(is_inner)
+    masks = [numbers == number for number in np.unique(numbers[depth >= MIN_DEPTH])]
+    regions = []
+    for mask in sorted(masks, key=lambda mask: -depth[mask].max()):
+        depths = depth * mask
+        row, column = map(int, np.unravel_index(depths.argmax(), depths.shape))
+        regions.append(Region(Anchor(int(cells[row, column]), row, column), depths))
+    return regions
+
+
 class RegionNamer:
     """Names the regions of consecutive frames. A name stays in its place while its region does."""
 
     def __init__(self) -> None:
         self._previous: list[Anchor] = []
 
-    def draw(
-        self, image: Image.Image, labels: np.ndarray, names: Sequence[str], *, font_size: int, avoid: Sequence[Box] = ()
-    ) -> None:
-        """Write names into an image, the widest regions first, and leave out those that overlap or stick out.
+    def place(
+        self, regions: Sequence[Region], labels: np.ndarray, names: Sequence[str], *, font_size: int, avoid: Box
+    ) -> list[PlacedName]:
+        """Place the names of the next frame, and leave out those that overlap or stick out.
 
         Args:
-            image: An overlay of W×H pixels, which is changed.
+            regions: From `find_regions`.
             labels: (H, W). Values without a name are not named.
             names: By label.
             font_size: In pixels.
-            avoid: Parts of the image to keep free.
+            avoid: A part of the image to keep free.
         """
         font = font_for(names, font_size)
-        draw = ImageDraw.Draw(image)
-        cell = max(1, round(font_size / CELLS_PER_FONT_SIZE))
-        stroke = max(1, font_size // 8)
-        taken = [*avoid]
+        cell = _cell_size(font_size)
+        taken = [avoid]
         counts: Counter[int] = Counter()
-        drawn = []
+        placed: dict[Anchor, PlacedName] = {}
 
-        for anchor in self._anchors(labels[cell // 2 :: cell, cell // 2 :: cell]):
+        for region in regions:
+            anchor = next(filter(region.keeps, self._previous), region.deepest)
             if anchor.label >= len(names) or counts[anchor.label] == NAMES_PER_CLASS:
                 continue
             name = names[anchor.label]
-            half_width = font.getlength(name) / 2 + stroke
-            x = min(max((anchor.column + 0.5) * cell, half_width), image.width - half_width)
+            half_width = font.getlength(name) / 2 + _stroke_width(font_size)
+            x = min(max((anchor.column + 0.5) * cell, half_width), labels.shape[1] - half_width)
             y = (anchor.row + 0.5) * cell
             box = (x - half_width, y - 0.6 * font_size, x + half_width, y + 0.6 * font_size)
             if box[0] < 0 or any(_overlap(box, other) for other in taken):
@@ -68,38 +114,28 @@ class RegionNamer:
             below = labels[int(y), int(box[0]) : int(box[2])]
             if anchor not in self._previous and np.mean(below == anchor.label) < MIN_COVER:
                 continue
-            draw.text((x, y), name, TEXT_COLOUR, font, anchor="mm", stroke_width=stroke, stroke_fill=STROKE_COLOUR)
             taken.append(box)
             counts[anchor.label] += 1
-            drawn.append(anchor)
-        self._previous = drawn
-
-    def _anchors(self, cells: np.ndarray) -> Iterator[Anchor]:
-        """Yield an anchor for each region that is wide enough, the widest first."""
-        from scipy import ndimage
-
-        # The depth of a cell is its distance from the nearest border, including that of the image.
-        is_inner = np.zeros(cells.shape, dtype=bool)
-        centre = cells[1:-1, 1:-1]
-        neighbours = (cells[:-2, 1:-1], cells[2:, 1:-1], cells[1:-1, :-2], cells[1:-1, 2:])
-        is_inner[1:-1, 1:-1] = np.logical_and.reduce([centre == neighbour for neighbour in neighbours])
-        if not is_inner.any():
-            return
-        depth = ndimage.distance_transform_edt(is_inner)
-
-        regions, _ = ndimage.label(is_inner)
-        masks = [regions == region for region in np.unique(regions[depth >= MIN_DEPTH])]
-        for mask in sorted(masks, key=lambda mask: -depth[mask].max()):
-            depths = depth * mask
-            row, column = map(int, np.unravel_index(depths.argmax(), depths.shape))
-            deepest = Anchor(int(cells[row, column]), row, column)
-            yield next((each for each in self._previous if _still_fits(each, deepest, depths)), deepest)
+            placed[anchor] = name, (x, y)
+        self._previous = [*placed]
+        return [*placed.values()]
 
 
-def _still_fits(previous: Anchor, deepest: Anchor, depths: np.ndarray) -> bool:
-    if previous.label != deepest.label or previous.row >= depths.shape[0] or previous.column >= depths.shape[1]:
-        return False
-    return bool(depths[previous.row, previous.column] >= KEPT_DEPTH * depths[deepest.row, deepest.column])
+def write_names(image: Image.Image, placed: Sequence[PlacedName], names: Sequence[str], font_size: int) -> None:
+    """Write names into an image, in the font that suits all `names`."""
+    font = font_for(names, font_size)
+    draw = ImageDraw.Draw(image)
+    stroke = _stroke_width(font_size)
+    for name, centre in placed:
+        draw.text(centre, name, TEXT_COLOUR, font, anchor="mm", stroke_width=stroke, stroke_fill=STROKE_COLOUR)
+
+
+def _cell_size(font_size: int) -> int:
+    return max(1, round(font_size / CELLS_PER_FONT_SIZE))
+
+
+def _stroke_width(font_size: int) -> int:
+    return max(1, font_size // 8)
 
 
 def _overlap(first: Box, second: Box) -> bool:

@@ -1,8 +1,8 @@
 """Write segmentations and objects as overlays and label maps."""
 
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -10,6 +10,7 @@ import numpy as np
 
 from midway_hub._utils.files.atomic import no_empty_folder
 from midway_hub._utils.files.backups import Backup
+from midway_hub._utils.threads import map_in_threads
 from midway_hub.inference.core.writer import Facts, StrPath, joined_notes, optional_path
 from midway_hub.inference.masks.drawing import (
     LISTED,
@@ -109,26 +110,27 @@ def write_label_video(
     """
     check_video_ending(Path(out))
     check_places(clip.files, (out, labels_out))
-    painter = LabelPainter(look)
     meaning: Facts = {}
 
-    def draw(result: SegmentationResult) -> np.ndarray:
+    def to_draw(result: SegmentationResult) -> tuple[np.ndarray, np.ndarray, Classes]:
         meaning.update(_meaning(result._head))
-        return np.asarray(painter.draw(result.frame, np.asarray(result.labels), result._head))
+        return result.frame, np.asarray(result.labels), result._head
 
     folder = Path(labels_out or Path(out).parent)
-    with no_empty_folder(folder):
+    with no_empty_folder(folder), ExitStack() as writers:
         if labels_out is not None:
             names = names or [f"{number:0{Classes.digits}d}" for number in clip.numbers]
-            results = with_label_maps(results, numbered_files(folder, names, ".png", clip.files), keep, backup)
+            files = numbered_files(folder, names, ".png", clip.files)
+            results = writers.enter_context(closing(with_label_maps(results, files, keep, backup)))
+        images = LabelPainter(look).draw_all(map(to_draw, results))
         if Path(out) in keep:
             done = 0
             for done, _ in enumerate(results, start=1):
                 progress(done)
         elif fps is None:
-            done = clip.write_video(out, map(draw, results), progress)
+            done = clip.write_video(out, images, progress)
         else:
-            done = write_video(out, map(draw, results), fps=fps, pixel_aspect=clip.pixel_aspect, progress=progress)
+            done = write_video(out, images, fps=fps, pixel_aspect=clip.pixel_aspect, progress=progress)
     written = {"out": str(out), "labels": optional_path(labels_out), "frames": done, "fps": round(fps or clip.fps, 3)}
     return {**written, **joined_notes(clip.note), **meaning}
 
@@ -138,18 +140,23 @@ def with_label_maps(
     files: Sequence[Path],
     keep: Container[Path] = (),
     backup: Backup | None = None,
-) -> Iterator[SegmentationResult]:
+) -> Generator[SegmentationResult]:
     """Write the label map of every result to its file unless that is in `keep`, and pass the results on.
 
     A map that may have been corrected first goes to the backup, by default beside its folder.
     """
     if not files:
         return
-    with backup or Backup(files[0].parent) as backup:
-        for result, file in zip(results, files, strict=True):
-            if file not in keep:
-                _replace_label_map(result, file, backup)
-            yield result
+    backup = backup or Backup(files[0].parent)
+
+    def write(pair: tuple[SegmentationResult, Path]) -> SegmentationResult:
+        result, file = pair
+        if file not in keep:
+            _replace_label_map(result, file, backup)
+        return result
+
+    with backup:
+        yield from map_in_threads(write, zip(results, files, strict=True))
 
 
 def _replace_label_map(result: SegmentationResult, file: Path, backup: Backup) -> None:

@@ -3,10 +3,12 @@
 import logging
 import math
 import os
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from fractions import Fraction
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ import numpy as np
 from av.video.reformatter import ColorRange, Colorspace, VideoReformatter
 
 from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.threads import OrderedPool
 from midway_hub.media.video.container import FilterGraph
 from midway_hub.media.video.reader import VideoError
 from midway_hub.media.video.sound import Sound, encode_sound
@@ -68,7 +71,7 @@ def write_video(
         path: An .mp4, .webm or .gif; an existing file is replaced.
         fps: Frames per second, on average.
         crf: Quality of x264 from 0 (lossless) to 51 (worst), and of VP9 alike; a .gif has no such choice.
-        progress: Called after each frame with the number of frames written.
+        progress: Called after each frame with the number of frames so far.
         shown_at: For frames that come unevenly: the seconds at which each is shown, counted from the first, and, with
             one number more than frames, at which the last one goes; or a function that says of a frame, by its number
             from 0, how many seconds after the start it is shown. Default: evenly, at `fps`.
@@ -98,7 +101,7 @@ def video_writer(
     transparent: bool = False,
     sound: Sound | None = None,
 ) -> Iterator[Callable[[np.ndarray], None]]:
-    """Do as `write_video`, but yield a function that takes one frame at a time.
+    """Do as `write_video`, but yield a function that takes one frame at a time. A thread encodes them behind it.
 
     `transparent` frames are (H, W, 4), with straight alpha. They are written to one of `TRANSPARENT_ENDINGS`, which
     may also have a `sound`.
@@ -123,11 +126,12 @@ def video_writer(
     options = {"movflags": "+faststart"} if suffix == ".mp4" else {}
     pixel_format = TRANSPARENT_FORMATS[suffix] if transparent else "yuv420p"
     with (
-        whole_file(path) as partial,
-        av.open(str(partial), "w", format=suffix[1:], options=options) as container,
+        whole_file(path) as unfinished,
+        av.open(str(unfinished), "w", format=suffix[1:], options=options) as container,
         closing(encode_sound(sound, container)) as audio,
+        OrderedPool[None]("encoder", threads=1) as thread,
     ):
-        encoder = _Encoder(container, _as_ratio(fps), crf, shown_at, pixel_aspect, pixel_format, audio)
+        encoder = _Encoder(container, _as_ratio(fps), crf, shown_at, pixel_aspect, pixel_format, audio, thread)
         yield encoder.add
         encoder.finish()
 
@@ -166,6 +170,7 @@ class _Encoder:
     pixel_aspect: Fraction
     pixel_format: str
     audio: Iterator[av.Packet]
+    thread: OrderedPool[None]  # it alone uses the container until `finish`
 
     def __post_init__(self) -> None:
         self._is_gif = self.container.format.name == "gif"
@@ -179,13 +184,27 @@ class _Encoder:
 
     def add(self, frame: np.ndarray) -> None:
         _check(frame, self._count, self._shape, channels=4 if self.pixel_format.startswith("yuva") else 3)
-        if self._shape is None:
-            self._shape = frame.shape
+        self._shape = frame.shape
+        span = _span(self._count, self.rate, self.shown_at)
+        self._count += 1
+        self.thread.submit(partial(self._encode, frame.copy(), span))  # the caller may draw the next in its place
+        deque(self.thread.ready(), maxlen=0)
+
+    def finish(self) -> None:
+        deque(self.thread.remaining(), maxlen=0)
+        if self._stream is None:
+            raise ValueError("there are no frames to write")
+        self._mux(self._stream.encode())
+        self._mux_audio(until=math.inf)
+
+    def _encode(self, frame: np.ndarray, span: Sequence[float | Fraction]) -> None:
+        is_first = self._stream is None
+        if is_first:
             self._stream = self._add_stream(*frame.shape[:2])
 
         clock = self._stream.codec_context.time_base
-        shown, *gone = (round(Fraction(seconds) / clock) for seconds in _span(self._count, self.rate, self.shown_at))
-        if not self._is_gif or not self._count or shown >= self._last_time + GIF_CLOCK // GIF_FPS:
+        shown, *gone = (round(Fraction(seconds) / clock) for seconds in span)
+        if not self._is_gif or is_first or shown >= self._last_time + GIF_CLOCK // GIF_FPS:
             self._last_time = max(self._last_time + 1, shown)
             if gone:
                 self._durations[self._last_time] = max(1, gone[0] - self._last_time)
@@ -194,13 +213,6 @@ class _Encoder:
             image.pts = self._last_time
             image.time_base = clock
             self._mux(self._stream.encode(image))
-        self._count += 1
-
-    def finish(self) -> None:
-        if self._stream is None:
-            raise ValueError("there are no frames to write")
-        self._mux(self._stream.encode())
-        self._mux_audio(until=math.inf)
 
     def _mux_audio(self, until: float) -> None:
         """Write the sound up to a time in seconds, so that a player finds it beside its frames."""
@@ -284,7 +296,7 @@ def _palette_of_each() -> Callable[[np.ndarray], av.VideoFrame]:
 
     def convert(frame: np.ndarray) -> av.VideoFrame:
         nonlocal source
-        picture = av.VideoFrame.from_ndarray(np.ascontiguousarray(frame), format="rgb24")
+        picture = av.VideoFrame.from_ndarray(frame, format="rgb24")
         if source is None:
             graph = filters.graph
             source = graph.add_buffer(
@@ -322,4 +334,4 @@ def _check(frame: np.ndarray, number: int, shape: tuple[int, ...] | None, *, cha
 def _even(frame: np.ndarray) -> np.ndarray:
     """Repeat the last row and column where their number is odd."""
     height, width = frame.shape[:2]
-    return np.pad(frame, ((0, height % 2), (0, width % 2), (0, 0)), mode="edge")
+    return np.pad(frame, ((0, height % 2), (0, width % 2), (0, 0)), mode="edge") if height % 2 or width % 2 else frame

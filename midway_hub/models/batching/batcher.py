@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
-from midway_hub._utils.launch import cores_per_process, current_launch
 from midway_hub._utils.memory import is_out_of_memory
+from midway_hub._utils.threads import spare_cores
 from midway_hub._utils.validation import check_integer
 from midway_hub.media.clip import Clip, Frame, VideoClip, size_of
 from midway_hub.models.batching.clips import Marked, results_by_clip
@@ -30,7 +30,6 @@ CPU_PIXELS = 2**19  # in a default batch, which bounds its memory
 ACCELERATOR_FRAMES = 32
 ACCELERATOR_PIXELS = 2**22  # on a device that does not tell its memory
 RESTART_BATCHES = 2  # of a clip, within which its task can start again; the use of memory peaks in the second
-MAX_READERS = 8  # each keeps a decoder, with threads and frames of its own
 BYTES_PER_PIXEL = 2**10  # of a CUDA device's memory that a default batch may count on
 
 
@@ -282,11 +281,8 @@ class Batcher:
 
 
 def _count_readers(device: torch.device) -> int:
-    """Return how many clips are read at once. One core of this process's share is left to launch the device's work."""
-    if device.type == "cpu":
-        return 1
-    launch = current_launch()
-    return max(1, min(MAX_READERS, cores_per_process(math.ceil(launch.world_size / launch.nodes)) - 1))
+    """Return how many clips are read at once."""
+    return 1 if device.type == "cpu" else spare_cores()
 
 
 def _default_limits(device: torch.device) -> tuple[int, int]:

@@ -85,3 +85,10 @@ def test_any_size_and_unlabelled_pixels(size, label):
     painter = LabelPainter(LabelStyle())
     painter.draw(FRAME, scene(), CLASSES)
     assert painter.draw(np.zeros((*size, 3), np.uint8), np.full(size, label, np.uint8), CLASSES).size == size[::-1]
+
+
+def test_threads_draw_the_same_video():
+    frames = [(FRAME, scene(left), CLASSES) for left in (0, 3, 40, 80, 5)]
+    painter = LabelPainter(LabelStyle())
+    expected = [np.asarray(painter.draw(*each)) for each in frames]
+    np.testing.assert_array_equal([*LabelPainter(LabelStyle()).draw_all(frames)], expected)

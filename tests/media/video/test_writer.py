@@ -230,3 +230,15 @@ def test_a_pyav_without_h264_says_what_to_do(tmp_path, monkeypatch):
     with pytest.raises(VideoError, match="pip install"):
         write_video(tmp_path / "clip.mp4", [numbered_frame(0)], fps=5)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_caller_may_reuse_its_array(tmp_path):
+    def frames():
+        canvas = numbered_frame(0).copy()
+        for number in range(12):
+            canvas[:] = numbered_frame(number)
+            yield canvas
+
+    write_video(tmp_path / "clip.mp4", frames(), fps=10)
+    with open_video(tmp_path / "clip.mp4") as video:
+        assert numbers_of(video.get_frames(range(12))) == list(range(12))
