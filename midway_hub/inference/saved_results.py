@@ -59,6 +59,9 @@ def load_result(path: str | os.PathLike[str], source: Any = None) -> Any:
         of the finest level; `load_features` and `load_motion` read the rest. The command `flow` does not store
         `reliable`, which is then True.
 
+        To recognise its source, the file has the names of its inputs, and either their checksum or 8×8 mean colours of
+        each image and of 12 frames per video.
+
     Examples:
         >>> mh.load_result("dog.npz", "clip.mp4").save("dog.webm", cutout=True)
     """

@@ -60,8 +60,8 @@ def fit_examples(
             are labelled.
 
     Note:
-        Images without labels are skipped with a warning, and all splits of a folder are used. All its masks are read in
-        the same way, at any bit depth:
+        Images without labels are skipped with a warning, and so are a dataset's validation and test splits. All masks
+        are read in the same way, at any bit depth:
 
         - Numbers or palette indices: value i is class i, and 255 is unlabelled.
         - Black and white: background and object. Soft edges go to the nearer one.
@@ -75,6 +75,10 @@ def fit_examples(
         Pixels outside all shapes are `background`. Where shapes overlap, the later one wins in labelme and Label
         Studio, and the smaller one in COCO and YOLO. A COCO or YOLO object that has only a bounding box is unlabelled,
         and so is a shape named `__ignore__`.
+
+        A line of `classes.txt` is `road` for the next value, counting from 0; `road #804080` with its colour; or
+        `7, road` for the value 7. Give either all lines a value or none. After a first line `_unlabelled_`, the value 1
+        is class 0.
 
         `classes.txt` takes precedence over a tool's class file, such as `labelmap.txt`, `label_colors.txt`,
         `_classes.csv` or `data.yaml`. Whatever it does not list is unlabelled. If its only line is `_unlabelled_`, the

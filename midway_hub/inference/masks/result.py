@@ -128,6 +128,16 @@ class SegmentationResult(Result):
             Edges and COCO's scores follow the probabilities of the masks. The frame of a prompt and label propagation
             have none, so their outline is only smoothed, and the score is 1. If no class is a background, as in the
             27 groups, edges follow the probabilities only with `confidence=True`.
+
+            A cut-out's colours are not premultiplied, and its background is erased, except close to the outline. A PNG
+            keeps the colour profile of its image. Each sound track becomes mono or stereo.
+
+            In COCO's JSON, an image's `id` is its frame plus 1. `track_id` and `attributes.track_id` are the object's
+            id. So is `category_id`, plus 1 if the ids count from 0, as the classes of `segment` do. Objects of one name
+            share the first one's category. `score` is the mean probability of the mask's pixels.
+
+            The frames in `images` are JPEG files such as `clip_00012.jpg`. An image there is replaced only if the JSON
+            that is replaced names it.
         """
         out = Path(path).expanduser()
         cutout = False if cutout is None else cutout

@@ -221,6 +221,15 @@ def propagate(
         ValueError: There is no prompt, or one is malformed or does not fit the clip; and as `flow`.
 
     Note:
+        A mask's file is an image, a .npy or labelme's JSON. Its objects depend on what it contains:
+
+        - Ids or palette indices: one per value. 0 is the background, 255 is ignored, and larger ids are renumbered.
+        - Black and white, or one shape on a transparent layer: one.
+        - A few greys, such as 0, 128 and 255: one per grey, with white as id 254.
+        - Colours: one per colour, drawn in that colour. The background is black, or else the colour of the border.
+        - Soft edges, probabilities or a JPEG: one, the bright part.
+        - A list of masks: one per mask, and later ones cover earlier ones.
+
         The pixel values of a label map are its object ids. A black-and-white mask is a new object, as a box is, and so
         is a colour or a labelme label that no earlier mask has. To correct object 1 in frame 30, pass `"1=dog.png@30"`.
 

@@ -20,7 +20,10 @@ from midway_hub.tracking.points.tracks import Tracks
 class TrackResult(Result):
     """Positions of N points in T frames, or in one frame.
 
-    `save` writes `tracks` as .npy, or everything as .csv, .npz or .json.
+    `save` writes `tracks` as .npy, or everything as .csv, .npz or .json. A .csv has one row per frame and point, with
+    the columns `frame, time, point, x, y, visible, confidence`. An .npz has `positions` (the `tracks`), `lost` (the
+    opposite of `visible`), `confidence` and `frames`.
+
     The drawing option is `trail`, the length of the points' trails in frames.
 
     Attributes:

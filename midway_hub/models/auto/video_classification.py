@@ -77,7 +77,13 @@ class MidwayForVideoClassification(MidwayNetwork):
 
     `from_pretrained(NAME, id2label=...)` adds `classifier`, a new layer for your own classes, which `Trainer` can
     train. The dynamics and the checkpoint's heads are kept, and start frozen. `config.num_frames` is the number of
-    frames that are read from every five seconds of a video.
+    frames that are read from every five seconds of a video. To change it, pass `num_frames=` to `from_pretrained`; the
+    pipeline follows the model, not its processor. To change the size, assign to the `size` of the video processor
+    before training. The saved model records the size that it was trained at.
+
+    For LoRA, first call `remove_head("segmentation")`, since that head also has a `classifier`. Then use
+    `target_modules=["qkv"]` and `modules_to_save=["classifier"]`. Save the result of `merge_and_unload()` for
+    `midway_hub.classify` and the pipeline.
 
     Raises:
         ValueError: The checkpoint has no dynamics, or `config.num_frames` is less than 2.

@@ -72,7 +72,8 @@ def propagation(
     """Evaluate features by label propagation from the first frame: J&F, mIoU or PCK.
 
     Results record the protocol and its parameters; results of different protocols are not comparable. With --out,
-    predictions are saved as indexed PNGs in the DAVIS layout.
+    predictions are saved as indexed PNGs in the DAVIS layout. Each encoder gets the normalisation that it was trained
+    with, except under --protocol dino_as_released.
 
     Examples: evaluate propagation --dataset davis --root /data/DAVIS -m midway_vits_bdd100k -o results/davis
 

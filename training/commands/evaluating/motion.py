@@ -50,8 +50,13 @@ def flow(
     Errors are also split by speed and by occlusion. Results record the resolution, tiles, overlap, precision and
     weights. CroCo v2 validates at overlap 0.7 and reports at 0.9; the two are not comparable.
 
-    With --dataset tracks, the error is measured at the tracked points of real videos, 1, 4 and 8 frames apart. --root
-    is a TAP-Vid pickle, or a folder with tracks.json and JPEGImages/480p.
+    With --dataset tracks, the error is measured at the tracked points of real videos, where both frames show them.
+    Frames are resized to 256×456. Pairs start at frames 0, 7, 14 and 21, and are 1, 4 and 8 frames apart. The error is
+    averaged per video and gap, and the summary is the geometric mean over the videos. The baseline latents reads flow
+    from the first model's motion latents.
+
+    For tracks, --root is a TAP-Vid pickle, or a folder with JPEGImages/480p/VIDEO/*.jpg and tracks.json. That file maps
+    each video to its width, height, points (N, T, 2) as x and y in pixels from the image's corner, and occluded (N, T).
 
     Examples: evaluate flow --dataset world --model runs/flow/export --baselines zero,matching
 
@@ -129,6 +134,9 @@ def dynamics(
     Compares each level's perturbation peaks with feature matching and zero flow. Reports EPE and hit rates (within 0.5,
     1 and 2 patches) at the centres of patches visible in both frames.
 
+    For motion smaller than a patch, read the row calibrated. It is the soft argmax of the heatmap, minus that of a
+    static pair.
+
     Examples: evaluate dynamics --dataset world -m runs/midway/export
 
     evaluate dynamics --dataset world:runs/midway/config.yaml -m runs/midway/export
@@ -156,8 +164,15 @@ def perturbation(
 ) -> None:
     """Evaluate perturbation peaks and forward predictions on real videos with tracked points.
 
-    Frames have 224×224 pixels and are 8 apart. The baselines are no motion and nearest features, and for projected
-    dynamics their untrained network. With Annotations/480p in --root, points on and off the masks are scored apart.
+    Frames are resized to 224×224. Pairs start at frames 0, 8 and 16, and are 8 frames apart. Only points count that
+    both frames show, and that move by more than 16 pixels. A point's estimated motion is the offset from its patch to
+    the peak of that patch's heatmap. The score is the mean error over all points, divided by their mean displacement.
+
+    The baselines are no motion, the nearest features in the middle level's encoder block, and for projected dynamics
+    their untrained network. With Annotations/480p in --root, points on and off the masks are scored apart.
+
+    A prediction error is one minus the cosine at the finest level, divided by that of copying the source. Each network
+    is scored on its own features, so do not compare these errors between networks with different features.
 
     Example: evaluate perturbation --root tapvid_davis.pkl -m midway_dino_s16 -m midway_dinov2_v3 -o results/peaks
     """

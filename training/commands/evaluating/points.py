@@ -91,7 +91,11 @@ def tapvid(
 
     Reports average Jaccard, delta_avg, occlusion accuracy and survival. Distances are in pixels of 256x256 frames.
     Results for different resolutions or query modes are not comparable. Pickles are read as data, without running any
-    code. BADJA is scored by its own protocol, PCK.
+    code.
+
+    BADJA (Biggs et al., 2018) has animal joints, which are tracked from the first annotated frame. Its --root contains
+    joint_annotations, with DAVIS inside or beside it. PCK is the share of later visible joints within 0.2 √(mask area)
+    of the annotation, averaged over the sequences.
 
     Examples: evaluate tapvid --dataset world -m midway_pico --gap 0.16,0.5,1,2
 
