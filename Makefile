@@ -81,7 +81,7 @@ bench: $(READY)  ## speed beside peers, into benchmarks/results/machines; AGAINS
 	$(BIN)/python benchmarks/speed/everything.py $(if $(AGAINST),--against $(AGAINST))
 
 docs: $(READY)  ## the site, in site/: open site/index.html
-	$(MKDOCS) build --quiet --strict -f docs/site/mkdocs.yml
+	$(MKDOCS) build --strict -f docs/site/mkdocs.yml
 
 lint: $(READY)
 	$(BIN)/ruff check .
