@@ -203,8 +203,11 @@ def flow(
         net = runtime.flow_estimator(name)
     nets = {name: net, **{other: runtime.flow_estimator(other) for other in others}}
     for each, estimator in nets.items():
-        if runtime.compiled and hasattr(estimator, "flow_head") and not estimator.flow_head.layers:
-            console.warning(f"--compile has no effect on the flow of {each}, which runs neither encoder nor dynamics")
+        head = getattr(estimator, "flow_head", None)
+        if runtime.compiled and head is not None and not head.layers and head.config.kind != "all_pairs":
+            console.warning(
+                f"--compile has no effect on the flow of {each}, whose {head.config.kind} head is not compiled"
+            )
 
     used = {"model": name_with_default_heads(net, name)}
     if to_folder:

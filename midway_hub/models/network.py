@@ -31,7 +31,7 @@ from midway_hub.models.outputs import ClipOutput, Features, FlowOutput, Motion, 
 from midway_hub.models.pretrained import MidwayPreTrainedModel
 from midway_hub.models.processing.validation import check_pair
 from midway_hub.models.provenance import FeatureOrigin
-from midway_hub.models.running.compilation import compile_blocks
+from midway_hub.models.running.compilation import compile_network
 from midway_hub.models.running.dynamics import encode_clips
 from midway_hub.models.running.encoded_frame import Encode, EncodedFrame, Frames, Network, as_frame
 from midway_hub.models.running.flow import FlowEstimator
@@ -735,16 +735,19 @@ class MidwayNetwork(MidwayPreTrainedModel):
         return self
 
     def compile(self, **options: Any) -> None:
-        """Compile the encoder and dynamics blocks in place with `torch.compile`, on the first forward pass.
+        """Compile the encoder, the dynamics and the heads in place with `torch.compile`, on the first forward pass.
 
-        Compilation can take minutes, and is repeated when the frame size changes. It is meant for long GPU runs and
-        gains little on a CPU. Parameter names, copying and saving are unaffected. Heads and the models of other
-        libraries are not compiled.
+        Compilation can take minutes. It is repeated for a new frame size and for a batch of one, up to torch's limit
+        of eight graphs, after which further sizes run uncompiled. It is meant for long GPU runs. Parameter names,
+        copying and saving are unaffected.
+
+        The heads of the default models (`all_pairs`, `guided`) and warping dynamics are compiled in eval mode. Other
+        heads, the models of other libraries, and a head that is attached later are not compiled.
 
         Args:
             **options: Passed on to `torch.compile`.
         """
-        compile_blocks(self, **options)
+        compile_network(self, **options)
 
     # Loading
 

@@ -372,9 +372,11 @@ def test_a_network_without_the_head_says_so_before_a_folder_is_made(tmp_path, cl
     assert not (tmp_path / "out").exists()
 
 
-def test_compile_says_that_the_default_flow_has_nothing_to_compile(tmp_path, clip):
-    ran = run_cli("flow", clip, "-o", tmp_path / "out", "--end", 2, "--compile")
-    assert (ran.exit_code, "--compile" in ran.stderr) == (0, True)
+@pytest.mark.parametrize(("model", "warns"), [("midway_pico_flow_v3", False), ("midway_pico_flow", True)])
+def test_compile_warns_if_it_has_no_effect(tmp_path, clip, model, warns):
+    with torch.compiler.set_stance("force_eager"):
+        ran = run_cli("flow", clip, "-o", tmp_path / "out", "-m", model, "--end", 2, "--compile")
+    assert (ran.exit_code, "--compile" in ran.stderr) == (0, warns)
 
 
 # -- revisions of the method ---------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from midway_hub.models.layers.initialisation import SelfInitialising
 from midway_hub.models.layers.modes import stop_gradient
 from midway_hub.models.layers.positions import resize_position_embedding
 from midway_hub.models.layers.products import fast_products
+from midway_hub.models.layers.regions import region
 from midway_hub.models.layers.rope import grid_places
 from midway_hub.models.outputs import Motion, Rollout
 
@@ -118,6 +119,7 @@ class WarpDynamics(SelfInitialising):
     def target_side(self) -> dict[nn.Module, nn.Module]:
         return {}
 
+    @region
     def contents(self, tokens: Tokens, grid: Grid) -> dict[int, Tensor]:
         """Return what moves of tokens (B, 1+N, D): patches (B, N, D) without the frame's mean and their positions.
 
@@ -140,6 +142,7 @@ class WarpDynamics(SelfInitialising):
         with fast_products(features):
             return self.subpatch.descriptors(features, grid)
 
+    @region
     def descriptors(self, contents: Tokens, grid: Grid) -> dict[str, Tensor]:
         """Reduce the `contents` of frames to what `match` compares, whether they are sources or targets.
 
@@ -159,6 +162,7 @@ class WarpDynamics(SelfInitialising):
             descriptors["quarters"], descriptors["group"] = self._describe_quarters(normalised, grid)
         return descriptors
 
+    @region
     def match(self, source: Mapping[str, Tensor], target: Mapping[str, Tensor], grid: Grid) -> tuple[Tensor, ...]:
         """Infer motion tokens (B, M, 4) of every level from the `descriptors` of both frames."""
         motions: list[Tensor] = []
@@ -241,6 +245,7 @@ class WarpDynamics(SelfInitialising):
             displacement = displacement + motion[..., :2]
             yield torch.cat([displacement, motion[..., 2:]], 2)
 
+    @region
     def _warped(self, source: Tokens, contents: Tokens, latents: tuple[Tensor, ...], grid: Grid) -> tuple[Tensor, ...]:
         return tuple(
             source[level] + F.pad(self.transport(motion, grid).mT @ contents[level] - contents[level], (0, 0, 1, 0))

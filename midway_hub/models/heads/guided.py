@@ -13,6 +13,7 @@ from midway_hub.models.heads.base import register_head
 from midway_hub.models.heads.class_sets import ClassSet, Colour
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
 from midway_hub.models.layers.products import fast_products
+from midway_hub.models.layers.regions import region
 from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, several
 
 UPSAMPLING = 4  # cells per patch side at which probabilities are refined
@@ -72,6 +73,7 @@ class GuidedHead(SegmentationHead):
     def decode(self, maps: Sequence[Tensor]) -> Tensor:
         return self.decode_merged(maps, self.config.trained_classes)
 
+    @region
     def decode_merged(self, maps: Sequence[Tensor], classes: ClassSet) -> Tensor:
         features, *frames = maps
         logits = self.classifier(features.flatten(2).transpose(1, 2).flatten(0, 1))

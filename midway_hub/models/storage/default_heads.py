@@ -22,6 +22,7 @@ import torch
 from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.heads.base import MissingHeadError
+from midway_hub.models.layers.regions import compilers
 from midway_hub.models.storage.head_hint import default_head_name
 
 if TYPE_CHECKING:
@@ -92,6 +93,8 @@ def with_default_head[N](
         should_warn = task == "flow" and not cache.has_warned
         cache.has_warned |= should_warn
 
+    if network.student in compilers:
+        compilers[head] = compilers[network.student]
     view = _view(network)
     view._modules[f"{task}_head"] = head
     view.__dict__.update(loaded.attributes, _default_heads={**network._default_heads, task: name})

@@ -90,6 +90,20 @@ def test_network_is_unchanged(tmp_path):
     assert (net.has_flow_head, net.has_segmentation_head, net.heads) == (False, False, {})
 
 
+def test_compile_reaches_a_head_that_is_loaded_already():
+    complete()
+    net = MidwayNetwork.from_pretrained("midway_vits")
+    images = torch.randn(2, 3, 48, 64)
+    expected = net.segment(images).logits
+    graphs = []
+    torch.compiler.reset()
+    net.compile(backend=lambda graph, _: graphs.append(graph) or graph.forward)
+    net.encode(images)
+    graphs.clear()
+    torch.testing.assert_close(net.segment(images).logits, expected)
+    assert len(graphs) == 1
+
+
 def test_one_warning_names_the_flow_head():
     net = MidwayNetwork.from_pretrained("midway_vits")
     with warnings.catch_warnings(record=True) as caught:

@@ -23,6 +23,7 @@ from midway_hub.models.heads.flow import FlowSequence, Matching, RecurrentHead, 
 from midway_hub.models.layers.candidates import normed
 from midway_hub.models.layers.flow import doubled, halved, halved_antialiased, latent_flow, resize_flow
 from midway_hub.models.layers.modes import stop_gradient
+from midway_hub.models.layers.regions import region
 from midway_hub.models.layers.windows import Size, pad_to, round_up
 from midway_hub.models.rules import LARGEST, SWITCH, Rule, between, one_of
 from midway_hub.registry import RELEASES
@@ -142,6 +143,7 @@ class AllPairsHead(RecurrentHead):
     def encoder_size(self, size: Size) -> Size:
         return encoder_size(size, ENCODER_SIDE, self.feature_info.patch_size)
 
+    @region
     def prepare(self, frame: HeadInput) -> Pyramid:
         matched = matched_level(_size(frame.pixels))
         half = halved(_padded(frame.pixels, CELL))
@@ -159,6 +161,7 @@ class AllPairsHead(RecurrentHead):
         descriptors, context = self.encoder(_padded(half, MATCH_CELL // 2))
         return (descriptors, context) if self.tokens is None else self.tokens(frame, descriptors, context)
 
+    @region
     def forward(
         self,
         source: Pyramid,
