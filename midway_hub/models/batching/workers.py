@@ -23,6 +23,7 @@ from torch.overrides import TorchFunctionMode
 
 from midway_hub.media.clip import Clip, Frame, size_of
 from midway_hub.models.layers.recording import is_recording_hook
+from midway_hub.models.layers.regions import is_compiled
 
 MAX_WORKERS = 4  # more would mostly wait for Python's global interpreter lock
 MIN_FRAMES = 8  # of a clip; fewer do not keep the workers busy
@@ -33,7 +34,7 @@ _current = threading.local()  # `pool`: the one that this thread works for; `in_
 
 
 def with_workers[T](
-    results: Iterable[T], clip: Clip, device: torch.device, networks: Iterable[object] = ()
+    results: Iterable[T], clip: Clip, device: torch.device, networks: Sequence[object] = ()
 ) -> Generator[T]:
     """Pass on lazily computed results, with torch's threads divided among workers for every `parallel_map` in them.
 
@@ -60,11 +61,12 @@ def map_with_workers[T](
         yield from _in_pool(results, device, networks) if len(first) == MIN_FRAMES else results
 
 
-def _in_pool[T](results: Iterable[T], device: torch.device, networks: Iterable[object]) -> Generator[T]:
+def _in_pool[T](results: Iterable[T], device: torch.device, networks: Sequence[object]) -> Generator[T]:
     threads = math.ceil(torch.get_num_threads() / MAX_WORKERS)
     workers = torch.get_num_threads() // threads
     can_divide = workers > 1 and device.type == "cpu" and not torch.is_autocast_enabled("cpu") and _openmp() is not None
-    if not can_divide or is_observed(networks):
+    # Each worker that finds no graph for its inputs would compile one
+    if not can_divide or is_observed(networks) or any(map(is_compiled, networks)):
         yield from results
         return
 

@@ -175,6 +175,13 @@ def test_hooks_see_the_current_frame(threads, frames, register):
     assert set(calls) == {threading.get_ident()}
 
 
+def test_no_workers_for_a_compiled_network(threads, frames):
+    net = mh.MidwayNetwork.from_pretrained("midway_pico")
+    net.compile(backend="eager")
+    steps = parallel_map(lambda _: torch.get_num_threads(), range(8))
+    assert set(with_workers(steps, open_clip(frames), net.device, [net])) == {2}
+
+
 @pytest.mark.parametrize(
     "mode", [lambda: FlopCounterMode(display=False), lambda: torch.device("cpu"), torch.autograd.profiler.profile]
 )
