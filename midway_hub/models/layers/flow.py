@@ -15,7 +15,7 @@ OFFSET = 0.5  # squared pixels that the test always tolerates
 
 def constant(values: Sequence[Any], like: Tensor) -> Tensor:
     """Return `like.new_tensor(values)` without waiting for a GPU."""
-    if not like.is_cuda:
+    if not like.is_cuda or torch.compiler.is_compiling():  # a graph keeps its constants on the device
         return like.new_tensor(values)
     return torch.tensor(values, dtype=like.dtype, device="cpu").pin_memory().to(like.device, non_blocking=True)
 
