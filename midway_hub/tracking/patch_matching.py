@@ -265,7 +265,9 @@ def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _product(first: Tensor, second: Tensor) -> Tensor:
-    """Multiply (..., C, N) and average over the channels; on a CPU this is much faster than `mean`."""
+    """Multiply (..., C, N) and average over the channels."""
+    if not first.is_cpu:  # a GPU waits for launches, whereas a CPU's `mean` is slow over this axis
+        return (first * second).mean(-2)
     share = 1 / first.shape[-2]
     total = torch.addcmul(cached_constant((0,), first.device), first[..., 0, :], second[..., 0, :], value=share)
     for channel in range(1, first.shape[-2]):
