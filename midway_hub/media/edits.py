@@ -166,7 +166,8 @@ def sample_pixels(pixels: Pixels, grid: tuple[int, int], box: Box = WHOLE_FRAME)
     columns = (width * np.linspace(box.left, box.right, 2 * grid[1] + 1)[1::2]).astype(int)
     if isinstance(pixels, np.ndarray):
         return as_float(pixels.take(rows, axis=0).take(columns, axis=1))
-    return as_float(pixels.numpy(force=True).take(rows, axis=1).take(columns, axis=2).transpose(1, 2, 0))
+    sampled = pixels.numpy(force=True)[:, rows]  # `take` would first copy all of a frame whose channels come last
+    return as_float(sampled.take(columns, axis=2).transpose(1, 2, 0))
 
 
 def _block_colours(frame: Frame) -> np.ndarray:
