@@ -70,6 +70,8 @@ class ObjectFlow:
         normalise: Prepares images in [0, 1] for `between`.
     """
 
+    _thumbnail: tuple[Tensor, Tensor] | None = None  # the last argument and result of `thumbnail`
+
     def __init__(self, net: MidwayNetwork) -> None:
         self.normalise = net.image_processor.normalisation
         self._device = net.device
@@ -115,6 +117,13 @@ class ObjectFlow:
     def is_previous(self, frame: Tensor) -> bool:
         """Return whether a frame is the one before the current one."""
         return len(self._frames) == 2 and frame is self._frames[0]
+
+    def thumbnail(self, frame: Tensor) -> Tensor:
+        """Return a whole frame, normalised and at the size of a window's flow. The last is kept for the next frame."""
+        if self._thumbnail is None or self._thumbnail[0] is not frame:
+            whole = Window(0, 0, frame.shape[2], frame.shape[1])
+            self._thumbnail = frame, self.normalise(whole.crop(frame, whole.grid(FLOW_CELLS, FLOW_CELL)))
+        return self._thumbnail[1]
 
     def to_previous(self, source: Window, target: Window, size: tuple[int, int]) -> Tensor:
         """Return the flow (1, 2, *size) from `target` in the current frame to `source`, of equal size, in the last."""

@@ -72,10 +72,10 @@ class Scene:
 
     def continues(self, earlier: Tensor) -> bool:
         """Return whether this frame is of the same shot as an earlier one, by the test that the point tracker uses."""
-        size = self.whole.grid(FLOW_CELLS, FLOW_CELL)
-        before, now = (self._flow.normalise(self.whole.crop(frame, size)) for frame in (earlier, self.frame))
+        before, now = map(self._flow.thumbnail, (earlier, self.frame))
         if look_alike(before, now):
             return True
         if self._flow.is_previous(earlier):
-            return not FrameMotion.measure(now, before, self._flow.to_previous(self.whole, self.whole, size)).is_cut
+            flow = self._flow.to_previous(self.whole, self.whole, (now.shape[2], now.shape[3]))
+            return not FrameMotion.measure(now, before, flow).is_cut
         return not FrameMotion.measure(before, now, self._flow.between(before, now)).is_cut
