@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.threads import map_in_threads
 from midway_hub.inference.core.saved_frames import describe_frames, header_array
 from midway_hub.inference.core.writer import Facts, StrPath, joined_notes, optional_path
 from midway_hub.inference.points.drawing import TrackStyle
@@ -48,7 +49,9 @@ def write_tracks(
     if out is None:
         deque(recorded, maxlen=0)
     else:
-        clip.write_video(out, (np.asarray(draw_tracks(each, rows[-1 - look.trail :], look)) for each in recorded))
+        # A result may decode its frame when that is read, which stays in this thread
+        to_draw = ((result.frame, rows[-1 - look.trail :], _caption(result)) for result in recorded)
+        clip.write_video(out, map_in_threads(lambda each: np.asarray(look.picture(*each)), to_draw))
 
     tracks = Tracks.collect(rows, about={**about, "seconds": times})
     if tracks_out is not None:
@@ -77,7 +80,11 @@ def tracked_frame(result: TrackResult) -> TrackedFrame:
 
 def draw_tracks(result: TrackResult, trail: Sequence[TrackedFrame], look: TrackStyle) -> Image.Image:
     """Draw one frame's result with a caption; `trail` ends with its points."""
+    return look.picture(result.frame, trail, _caption(result))
+
+
+def _caption(result: TrackResult) -> list[str]:
     caption = [f"frame {result.origin.frame}, {result.origin.time:.2f} s"]
     if "options" in result._about:
         caption.append(f"tracked by {result._about['options']['method']}")
-    return look.picture(result.frame, trail, caption)
+    return caption
