@@ -50,7 +50,7 @@ def test_callers_precision_keeps_the_result(name):
     assert_same(name, result)
 
 
-@pytest.mark.parametrize("name", ["flow", "embed", "track"])
+@pytest.mark.parametrize("name", ["flow", "embed", "track", "propagate", "segment_motion"])
 def test_frames_from_the_callers_stream(name):
     source = torch.from_numpy(panning_clip()).cuda().permute(0, 3, 1, 2)
     frames, busy = torch.zeros_like(source), torch.ones(8192, 8192, device="cuda")

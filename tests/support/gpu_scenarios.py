@@ -10,6 +10,7 @@ import contextlib
 import json
 import shutil
 import sys
+import threading
 import traceback
 from functools import partial
 from pathlib import Path
@@ -36,6 +37,8 @@ from midway_hub.inference.masks.smoothing import smooth_along_flow
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.batching import Batcher
+from midway_hub.tracking.moving.background import Background
+from midway_hub.tracking.moving.by_features import Appearance, MotionCues
 from midway_hub.tracking.objects.refiner import refine_moving
 from midway_hub.training.__main__ import app as training_commands
 from midway_hub.training.data.dataset import RawFrames
@@ -147,6 +150,44 @@ def tracker_waits(task, **options):
     SEEN.waits.clear()
     assert len(list(results)) == 4
     return dict(SEEN.waits)
+
+
+def moving_disc():
+    return disc_frames([{1: (30 + 12 * number, 40)} for number in range(6)])
+
+
+def trackers():
+    """Points and objects are those of the CPU, in batches that end within the clip."""
+    clip, labels = moving_disc()
+    outputs = {}
+    for device in ("cpu", "cuda"):
+        options = {"size": 64, "batch": 4, "device": device, "progress": False}
+        points = midway_hub.track(clip, [(30, 40), (100, 60)], model="midway_pico_flow_v3", **options)
+        objects = midway_hub.propagate(clip, labels[0], model="midway_pico", **options)
+        outputs[device] = [points.tracks, points.confidence, objects.labels.sum((1, 2))]
+    torch.testing.assert_close(outputs["cuda"], outputs["cpu"], rtol=0.01, atol=0.01)
+
+
+def moving_objects(method, host_step, batches):
+    """The masks are those of the CPU. A step on the host runs in workers, and the encoder on batches."""
+    options = {"model": "midway_pico", "size": 64, "method": method, "keyframes": 2, "batch": 4, "progress": False}
+    segment = partial(midway_hub.segment_motion, moving_disc()[0], **options)
+    owner, name = host_step
+    step, threads = getattr(owner, name), set()
+
+    def recorded(*args):
+        threads.add(threading.current_thread())
+        return step(*args)
+
+    with patch("midway_hub.tracking.moving.section.FITTED_FRAMES", 3):
+        expected = segment(device="cpu").labels
+        with patch.object(owner, name, recorded), patch.object(Appearance, "of_batch", wraps=Appearance.of_batch) as of:
+            labels = segment(device="cuda").labels
+    assert expected.any((1, 2)).all()
+    assert (labels != expected).sum() < 0.01 * expected.sum()
+    assert threads
+    assert threading.current_thread() not in threads
+    assert [len(call.args[1]) for call in of.call_args_list] == batches
 
 
 @torch.inference_mode()
@@ -339,6 +380,9 @@ SCENARIOS = {
     "audit": audit,
     "waits of track": partial(tracker_waits, "track", model="midway_pico_flow_v3", features="midway_pico", keyframes=2),
     "waits of propagate": partial(tracker_waits, "propagate", model="midway_pico"),
+    "trackers": trackers,
+    "moving objects by features": partial(moving_objects, "features", (MotionCues, "of"), [3, 1]),
+    "moving objects by subtraction": partial(moving_objects, None, (Background, "subtract"), [4, 2]),
     "counting": counting,
     **{f"command {name}": partial(run, hub_commands, f"{line} --device cuda") for name, line in COMMANDS.items()},
     **{

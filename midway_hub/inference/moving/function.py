@@ -32,7 +32,7 @@ from midway_hub.media.bars import uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.edits import first_full_frame
 from midway_hub.models.batching import Batcher
-from midway_hub.models.batching.workers import with_workers
+from midway_hub.models.batching.workers import map_on_host, with_workers
 from midway_hub.models.motion_segmenter import MotionSegmenter
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.auxiliary import auxiliary_of
@@ -219,10 +219,12 @@ class SectionSegmentation(MotionSegmentation):
             complete=partial(refine_moving, net, batcher),
             smooth=partial(smooth_along_flow, batcher, auxiliary=auxiliary_of(net)),
         )
+        encoder_batch = 1 if net.device.type == "cpu" else options.batch  # a CPU's workers take a frame each
         self._new_section = partial(
             MovingSection,
             net=net,
             input_size=input_size,
+            batcher=Batcher(net.device, encoder_batch, networks=[net]),
             estimate_flows=self._flows,
             interval=keyframe_interval(net, options.keyframes, every=clip.every, sample_fps=clip.sample_fps),
             carry=partial(carry_between, batcher, auxiliary=auxiliary_of(net)),
@@ -272,7 +274,7 @@ class SectionSegmentation(MotionSegmentation):
         opening = opening if count - opening > 1 else 0
         for start, end in chain(_divide(0, opening, length), _divide(opening, count, length)):
             part = self._clip.part(slice(start, end))
-            images = [*map(self._reduce, part)]
+            images = [*self._reduced(part)]
             if len(images) == count and all(torch.equal(images[0], image) for image in images):
                 raise NothingMovesError(f"nothing moves in the video: its {count} frames are the same")
             method = None if end <= opening else self._method  # a fade has no fixed background
@@ -285,15 +287,21 @@ class SectionSegmentation(MotionSegmentation):
         stream = iter(self._clip)
         recent: deque[Tensor] = deque(maxlen=length)
         while frames := list(islice(stream, length)):
-            recent.extend(map(self._reduce, frames))
+            recent.extend(self._reduced(frames))
             check_length(len(recent))
             yield _ReadSection(frames, self._new_section([*recent], method=self._method), len(recent) - len(frames))
             del frames
 
-    def _reduce(self, frame: Frame) -> Tensor:
-        image = as_image(frame.pixels)
-        check_size(frame.origin.frame, image.shape[1:], self._size)
-        return F.interpolate(image[None], self._reduced_size, mode="bilinear", antialias=True)[0]
+    def _reduced(self, frames: Iterable[Frame]) -> Iterator[Tensor]:
+        def read(frame: Frame) -> Tensor:  # in the calling thread, since it may decode, or copy from the device
+            image = as_image(frame.pixels)
+            check_size(frame.origin.frame, image.shape[1:], self._size)
+            return image
+
+        def reduce(image: Tensor) -> Tensor:
+            return F.interpolate(image[None], self._reduced_size, mode="bilinear", antialias=True)[0]
+
+        return map_on_host(reduce, map(read, frames), self._net.device)
 
     def _flows(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> Iterator[Tensor]:
         for estimate in predict_pairs(self._estimator, map(open_clip, pairs), self._flow_options):

@@ -2,6 +2,7 @@
 
 The small feature maps of flow heads and trackers do not keep several threads busy, but separate frames do. Code marks
 its independent steps with `parallel_map`, which is a plain `map` unless `with_workers` is consuming the results.
+A step that runs no network uses `map_on_host`, which also has workers beside a GPU.
 """
 
 import atexit
@@ -21,6 +22,7 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
+from midway_hub._utils.threads import map_in_threads, spare_cores
 from midway_hub.media.clip import Clip, Frame, size_of
 from midway_hub.models.layers.recording import is_recording_hook
 from midway_hub.models.layers.regions import is_compiled
@@ -129,6 +131,23 @@ def parallel_map[T, R](function: Callable[[T], R], items: Iterable[T], *, ahead:
             yield pool.result(pending.popleft())
     while pending:
         yield pool.result(pending.popleft())
+
+
+def map_on_host[T, R](function: Callable[[T], R], items: Iterable[T], device: torch.device) -> Iterator[R]:
+    """Do as `parallel_map` with a function that uses only the CPU, in a task whose networks run on `device`.
+
+    Beside a GPU the cores are free, so it always has workers. The calling thread alone reads the items and uses the
+    device, so its stream and its autocast apply as without them.
+    """
+    if device.type == "cpu":
+        return parallel_map(function, items)
+    threads = max(1, torch.get_num_threads() // spare_cores())
+
+    def run(item: T) -> R:
+        with nullcontext() if _openmp() is None else _own_threads(threads):
+            return function(item)
+
+    return map_in_threads(run, items)
 
 
 def interruptible() -> AbstractContextManager[object]:

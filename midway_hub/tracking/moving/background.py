@@ -6,6 +6,7 @@ those of a frame, as for `F.affine_grid`.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Self
 
 import numpy as np
@@ -15,7 +16,7 @@ from scipy import ndimage
 from torch import Tensor
 
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.models.batching.workers import parallel_map
+from midway_hub.models.batching.workers import map_on_host
 from midway_hub.tracking.regions import resize_image
 
 SAMPLES = 33  # frames that the median is taken of
@@ -58,11 +59,14 @@ class Background:
     alignments: Sequence[Tensor]  # one for each frame
 
     @classmethod
-    def fit(cls, frames: Sequence[Tensor]) -> Self | None:
-        """Estimate the background of consecutive frames; None if the camera moves away, or there is a cut."""
+    def fit(cls, frames: Sequence[Tensor], device: torch.device) -> Self | None:
+        """Estimate the background of consecutive frames; None if the camera moves away, or there is a cut.
+
+        It is computed on the CPU; `device` is as for `map_on_host`.
+        """
         chosen = evenly_spaced(len(frames), SAMPLES)
         greys = [_grey(frames[position]) for position in chosen]
-        shifts = torch.stack([_shift(greys[len(greys) // 2], grey) for grey in greys])
+        shifts = torch.stack([*map_on_host(partial(_shift, greys[len(greys) // 2]), greys, device)])
         shifts[:, :, 2] -= shifts[:, :, 2].median(0).values
         reference = torch.stack([*map(_warp, greys, shifts, strict=True)]).median(0).values
 
@@ -73,7 +77,7 @@ class Background:
 
         alignments = []
         outliers = []
-        for alignment, outlier_share in parallel_map(align, frames):
+        for alignment, outlier_share in map_on_host(align, frames, device):
             if outlier_share > MAX_OUTLIERS or (alignment - _identity()).abs().max() > 2 * MAX_SHAKE:
                 return None
             alignments.append(alignment)
@@ -81,9 +85,9 @@ class Background:
         if np.median(outliers) > MAX_TYPICAL_OUTLIERS:
             return None
 
-        samples = [_warp(_colours(frames[position]), alignments[position]) for position in chosen]
+        samples = [*map_on_host(lambda each: _warp(_colours(frames[each]), alignments[each]), chosen, device)]
         rough = _median(torch.stack(samples))
-        exposed = torch.stack([*parallel_map(lambda sample: match_exposure(sample, rough), samples)])
+        exposed = torch.stack([*map_on_host(lambda sample: match_exposure(sample, rough), samples, device)])
         colours = _median(exposed)
         deviation = _blur(_median((exposed - colours).abs_()), 5)
         return cls(

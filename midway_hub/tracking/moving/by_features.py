@@ -145,20 +145,22 @@ class Appearance:
 
     @classmethod
     @torch.no_grad()
-    def of(cls, net: MidwayNetwork, pixels: Tensor) -> Self:
-        """Encode a normalised frame (1, 3, H, W), whose sides are multiples of the patch size."""
+    def of_batch(cls, net: MidwayNetwork, pixels: Tensor) -> list[Self]:
+        """Encode normalised frames (B, 3, H, W), whose sides are multiples of the patch size."""
         heads = ("features", "segmentation") if net.has_segmentation_head else ("features",)
         blocks = sorted({outline_block(net), net.config.depth - 1})
-        frame = net.encode_frame(pixels, heads=heads, layers=blocks)
-        layers = torch.cat(net.encode(frame, layers=blocks).layers).float().cpu()
-        features = unit(unit(layers - layers.mean((2, 3), keepdim=True)).flatten(0, 1)[None])[0]
+        frames = net.encode_frame(pixels, heads=heads, layers=blocks)
+        layers = torch.cat(net.encode(frames, layers=blocks).layers).float()
+        centred = unit(layers - layers.mean((2, 3), keepdim=True))
+        features = unit(centred.unflatten(0, (len(blocks), -1)).transpose(0, 1).flatten(1, 2))
+        features = torch.cat([features, torch.ones_like(features[:, :1])], 1)
 
-        size = (TARGET_CELLS * features.shape[1], TARGET_CELLS * features.shape[2])
-        classes = torch.ones(1, *size, dtype=torch.float32, device="cpu")
+        size = (TARGET_CELLS * features.shape[2], TARGET_CELLS * features.shape[3])
+        classes = torch.ones(len(pixels), 1, *size, dtype=torch.float32, device="cpu")
         if net.has_segmentation_head:
-            classes = resized(net.segment(frame).logits, size)[0].softmax(0).cpu()
-        colours = resized(pixels.float().cpu(), (2 * size[0], 2 * size[1]))
-        return cls(torch.cat([features, torch.ones_like(features[:1])]), classes, colours)
+            classes = resized(net.segment(frames).logits, size).softmax(1)
+        colours = resized(pixels.float(), (2 * size[0], 2 * size[1]))
+        return [*map(cls, features.cpu(), classes.cpu(), colours.cpu().split(1), strict=True)]
 
 
 @dataclass(frozen=True)

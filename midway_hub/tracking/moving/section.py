@@ -15,8 +15,10 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.progress import Progress
+from midway_hub._utils.transfer import to_device
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.models.batching.workers import interruptible, parallel_map
+from midway_hub.models.batching import Batcher
+from midway_hub.models.batching.workers import interruptible, map_on_host
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.moving.background import Background
 from midway_hub.tracking.moving.by_features import CELL, Appearance, MotionCues, MovingObjectModel
@@ -60,6 +62,7 @@ class MovingSection:
 
     Args:
         input_size: Height and width at which the network encodes them.
+        batcher: Runs the network.
         estimate_flows: Maps pairs of frames (3, h, w) in [0, 1] to their flows (2, h, w).
         interval: The most frames from one encoded frame to the next.
         carry: Maps spans to the masks between their first and their last frame; to None where it fails.
@@ -78,6 +81,7 @@ class MovingSection:
         frames: Sequence[Tensor],
         net: MidwayNetwork,
         input_size: tuple[int, int],
+        batcher: Batcher,
         estimate_flows: Callable[[Iterable[tuple[Tensor, Tensor]]], Iterator[Tensor]],
         interval: int,
         carry: Callable[[Iterable[Span]], Iterator[list[Tensor] | None]],
@@ -90,6 +94,7 @@ class MovingSection:
         self._frames = frames
         self._net = net
         self._input_size = input_size
+        self._batcher = batcher
         self._estimate_flows = estimate_flows
         self._interval = interval
         self._carry = carry
@@ -121,7 +126,7 @@ class MovingSection:
         """Return the masks of the distinct frames; None if they miss what the flow shows."""
         if len(self.distinct) == 1:
             return iter([torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")])
-        background = None if self._method == "features" else Background.fit(self._frames)
+        background = None if self._method == "features" else Background.fit(self._frames, self._net.device)
         if background is None and self._method == "background":
             raise ValueError("method 'background' needs a fixed camera, but this one moves or cuts; use 'features'")
         if background is None or (self._method is None and background.camera_travels):
@@ -131,15 +136,16 @@ class MovingSection:
             return torch.from_numpy(background.subtract(position))[None, None].float()
 
         if self._method == "background":
-            return parallel_map(subtract, self.distinct)
+            return self._map(subtract, self.distinct)
         moving = explained = 0
-        for position, cues in self._cues_of(self.distinct, PROBES).items():
+        probes = self._cues_of(self.distinct, PROBES)
+        for cues, mask in zip(probes.values(), self._map(subtract, probes), strict=True):
             cells = cues.confirmed & (cues.saliency > 0.5)
             moving += int(cells.sum())
-            explained += int(F.adaptive_max_pool2d(subtract(position), cells.shape)[0, 0, cells].sum())
+            explained += int(F.adaptive_max_pool2d(mask, cells.shape)[0, 0, cells].sum())
         if explained < MIN_EXPLAINED * moving or (explained < WELL_EXPLAINED * moving and self._subjects_linger()):
             return None
-        return parallel_map(subtract, self.distinct)
+        return self._map(subtract, self.distinct)
 
     def _subjects_linger(self) -> bool:
         """Return whether what moves stays in one place, so that it is part of the median frame."""
@@ -182,12 +188,9 @@ class MovingSection:
     def _refined(self, positions: list[int], fit: _Fit, refinement: Refinement) -> list[Tensor]:
         """Return a model's masks, completed on keyframes and averaged along the flow."""
 
-        def rough_mask(position: int) -> Tensor:
-            return fit.model.rough_mask(fit.appearances.get(position) or self._encode(position))
-
         def masks_at(indices: Iterable[int]) -> list[Tensor]:
             chosen = [positions[index] for index in indices]
-            masks = [*parallel_map(rough_mask, chosen)]
+            masks = [*self._map(fit.model.rough_mask, self._appearances(chosen, fit))]
             frames = [self._frames[each] for each in chosen]
             if not fit.camera_travels:
                 return refinement.complete(frames, masks, [*self._cues_of(chosen, len(chosen)).values()])
@@ -204,11 +207,9 @@ class MovingSection:
     def _carried(self, positions: list[int], fit: _Fit) -> Iterator[Tensor]:
         """Yield a model's masks, smoothed along edges on keyframes and carried to the frames between them."""
 
-        def soft_mask(position: int) -> Tensor:
-            return fit.model.soft_mask(fit.appearances.get(position) or self._encode(position))
-
         def masks_at(indices: Iterable[int]) -> list[Tensor]:
-            return [*parallel_map(soft_mask, [positions[index] for index in indices])]
+            chosen = [positions[index] for index in indices]
+            return [*self._map(fit.model.soft_mask, self._appearances(chosen, fit))]
 
         indices = self._keyframes(positions, fit.appearances)
         keyframes = list(zip(indices, masks_at(indices), strict=True))
@@ -227,7 +228,7 @@ class MovingSection:
     def _fit(self, cues: dict[int, MotionCues]) -> _Fit:
         """Encode the frames at some positions, and fit a model to their cues."""
         appearances = {}
-        for position, appearance in zip(cues, parallel_map(self._encode, cues), strict=True):
+        for position, appearance in zip(cues, self._encode(cues), strict=True):
             appearances[position] = appearance
             self._progress("learning", len(appearances), len(cues))
 
@@ -241,23 +242,35 @@ class MovingSection:
             neighbours = torch.stack([*map(self._flow_frame, self._paired[position])])
             return travel_cues(position).saliency(self._flow_frame(position), neighbours)
 
-        probes = [*parallel_map(travel_cues, [[*cues][index] for index in evenly_spaced(len(cues), TRAVEL_PROBES)])]
+        probes = [*self._map(travel_cues, [[*cues][index] for index in evenly_spaced(len(cues), TRAVEL_PROBES)])]
         travels = camera_travels(probes)
-        saliencies = [*parallel_map(travel_saliency, cues)] if travels else [each.saliency for each in cues.values()]
+        saliencies = [*self._map(travel_saliency, cues)] if travels else [each.saliency for each in cues.values()]
         model = MovingObjectModel.fit([*appearances.values()], saliencies)
 
         # What touches the border never stands out from it, so look again by the camera's motion alone.
         if model.threshold == math.inf and not travels:
-            model = MovingObjectModel.fit([*appearances.values()], [*parallel_map(travel_saliency, cues)])
+            model = MovingObjectModel.fit([*appearances.values()], [*self._map(travel_saliency, cues)])
 
         is_unchecked = is_ambiguous(probes) and (travels or not names)
         self.is_doubtful |= has_parallax(probes) and (is_unchecked or model.threshold == math.inf)
         return _Fit(model, appearances, travels)
 
-    def _encode(self, position: int) -> Appearance:
-        pixels = self._net.image_processor.normalisation(resize_image(self._frames[position], self._input_size))
-        with interruptible():
-            return Appearance.of(self._net, pixels.to(self._net.device, self._net.dtype))
+    def _appearances(self, positions: Sequence[int], fit: _Fit) -> Iterator[Appearance]:
+        """Do as `_encode`, except for the frames that a model was fitted to, which it has kept."""
+        encoded = self._encode(position for position in positions if position not in fit.appearances)
+        return (fit.appearances.get(position) or next(encoded) for position in positions)
+
+    def _encode(self, positions: Iterable[int]) -> Iterator[Appearance]:
+        def encode(batch: list[int]) -> list[Appearance]:
+            images = torch.cat([resize_image(self._frames[position], self._input_size) for position in batch])
+            pixels = self._net.image_processor.normalisation(to_device(images, self._net.device))
+            with interruptible():
+                return Appearance.of_batch(self._net, pixels.to(self._net.dtype))
+
+        return self._batcher.map(encode, positions, lambda _: [self._input_size])
+
+    def _map[T, R](self, function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
+        return map_on_host(function, items, self._net.device)
 
     def _cues_of(self, positions: Sequence[int], count: int) -> dict[int, MotionCues]:
         """Estimate the flow of up to `count` evenly spaced frames among some."""
@@ -270,7 +283,7 @@ class MovingSection:
             (frame, torch.stack(neighbours), torch.stack([*islice(flows, len(neighbours))]))
             for frame, *neighbours in images
         )
-        for index, cues in enumerate(parallel_map(lambda each: MotionCues.of(*each), arguments)):
+        for index, cues in enumerate(self._map(lambda each: MotionCues.of(*each), arguments)):
             self.cues[missing[index]] = cues
             self._progress("flow", index + 1, len(missing))
         return {position: self.cues[position] for position in chosen}

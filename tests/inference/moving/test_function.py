@@ -40,12 +40,12 @@ def test_square_is_found_in_frames_without_flow(monkeypatch):
 @pytest.mark.whole
 def test_flow_carries_masks_between_keyframes(monkeypatch, keyframes, reliable, passes):
     monkeypatch.setattr(moving_section, "FITTED_FRAMES", 3)
-    monkeypatch.setattr(moving_section.Background, "fit", lambda frames: None)
+    monkeypatch.setattr(moving_section.Background, "fit", lambda frames, device: None)
     monkeypatch.setattr(
         "midway_hub.inference.masks.flow_steps.unreliable_pairs", lambda *pairs: [not reliable] * len(pairs[0])
     )
     frames = moving_square(7)
-    with patch.object(moving_section.Appearance, "of", wraps=moving_section.Appearance.of) as encode:
+    with patch.object(moving_section.Appearance, "of_batch", wraps=moving_section.Appearance.of_batch) as encode:
         moving = mh.segment_motion(frames, model="midway_pico", size=64, keyframes=keyframes).mask("moving")
     truth = frames[..., 0] > 120
     assert ((moving & truth).sum((1, 2)) / (moving | truth).sum((1, 2))).min() > 0.6

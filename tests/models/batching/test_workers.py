@@ -12,7 +12,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import midway_hub as mh
 from midway_hub.inference.core.inputs import open_clip
-from midway_hub.models.batching.workers import ahead, interruptible, parallel_map, with_workers
+from midway_hub.models.batching.workers import ahead, interruptible, map_on_host, parallel_map, with_workers
 from midway_hub.registry import FLOW_MODEL
 
 
@@ -76,6 +76,21 @@ def test_workers_share_the_callers_threads(threads, total, workers):
     assert set(inside) == {total // workers}
     assert len(set(idents)) == workers
     assert set(outside) == {total}
+
+
+def test_host_work_has_workers_beside_a_gpu(threads, monkeypatch):
+    threads(6)
+    monkeypatch.setattr("os.process_cpu_count", lambda: 4)
+    together = threading.Barrier(3, timeout=30)
+    made = []
+
+    def work(number):
+        together.wait()
+        return number, torch.get_num_threads()
+
+    assert list(map_on_host(work, counted(6, made), torch.device("cuda"))) == [(number, 2) for number in range(6)]
+    assert {thread for _, thread in made} == {threading.current_thread()}
+    assert torch.get_num_threads() == 6
 
 
 def test_errors_follow_earlier_results(threads):

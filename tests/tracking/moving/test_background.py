@@ -8,7 +8,7 @@ from midway_hub.tracking.moving.background import Background
 
 
 def fit(frames):
-    return Background.fit(list(torch.from_numpy(frames).movedim(-1, 1)))
+    return Background.fit(list(torch.from_numpy(frames).movedim(-1, 1)), torch.device("cpu"))
 
 
 def test_plain_subject_in_front_of_texture_is_kept():
