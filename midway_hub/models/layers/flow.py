@@ -21,7 +21,7 @@ def constant(values: Sequence[Any], like: Tensor) -> Tensor:
 
 
 def sample(maps: Tensor, grid: Tensor, outside: str = "zeros") -> Tensor:
-    """Sample maps bilinearly: `F.grid_sample` with `align_corners=False`, on any device.
+    """Sample maps bilinearly: `F.grid_sample` with `align_corners=False`.
 
     Args:
         maps: (B, C, h, w).
@@ -31,16 +31,7 @@ def sample(maps: Tensor, grid: Tensor, outside: str = "zeros") -> Tensor:
     Returns:
         (B, C, h', w').
     """
-    if outside == "border" and maps.device.type == "mps":  # it has no border padding up to torch 2.10
-        return F.grid_sample(maps, clamp_grid(grid, *maps.shape[-2:]), align_corners=False)
     return F.grid_sample(maps, grid, align_corners=False, padding_mode=outside)
-
-
-def clamp_grid(grid: Tensor, height: int, width: int) -> Tensor:
-    """Limit a sampling grid (..., 2) to the centres of the outermost cells, which equals border padding."""
-    x = grid[..., 0].clamp(1 / width - 1, 1 - 1 / width)
-    y = grid[..., 1].clamp(1 / height - 1, 1 - 1 / height)
-    return torch.stack([x, y], -1)
 
 
 def places(like: Tensor) -> Tensor:

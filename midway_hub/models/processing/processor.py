@@ -513,10 +513,7 @@ def register_image_processor(auto_class: Any, config_class: type) -> None:
     It serves as both of the backends that transformers chooses between, since it needs neither.
     """
     both = {"torchvision": MidwayImageProcessor, "pil": MidwayImageProcessor}
-    try:
-        auto_class.register(config_class, image_processor_classes=both, exist_ok=True)
-    except TypeError:  # early transformers 5 has slow and fast processors, and fast ones must be torchvision's
-        auto_class.register(config_class, slow_image_processor_class=MidwayImageProcessor, exist_ok=True)
+    auto_class.register(config_class, image_processor_classes=both, exist_ok=True)
 
 
 # What a checkpoint says of its frames

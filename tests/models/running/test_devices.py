@@ -11,7 +11,6 @@ import torch.nn.functional as F
 
 from midway_hub import MidwayNetwork
 from midway_hub.models.layers.correlation import global_matching, unit
-from midway_hub.models.layers.flow import clamp_grid
 from midway_hub.models.layers.pooling import adaptive_average_pool
 from midway_hub.models.motion_segmenter import MotionSegmenter, MotionSegmenterConfig
 from midway_hub.models.running.flow_baselines import DIS, DIS_PRESETS, RAFT
@@ -23,16 +22,6 @@ from midway_hub.models.running.precision import best_precision, explain_precisio
 def test_pooling_by_matrices_is_adaptive_average_pooling(size, grid):
     maps = torch.randn(2, 3, *grid)
     torch.testing.assert_close(adaptive_average_pool(maps, size), F.adaptive_avg_pool2d(maps, size))
-
-
-@pytest.mark.parametrize("size", [(1, 4), (5, 9)])
-def test_a_clamped_grid_is_border_padding_with_the_same_gradients(size):
-    maps = torch.randn(2, 3, *size, requires_grad=True)
-    grid = (2 * torch.randn(2, 6, 7, 2)).requires_grad_()
-    border = F.grid_sample(maps, grid, align_corners=False, padding_mode="border")
-    clamped = F.grid_sample(maps, clamp_grid(grid, *size), align_corners=False)
-    torch.testing.assert_close(clamped, border)
-    torch.testing.assert_close(*(torch.autograd.grad(each.sum(), (maps, grid)) for each in (clamped, border)))
 
 
 def test_global_matching_keeps_its_coordinates_under_bfloat16():
