@@ -62,6 +62,7 @@ class PartConfig:
     """
 
     rules: ClassVar[Mapping[str, Rule]] = {}
+    omitted: ClassVar[Mapping[str, Any]] = {}  # defaults that are not stored, so that a new setting changes no digest
 
     def __post_init__(self) -> None:
         for field in fields(self):
@@ -99,7 +100,9 @@ class PartConfig:
         return cls(**values)
 
     def to_dict(self) -> dict[str, Any]:
-        return {name: _thawed(value) for name, value in asdict(self).items()}
+        return {
+            name: _thawed(value) for name, value in asdict(self).items() if (name, value) not in self.omitted.items()
+        }
 
 
 def _frozen(value: Any) -> Any:

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from midway_hub import MidwayNetwork
 from midway_hub.media.labels import IGNORE
-from midway_hub.models.heads.segmentation import OPTIONAL_KEYS, AuxiliaryHead, SegmentationHeadConfig
+from midway_hub.models.heads.segmentation import AuxiliaryHead, SegmentationHeadConfig
 from midway_hub.models.running.encoded_frame import EncodedFrame
 from midway_hub.models.running.segmentation import head_features
 from midway_hub.segmentation.crops import crop_loss
@@ -23,7 +23,9 @@ from midway_hub.training.methods.optimization import OptimizationSettings
 from midway_hub.training.tasks.base import HeadKeywords, Task, TaskNetwork
 
 # Keys that `task.head` must not set, each with the explanation for the error
-DATASET_KEYS = dict.fromkeys(("classes", "palette", *OPTIONAL_KEYS), "the classes come from the dataset")
+DATASET_KEYS = dict.fromkeys(
+    ("classes", "palette", *SegmentationHeadConfig.omitted), "the classes come from the dataset"
+)
 DATASET_KEYS["scale"] = "it comes from data.pipeline.scale"
 
 

@@ -32,7 +32,6 @@ from midway_hub.models.rules import LARGEST, WIDTH, Rule, between, is_number, on
 
 MOST_SCALES = 64  # of UperNet's pyramid pooling
 SHOWN_CLASSES = 8  # class names in a summary
-OPTIONAL_KEYS = ("fine_classes", "fine_palette", "fine_groups", "selection", "scale")  # stored only where they are set
 
 
 def _are_class_names(value: Any) -> bool:
@@ -66,6 +65,13 @@ class SegmentationHeadConfig(HeadConfig):
     # Largest long and short side in pixels of the images in training. By default, frames are resized to fit them.
     scale: tuple[int, int] | None = field(default=None, kw_only=True)
 
+    omitted: ClassVar[Mapping[str, Any]] = {
+        "fine_classes": (),
+        "fine_palette": (),
+        "fine_groups": (),
+        "selection": None,
+        "scale": None,
+    }
     rules: ClassVar[Mapping[str, Rule]] = {
         "classes": (f"2 to {IGNORE} distinct names", _are_class_names),
         "palette": several(None, several(3, between(0, 255))),
@@ -117,10 +123,6 @@ class SegmentationHeadConfig(HeadConfig):
             )
         self.class_set()
         self._head_class().check_config(self)
-
-    def to_dict(self) -> dict[str, Any]:
-        # Files and recorded requests of other heads stay those that earlier releases wrote, and can read.
-        return {key: value for key, value in super().to_dict().items() if value or key not in OPTIONAL_KEYS}
 
     @property
     def trained_classes(self) -> ClassSet:

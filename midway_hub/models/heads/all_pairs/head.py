@@ -55,6 +55,7 @@ class AllPairsHeadConfig(RecurrentHeadConfig):
     scale_bounds: tuple[float, float] = (0.05, 64.0)
     auxiliary: str = "v2"  # the point tracker and the flow between keyframes that go with it; see `models.auxiliary`
 
+    omitted: ClassVar[Mapping[str, Any]] = {"auxiliary": "v2"}
     reads_displacements = True
     preview_updates = 1  # the second enlarges the frames
     rules: ClassVar[Mapping[str, Rule]] = {
@@ -70,12 +71,6 @@ class AllPairsHeadConfig(RecurrentHeadConfig):
     @property
     def requires(self) -> frozenset[str]:
         return frozenset({"encoder", "dynamics"} if self.dynamics else ())
-
-    def to_dict(self) -> dict[str, Any]:
-        values = super().to_dict()
-        if self.auxiliary == "v2":  # earlier releases have no such key, and their digests must stay the same
-            del values["auxiliary"]
-        return values
 
 
 @dataclass(frozen=True)
