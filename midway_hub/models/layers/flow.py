@@ -8,6 +8,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from midway_hub._utils.transfer import to_device
+
 INVERSION_STEPS = 2  # fixed-point iterations that turn forward flow into backward flow
 SLOPE = 0.01  # of the forward-backward test: tolerated squared error per squared length of the flow
 OFFSET = 0.5  # squared pixels that the test always tolerates
@@ -17,7 +19,7 @@ def constant(values: Sequence[Any], like: Tensor) -> Tensor:
     """Return `like.new_tensor(values)` without waiting for a GPU."""
     if not like.is_cuda or torch.compiler.is_compiling():  # a graph keeps its constants on the device
         return like.new_tensor(values)
-    return torch.tensor(values, dtype=like.dtype, device="cpu").pin_memory().to(like.device, non_blocking=True)
+    return to_device(torch.tensor(values, dtype=like.dtype, device="cpu"), like.device)
 
 
 def sample(maps: Tensor, grid: Tensor, outside: str = "zeros") -> Tensor:
