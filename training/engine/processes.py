@@ -4,7 +4,6 @@ A run that was interrupted and saved exits with code 75, on which a batch script
 torchrun exits with code 1 whenever a worker's code is not 0. There, check for `state: interrupted` in `run.json`.
 """
 
-import inspect
 import logging
 import os
 import signal
@@ -20,7 +19,6 @@ import torch.distributed as dist
 from lightning_fabric import Fabric
 from lightning_fabric.plugins import MixedPrecision
 from lightning_fabric.strategies import DDPStrategy
-from torch.nn.parallel import DistributedDataParallel
 
 from midway_hub._utils.launch import current_allocation, current_launch, whole_number
 from midway_hub.models.running.devices import checked_device, choose_device
@@ -98,25 +96,19 @@ def make_fabric(settings: EngineSettings) -> Fabric:
         own_device = choose_device(None if accelerator == "cuda" else accelerator)
         own_devices = [own_device] * max(devices, launch.local_rank + 1)  # Lightning indexes them by local rank
 
-    # Connect the processes.
+    # Connect the processes. DDP leaves buffers alone: methods accumulate statistics in them, and reduce those.
     timeout = timedelta(minutes=settings.process_timeout_minutes)
     fabric = Fabric(
         accelerator=accelerator,
         devices=1 if launch else devices,
         num_nodes=nodes,
-        strategy=DDPStrategy(parallel_devices=own_devices, timeout=timeout, **_without_buffer_broadcast()),
+        strategy=DDPStrategy(parallel_devices=own_devices, timeout=timeout, forward_sync_buffers=False),
         plugins=plugins,
     )
     with exit_while_blocked():
         cluster.connect_restartable_workers(fabric.device, timeout)
         fabric.launch()
     return fabric
-
-
-def _without_buffer_broadcast() -> dict[str, Any]:
-    """Return DDP's option to leave buffers alone: methods accumulate statistics in them, and reduce them themselves."""
-    has_new_name = "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters
-    return {"forward_sync_buffers" if has_new_name else "broadcast_buffers": False}
 
 
 def choose_accelerator(settings: EngineSettings) -> str:
