@@ -163,9 +163,9 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
     loss_ignore_index = IGNORE  # the same by UperNet's
     encoder_unfrozen = False  # set by `unfreeze_encoder` for a published encoder
 
-    # The loader sets these two while a network is built, since a subclass's constructor may take nothing else.
-    stored_weights: Any = None  # what the network has to fit, before it takes memory
-    encoder_follows = False  # whether it is handed its published encoder afterwards
+    # The `StoredWeights` that the model being built will get, also a published encoder's. They travel here because a
+    # subclass's constructor may take nothing else. `post_init` removes them.
+    stored_weights: Any = None
 
     def __init__(
         self,

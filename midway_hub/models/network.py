@@ -44,6 +44,7 @@ from midway_hub.models.storage.default_heads import attach_default_head, with_de
 from midway_hub.models.storage.head_hint import missing_head_error
 from midway_hub.models.storage.own_classes import rename_classes
 from midway_hub.models.storage.states import complete_encoders, omitted_encoder
+from midway_hub.models.storage.weight_checks import StoredWeights
 
 
 class MidwayNetwork(MidwayPreTrainedModel):
@@ -77,7 +78,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         super().__init__(config)
         if config.encoder is None:
             self.student = MidwayEncoder(config, drop_path_rate=config.drop_path_rate)
-        elif config.encoder_follows:
+        elif config.stored_weights is not None:
             self.add_module("student", UnloadedEncoder())
         else:
             self.student = published_encoder(config, encoder)
@@ -778,7 +779,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
     @classmethod
     def _build_with_encoder(cls, config: MidwayConfig, encoder: AnyEncoder) -> Self:
         """Return `cls(config, encoder)`, also for a subclass whose `__init__` takes only `config`."""
-        config.encoder_follows = True
+        config.stored_weights = StoredWeights({}, "its encoder", strict=False, encoder_follows=True)
         net = cls(config)
         net._weights_loaded(encoder)
         return net
@@ -786,7 +787,6 @@ class MidwayNetwork(MidwayPreTrainedModel):
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         self._freeze_by_default()
         if encoder is not None:
-            del self.config.encoder_follows
             self.student = published_encoder(self.config, encoder).to(self.device, self.dtype)
             self._unfreeze_as_configured()
 

@@ -106,7 +106,7 @@ def test_subclass_loads_its_own_layers(name, tmp_path):
     net = Classifier.from_pretrained(name)
     assert net.load_report.missing == ("classifier.bias", "classifier.weight")
     net.save_pretrained(tmp_path)
-    assert "encoder_follows" not in (tmp_path / "config.json").read_text(encoding="utf-8")
+    assert "stored_weights" not in (tmp_path / "config.json").read_text(encoding="utf-8")
     assert_close(Classifier.from_pretrained(tmp_path).state_dict(), net.state_dict(), rtol=0, atol=0)
 
 

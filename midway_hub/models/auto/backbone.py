@@ -81,7 +81,6 @@ class MidwayBackbone(BackboneMixin, MidwayPreTrainedModel):
 
     def _weights_loaded(self, encoder: AnyEncoder | None) -> None:
         if encoder is not None:
-            del self.config.encoder_follows
             self.encoder.load_state_dict(encoder.state_dict())
 
     @property

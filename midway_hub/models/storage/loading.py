@@ -49,7 +49,6 @@ from midway_hub.models.storage.weight_checks import (
     StoredWeights,
     WeightsMismatchError,
     check_keys,
-    without_separate_keys,
 )
 from midway_hub.models.trainable import restore_flags
 from midway_hub.registry import HeadSource
@@ -245,10 +244,10 @@ def _load_files(
 
     for pattern, replacement in (kwargs.get("key_mapping") or {}).items():
         shapes = {re.sub(pattern, replacement, key, count=1): shape for key, shape in shapes.items()}
-    config.stored_weights = StoredWeights(shapes, files.source, strict, ignore_mismatched_sizes)
-    config.stored_weights.check_depths(config)
-    if encoder is not None:
-        config.encoder_follows = True
+    config.stored_weights = stored = StoredWeights(
+        shapes, files.source, strict, any_shapes=ignore_mismatched_sizes, encoder_follows=encoder is not None
+    )
+    stored.check_depths(config)
     with quiet_loading():
         model, info = read_folder(
             str(files.directory),
@@ -264,7 +263,7 @@ def _load_files(
     if mismatched := sorted(key for key, *_ in info["mismatched_keys"]):
         logger.warning("newly initialised, because their stored shapes differ: %s", some_of(mismatched))
     for kind in ("missing_keys", "unexpected_keys"):
-        info[kind] = {key for key in without_separate_keys(info[kind], config) if not key.startswith(ignored)}
+        info[kind] = {key for key in stored.without_separate_keys(info[kind]) if not key.startswith(ignored)}
     check_keys((), info["unexpected_keys"], (), source=files.source, strict=strict)
     if added := sorted(info["missing_keys"]):
         logger.warning("newly initialised, because the checkpoint lacks them: %s", some_of(added))

@@ -36,6 +36,7 @@ class StoredWeights:
     source: str
     strict: bool
     any_shapes: bool = False
+    encoder_follows: bool = False  # whether the network is handed its published encoder afterwards
 
     def check_depths(self, config: MidwayConfig) -> None:
         """Refuse another number of blocks before the network is built: building a thousand takes seconds."""
@@ -53,17 +54,16 @@ class StoredWeights:
         expected = {key: tuple(value.shape) for key, value in model.state_dict().items()}
         shared = () if self.any_shapes else self.shapes.keys() & expected.keys()
         other = [(key, self.shapes[key], expected[key]) for key in shared if self.shapes[key] != expected[key]]
-        absent = without_separate_keys(expected.keys() - self.shapes.keys(), model.config)
+        absent = self.without_separate_keys(expected.keys() - self.shapes.keys())
         missing = [key for key in absent if key.partition(".")[0] in NETWORK_PARTS]
         if missing or other:
-            unexpected = without_separate_keys(self.shapes.keys() - expected.keys(), model.config)
+            unexpected = self.without_separate_keys(self.shapes.keys() - expected.keys())
             check_keys(missing, unexpected, other, source=self.source, strict=self.strict)
 
-
-def without_separate_keys(keys: Iterable[str], config: MidwayConfig) -> set[str]:
-    """Leave out the keys that transformers does not load: those of a published encoder, and of an encoder's `head`."""
-    separate = "student." if config.encoder_follows else ("student.head.", "teacher.head.")
-    return {key for key in keys if not key.startswith(separate)}
+    def without_separate_keys(self, keys: Iterable[str]) -> set[str]:
+        """Leave out the keys that transformers does not load: those of a published encoder, and an encoder's `head`."""
+        separate = "student." if self.encoder_follows else ("student.head.", "teacher.head.")
+        return {key for key in keys if not key.startswith(separate)}
 
 
 def check_keys(
