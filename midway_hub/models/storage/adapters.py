@@ -94,10 +94,11 @@ def load_adapter(model: Any, adapter: str, name: str | None, access: Mapping[str
         raise WeightsMismatchError(f"the adapter in {adapter} does not fit {model.name_or_path}. {advice}") from error
     if missing := sorted(key for key in info.missing_keys if ".modules_to_save." not in key):
         raise WeightsMismatchError(f"the adapter in {adapter} has no weights for {some_of(missing)}")
-    if info.missing_keys and any(key.startswith("segmentation_head.") for key in info.unexpected_keys):
+    if parts := {key.split(".")[0] for key in info.missing_keys} & {key.split(".")[0] for key in info.unexpected_keys}:
         raise WeightsMismatchError(
-            f"the adapter in {adapter} has another head than {model.name_or_path} with these classes. If its head was "
-            "new, load it with num_labels= instead of id2label=, and then assign the names to config.id2label"
+            f"the adapter in {adapter} has another {min(parts)} than {model.name_or_path} as it is loaded. Pass the "
+            "heads= that it was trained with. For a new segmentation head, pass num_labels= instead of id2label=, and "
+            "then assign the names to config.id2label"
         )
 
     def find(filename: str) -> Path | None:

@@ -206,6 +206,15 @@ def test_adapter_of_a_small_head_in_place_of_another_loads_by_number(tmp_path):
     torch.testing.assert_close(loaded(pixel_values=PIXELS).logits, trained(pixel_values=PIXELS).logits)
 
 
+def test_adapter_of_another_flow_head_is_refused(tmp_path):
+    net = AutoModel.from_pretrained("midway_pico")
+    net.set_head(build_head("flow", {"kind": "raft_small"}, net.config.feature_info))
+    lora = LoraConfig(target_modules=["qkv"], modules_to_save=["flow_head"])
+    get_peft_model(net, lora).save_pretrained(tmp_path, save_embedding_layers=False)
+    with pytest.raises(WeightsMismatchError, match="another flow_head"):
+        AutoModel.from_pretrained(tmp_path)
+
+
 @pytest.mark.parametrize("options", [{}, {"heads": ["midway_pico"]}])
 def test_registered_head_gives_way_to_a_small_one(options):
     model = AutoSegmenter.from_pretrained("midway_pico", id2label={0: "background", 1: "crack"}, **options)
