@@ -35,7 +35,7 @@ def perturb(
     reader: opt.Reader = "auto",
     stretch: opt.Stretch = False,
     *,
-    runtime: opt.Runtime,
+    runtime: opt.PrecisionRuntime,
     as_json: opt.Json = False,
 ) -> None:
     """Show where a patch of one frame moves to in another.

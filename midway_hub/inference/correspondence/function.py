@@ -7,7 +7,7 @@ import numpy as np
 from midway_hub._utils.progress import Progress
 from midway_hub.inference.core.collecting import reporter
 from midway_hub.inference.core.inputs import read_one_pair
-from midway_hub.inference.core.models import Device, Model, model_for
+from midway_hub.inference.core.models import Device, Dtype, Model, model_for
 from midway_hub.inference.core.sizes import DEFAULT_SIDE, Size, of_one_clip, short_side
 from midway_hub.inference.correspondence.queries import query_patches
 from midway_hub.inference.correspondence.result import CorrespondenceResult
@@ -30,6 +30,7 @@ def perturb(
     draws: int = 16,
     exact: bool = False,
     device: Device = None,
+    dtype: Dtype = None,
     offline: bool = False,
     reader: str = "auto",
     stretch: bool = False,
@@ -68,7 +69,7 @@ def perturb(
     points, frames = query_points(PERTURBED_GRID if at is None else at, frame_size)
     if frames.any():
         raise ValueError(f"at takes only x and y, got a point in frame {frames.max()}; choose the frames with pair=")
-    net, name = model_for(model, device=device, offline=offline)
+    net, name = model_for(model, device=device, dtype=dtype, offline=offline)
 
     level = min(net.config.levels, default=None) if level is None else level
     with reporter(progress) as report:

@@ -98,6 +98,11 @@ def test_perturb_finds_a_shift(shifted, tmp_path):
     np.testing.assert_array_equal(np.load(result.save(tmp_path / "a.npy")), result.peaks)
 
 
+def test_perturb_takes_a_dtype(shifted):
+    full, half = (mh.perturb(*shifted, at=(60, 50), dtype=dtype, **TINY).heatmaps for dtype in ("float32", "bfloat16"))
+    assert 0 < np.abs(half - full).max() < 0.1
+
+
 @pytest.mark.parametrize(
     ("options", "value"),
     [
