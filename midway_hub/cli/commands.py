@@ -58,7 +58,19 @@ GROUPS: dict[str, tuple[Callable[..., None], ...]] = {
     "Experimental": (fitting.fit_video,),
 }
 EVERYDAY = {
-    "Tasks": ("demo", "app", "flow", "segment", "track", "propagate", "segment-motion", "classify", "embed", "motion"),
+    "Tasks": (
+        "demo",
+        "app",
+        "flow",
+        "segment",
+        "track",
+        "propagate",
+        "segment-motion",
+        "classify",
+        "embed",
+        "features",
+        "motion",
+    ),
     "Checkpoints": ("list", "download", "train"),
 }
 """The commands that `--help` lists, by panel."""

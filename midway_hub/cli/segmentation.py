@@ -299,7 +299,7 @@ def propagate(
     runtime: opt.FastRuntime,
     as_json: opt.Json = False,
 ) -> None:
-    """Follow objects through a video, from a box, a click or a mask.
+    """Follow objects through a video, from a box, click or mask.
 
     Any prompt can start with ID= and end with @FRAME. Objects are numbered from 1, and a later prompt with the same id
     corrects one. SAM 2.1 (156 MB) turns boxes and clicks into masks, on their frames only.

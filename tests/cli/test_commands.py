@@ -51,6 +51,7 @@ def test_help_fits_one_screen():
     text = cli("--help", COLUMNS="80").stdout
     assert len(text.strip().splitlines()) <= 24
     assert all(word in text for word in ("propagate", "train", "--help-all"))
+    assert re.search(r"(?m)^\W+features ", text)
     assert "fit-video" not in text
 
 
