@@ -147,17 +147,19 @@ def _open_indexed(index: VideoIndex, reader: str, num_threads: int) -> FrameRead
 
 
 def available_readers() -> dict[str, str]:
-    """Map each reader to its package version, or to a reason: "not installed ..." or "cannot be imported ..."."""
+    """Map each reader to its package version, or to a reason: "not installed ..." or "cannot ..."."""
     return {name: _import_error(reader) or metadata.version(reader.package) for name, reader in READERS.items()}
 
 
 def _import_error(reader: type[FrameReader]) -> str | None:
     try:
-        importlib.import_module(reader.package)
+        module = importlib.import_module(reader.package)
     except ModuleNotFoundError as error:
         if error.name == reader.package:
             return f"not installed (pip install {reader.package})"
         return f"cannot be imported: {error}"
     except Exception as error:  # a shared library that does not load fails in the package's own way
         return f"cannot be imported: {str(error).strip().splitlines()[0]}"
+    if getattr(module, "ffmpeg_major_version", True) is None:  # torchcodec, which then reads only images
+        return "cannot load FFmpeg's shared libraries (install FFmpeg)"
     return None

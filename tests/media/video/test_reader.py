@@ -7,6 +7,7 @@ import pickle
 import subprocess
 import sys
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -233,6 +234,13 @@ def test_a_package_that_does_not_load_is_reported_in_one_line(monkeypatch):
 
     monkeypatch.setattr(choose.importlib, "import_module", fail)
     assert set(available_readers().values()) == {"cannot be imported: Could not load libtorchcodec."}
+
+
+def test_torchcodec_without_ffmpeg_is_unavailable(clip, monkeypatch):
+    monkeypatch.setitem(sys.modules, "torchcodec", SimpleNamespace(ffmpeg_major_version=None))
+    assert "FFmpeg" in available_readers()["torchcodec"]
+    with pytest.raises(VideoError, match="FFmpeg"):
+        open_video(clip, reader="torchcodec")
 
 
 def test_the_readers_that_can_be_used_are_listed_with_their_versions():
