@@ -54,7 +54,7 @@ $(TRAIN): $(DEMO)
 $(READY): pyproject.toml
 	$(CREATE_VENV)
 	$(INSTALL) --no-compile -e '.[dev]'
-	$(INSTALL) --no-compile --no-deps datumaro==1.13.12
+	$(INSTALL) --no-compile --no-deps datumaro==1.13.15
 	touch $(DEMO) $(TRAIN) $@
 
 demo: $(DEMO)  ## what the network makes of the sample clip: midway-demo/index.html

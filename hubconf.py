@@ -13,9 +13,9 @@ dependencies = ["torch", "timm", "transformers", "huggingface_hub", "safetensors
 _MIN_VERSIONS = {  # as in pyproject.toml; torch.hub checks only that its `dependencies` exist
     "torch": "2.16",
     "torchvision": "0.29",
-    "timm": "1.0.32",
+    "timm": "1.1",
     "transformers": "5.27",
-    "huggingface-hub": "2.9",
+    "huggingface-hub": "2.10",
     "safetensors": "0.8",
 }
 

@@ -16,7 +16,6 @@ EXTRAS = {
     "h5py": "flow",
     "pyarrow": "parquet",
     "cv2": "peers",
-    "ptlflow": "ptlflow",
     "skimage": "photographs",
     "submitit": "slurm",
     "tensorboard": "tensorboard",

@@ -201,7 +201,10 @@ class PtlFlow:
             import ptlflow
             from ptlflow.utils.io_adapter import IOAdapter
         except ImportError as error:
-            raise ImportError(f"{PTLFLOW}{model} needs the package ptlflow: {how_to_install('ptlflow')}") from error
+            raise ImportError(  # its own requirements would downgrade ours, and exclude this Python
+                f"{PTLFLOW}{model} needs the package ptlflow: pip install --no-deps --ignore-requires-python ptlflow "
+                f"&& pip install einops 'jsonargparse<5' lightning loguru opencv-python-headless ({error})"
+            ) from error
         chosen = "things" if weights is None else str(weights)
         try:
             with torch.random.fork_rng(devices=()):
