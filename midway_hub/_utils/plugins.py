@@ -31,6 +31,7 @@ EXTRAS = {
     "braceexpand": "remote",
 }
 """Extras by the name that a package is imported by."""
+NEED_PYTHON_3_14 = {"export": "ONNX Runtime", "flow": "h5py"}  # extras, and their library without a later build
 
 
 # On GitHub; `make configure` sets it.
@@ -42,7 +43,10 @@ REINSTALL = f"pip install --force-reinstall --no-deps {SOURCE} (in a clone, repl
 def how_to_install(package: str) -> str:
     """Say what to type to get a package, by the extra that brings it."""
     extra = EXTRAS[package]
-    return f"pip install 'midway-hub[{extra}] @ {SOURCE}' (in a clone: pip install '.[{extra}]')"
+    line = f"pip install 'midway-hub[{extra}] @ {SOURCE}' (in a clone: pip install '.[{extra}]')"
+    if extra in NEED_PYTHON_3_14 and sys.version_info >= (3, 15):
+        return f"{NEED_PYTHON_3_14[extra]} has no build for this Python, so use Python 3.14, and there run {line}"
+    return line
 
 
 def explained(trouble: BaseException) -> str:

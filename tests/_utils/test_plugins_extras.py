@@ -48,6 +48,13 @@ def test_what_to_type_is_what_the_readme_says(project):
     assert f"git+{project['urls']['Repository']}" == SOURCE
 
 
+@pytest.mark.parametrize("package", ["onnxscript", "onnxruntime", "h5py", "openvino"])
+@pytest.mark.parametrize("minor", [14, 15])
+def test_hint_names_the_python_that_has_a_build(monkeypatch, package, minor):
+    monkeypatch.setattr(sys, "version_info", (3, minor, 0))
+    assert ("3.14" in how_to_install(package)) == (minor == 15 and package != "openvino")
+
+
 def test_every_extra_brings_something_that_is_named(project):
     assert set(project["optional-dependencies"]) - {"dev", "docs"} == set(EXTRAS.values())
 
