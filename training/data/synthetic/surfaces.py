@@ -5,6 +5,7 @@ diamond angle, y / (|x| + |y|) unrolled to [0, 4). It increases with the true an
 whose results would differ between devices.
 """
 
+import inspect
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -622,7 +623,7 @@ def _scikit_image_samples() -> list[Path]:
             f"textures.photographs=scikit-image: scikit-image is not installed; {how_to_install('skimage')}, or set "
             "it to a folder of images or null"
         ) from error
-    folder = Path(skimage.__file__).parent / "data"
+    folder = Path(inspect.getfile(skimage.data.astronaut)).parent  # with pooch, `data_dir` is a download cache
     paths = [path for path in (folder / name for name in PUBLIC_DOMAIN) if path.is_file()]
     if not paths:
         raise FileNotFoundError(
