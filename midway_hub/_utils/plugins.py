@@ -31,7 +31,7 @@ EXTRAS = {
     "braceexpand": "remote",
 }
 """Extras by the name that a package is imported by."""
-NEED_PYTHON_3_14 = {"export": "ONNX Runtime", "flow": "h5py"}  # extras, and their library without a later build
+NEED_PYTHON_3_14 = ("export", "flow")  # ONNX Runtime and h5py have no later build
 
 
 # On GitHub; `make configure` sets it.
@@ -45,7 +45,7 @@ def how_to_install(package: str) -> str:
     extra = EXTRAS[package]
     line = f"pip install 'midway-hub[{extra}] @ {SOURCE}' (in a clone: pip install '.[{extra}]')"
     if extra in NEED_PYTHON_3_14 and sys.version_info >= (3, 15):
-        return f"{NEED_PYTHON_3_14[extra]} has no build for this Python, so use Python 3.14, and there run {line}"
+        return f"the extra {extra} needs Python 3.14; with that version, run {line}"
     return line
 
 

@@ -202,8 +202,8 @@ class PtlFlow:
             from ptlflow.utils.io_adapter import IOAdapter
         except ImportError as error:
             raise ImportError(  # its own requirements would downgrade ours, and exclude this Python
-                f"{PTLFLOW}{model} needs the package ptlflow: pip install --no-deps --ignore-requires-python ptlflow "
-                f"&& pip install einops 'jsonargparse<5' lightning loguru opencv-python-headless ({error})"
+                f"{PTLFLOW}{model} needs the package ptlflow: pip install einops 'jsonargparse<5' lightning loguru "
+                f"opencv-python-headless && pip install --no-deps --ignore-requires-python ptlflow ({error})"
             ) from error
         chosen = "things" if weights is None else str(weights)
         try:

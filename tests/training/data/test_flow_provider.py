@@ -188,7 +188,7 @@ def test_opening_preserves_torch_random_state():
 
 def test_missing_ptlflow_gives_install_hint(monkeypatch):
     monkeypatch.setitem(sys.modules, "ptlflow", None)
-    with pytest.raises(ImportError, match=r"^ptlflow:raft_small needs the package ptlflow: pip install --no-deps"):
+    with pytest.raises(ImportError, match=r"^ptlflow:raft_small needs the package ptlflow: pip install .* --no-deps"):
         opened("ptlflow:raft_small")
 
 
