@@ -11,19 +11,23 @@ import argparse
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 import av
 from pretrain_data import make_clip
 
+from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.video import open_video
 
 STEPS = (1, 4, 15)
 
 
 def read_ours(path: Path, every: int, threads: int) -> int:
-    with open_video(path, num_threads=threads) as video:
-        return sum(len(frames) for _, frames in video.iterate(step=every))
+    """Read as the tasks do."""
+    opener = partial(open_video, path, num_threads=threads)
+    with VideoClip(opener(), opener, Reading(every=every)) as clip:
+        return sum(1 for _ in clip)
 
 
 def read_plain(path: Path, every: int, threads: int) -> int:

@@ -397,7 +397,7 @@ class VideoClip(Clip):
             batch = 1 if isinstance(video, ImageReader) else batch  # so that a bad image loses no frame before it
             readable = self.numbers[: bisect_left(self.numbers, len(video))]  # the file may have changed since
             done = 0
-            for numbers, frames in video.read_ahead(readable, batch, full_depth=True):
+            for numbers, frames in video.read_ahead(readable, batch):
                 done += len(frames)
                 yield from map(self._frame, numbers.tolist(), frames, strict=False)
         if done != len(self.numbers):

@@ -44,18 +44,40 @@ _SUBSTITUTES = {3: "unknown", 10: "bt2020nc"}
 _EXACT_ALPHA = ("bgra", "rgba", "argb", "yuva420p", "yuva444p")  # `alphaextract` garbles some other formats
 _FROM_YCGCO = "iall=bt709:ispace=ycgco:all=bt709"
 
+type Orientation = tuple[int, int, int, int]  # as `VideoIndex.matrix`
+UPRIGHT = (1, 0, 0, 1)
+_TURNS = {  # these filters take a sixth of the time that NumPy needs to copy a turned frame
+    UPRIGHT: (),
+    (-1, 0, 0, 1): (("hflip", ""),),
+    (1, 0, 0, -1): (("vflip", ""),),
+    (-1, 0, 0, -1): (("vflip", ""), ("hflip", "")),
+    (0, 1, 1, 0): (("transpose", "cclock_flip"),),
+    (0, 1, -1, 0): (("transpose", "clock"),),
+    (0, -1, 1, 0): (("transpose", "cclock"),),
+    (0, -1, -1, 0): (("transpose", "clock_flip"),),
+}
+
 
 def rgb_graph(
-    frame: VideoFrame, transfer: int, size: tuple[int, int], pixel_format: str, primaries: int = UNSPECIFIED
+    frame: VideoFrame,
+    transfer: int,
+    size: tuple[int, int],
+    pixel_format: str,
+    primaries: int = UNSPECIFIED,
+    *,
+    orientation: Orientation = UPRIGHT,
+    threads: int = 0,
 ) -> FilterGraph:
     """Build the filters that convert frames like this one to SDR.
 
     Args:
         frame: A decoded frame.
         transfer: The stream's transfer characteristics, as numbered in ITU-T H.273.
-        size: Width and height of the output.
+        size: Width and height of the output, before it is turned.
         pixel_format: FFmpeg's name of the output's format, such as "rgb24".
         primaries: The stream's colour primaries, as numbered there.
+        orientation: How the output is turned or mirrored.
+        threads: Of the filters; 0 for one per core.
 
     Raises:
         av.FFmpegError: FFmpeg cannot convert the frame.
@@ -68,25 +90,27 @@ def rgb_graph(
     if frame.colorspace == YCGCO:
         filters.append(("colorspace", _FROM_YCGCO))
     filters.append(("scale", f"{size[0]}:{size[1]}"))
+    output = [("format", pixel_format), *_TURNS[orientation]]
     if transfer not in HDR_TRANSFERS and (primaries not in WIDE_GAMUTS or frame.format.name.startswith("gray")):
-        return FilterGraph.chain(frame, Fraction(1), *filters, ("format", pixel_format))
+        return FilterGraph.chain(frame, Fraction(1), *filters, *output, threads=threads)
 
     with tempfile.TemporaryDirectory(prefix="midway-hub-") as folder:  # the filter reads its table as it is built
         table = Path(folder, "sdr.cube")
         table.write_text(_cube_file(transfer, primaries), encoding="ascii")
         filters += [("format", "gbrp12le"), ("lut3d", {"file": str(table)})]
-        return FilterGraph.chain(frame, Fraction(1), *filters, ("format", pixel_format))
+        return FilterGraph.chain(frame, Fraction(1), *filters, *output, threads=threads)
 
 
-def alpha_graph(frame: VideoFrame, size: tuple[int, int]) -> FilterGraph:
+def alpha_graph(frame: VideoFrame, size: tuple[int, int], *, orientation: Orientation, threads: int) -> FilterGraph:
     """Build the filters that extract the alpha channel of frames like this one, in 8 or 16 bits."""
     filters = [
         ("setparams", "color_primaries=unknown:color_trc=unknown:colorspace=unknown"),
         ("scale", f"{size[0]}:{size[1]}"),
         ("format", frame.format.name if frame.format.name in _EXACT_ALPHA else "rgba64le"),
         ("alphaextract", ""),
+        *_TURNS[orientation],
     ]
-    return FilterGraph.chain(frame, Fraction(1), *filters)
+    return FilterGraph.chain(frame, Fraction(1), *filters, threads=threads)
 
 
 def convert_gamut(signal: np.ndarray, transfer: int, primaries: int) -> np.ndarray:

@@ -45,9 +45,15 @@ class FilterGraph:
         weakref.finalize(self, _take_apart, self.graph)
 
     @classmethod
-    def chain(cls, frame: VideoFrame, time_base: Fraction, *filters: tuple[str, str | dict[str, str]]) -> FilterGraph:
-        """Chain filters, each a name and its options, for frames like `frame` with times in units of `time_base`."""
+    def chain(
+        cls, frame: VideoFrame, time_base: Fraction, *filters: tuple[str, str | dict[str, str]], threads: int = 0
+    ) -> FilterGraph:
+        """Chain filters, each a name and its options, for frames like `frame` with times in units of `time_base`.
+
+        With `threads` of 0, the graph and each of its scalers start a thread per core.
+        """
         made = cls()
+        made.graph.threads = threads
         source = made.graph.add_buffer(frame, time_base=time_base)
         between = [
             made.graph.add(name, options) if isinstance(options, str) else made.graph.add(name, **options)

@@ -206,8 +206,9 @@ def _allows_skipping(index: VideoIndex) -> bool:
 class RGBConverter:
     """Pictures as displayed, in RGB or another pixel format, by the filter that the ffmpeg command uses."""
 
-    def __init__(self, index: VideoIndex, pixel_format: str = "rgb24") -> None:
+    def __init__(self, index: VideoIndex, pixel_format: str, num_threads: int) -> None:
         self._index = index
+        self._num_threads = num_threads
         self._pixel_format = pixel_format
         self._graphs: dict[tuple, FilterGraph] = {}
         self._alpha_graph: FilterGraph | None = None
@@ -226,8 +227,8 @@ class RGBConverter:
                 f"{self._index.path}: its frames ({frame.format.name}, with colour matrix {frame.colorspace} of ITU-T "
                 f"H.273) cannot be converted to RGB: {why(error)}; re-encode the video with BT.709 colours"
             ) from error
-        a, b, c, d = self._index.matrix
-        return picture[::d, ::a] if a else picture.swapaxes(0, 1)[::b, ::c]
+        # Without a conversion, the filters pass on the decoder's own memory
+        return picture.copy() if frame.format.name == self._pixel_format else picture
 
     def _with_alpha(self, colours: np.ndarray, alpha: np.ndarray) -> np.ndarray:
         """Composite 8-bit colours over mid-grey, or append the alpha to 16-bit ones, whose scale is not known yet."""
@@ -259,9 +260,11 @@ class RGBConverter:
                     frame.width,
                     frame.height,
                 )
-            graph = rgb_graph(frame, self._index.transfer, stored, self._pixel_format, self._index.primaries)
+            options: dict[str, Any] = {"orientation": self._index.matrix, "threads": self._num_threads}
+            graph = rgb_graph(frame, self._index.transfer, stored, self._pixel_format, self._index.primaries, **options)
             self._graphs = {key: graph}
-            self._alpha_graph = alpha_graph(frame, stored) if frame.format.name.startswith(ALPHA_FORMATS) else None
+            has_alpha = frame.format.name.startswith(ALPHA_FORMATS)
+            self._alpha_graph = alpha_graph(frame, stored, **options) if has_alpha else None
         return self._graphs[key]
 
 
@@ -284,10 +287,10 @@ class PyAVReader(FrameReader):
 
         # Colour of 10 or 12 bits is stored at its full scale, but 16-bit pixels may contain counts of fewer bits
         if index.pixel_format.startswith(_DEEP_GREY):
-            self._to_pixels = self._to_stretch = RGBConverter(index, "gray16le")
+            self._to_pixels = self._to_stretch = RGBConverter(index, "gray16le", num_threads)
         else:
-            self._to_pixels = RGBConverter(index, "rgb48le" if index.bits == 16 else "rgb24")
-            self._to_stretch = RGBConverter(index, "rgb48le") if index.is_deep else self._to_pixels
+            self._to_pixels = RGBConverter(index, "rgb48le" if index.bits == 16 else "rgb24", num_threads)
+            self._to_stretch = RGBConverter(index, "rgb48le", num_threads) if index.is_deep else self._to_pixels
 
     @staticmethod
     def refusal(index: VideoIndex) -> str | None:

@@ -8,12 +8,12 @@ import os
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from fractions import Fraction
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import ClassVar
 
@@ -92,7 +92,7 @@ class FrameReader(ABC):
         self.fps = len(index) / index.duration
         self._pid: int | None = os.getpid()
         self._decoding, self._busy = threading.RLock(), False
-        self._iterated: Sequence[int] | None = None  # all frames of `read_ahead`, while it reads a batch of them
+        self._iterated: Sequence[int] | None = None  # all frames of an iteration, while it reads a batch of them
         _never_free_in_forked_children()
         _open_readers.add(self)
 
@@ -106,7 +106,7 @@ class FrameReader(ABC):
         """Decode frames of strictly increasing numbers.
 
         Each is (height, width, 3) uint8 or uint16, (height, width, 4) uint16 with transparency, or (height, width) in
-        its own type for grey of more than 8 bits.
+        its own type for grey of more than 8 bits. The reader does not use their memory again.
         """
 
     def _read_to_stretch(self, indices: Sequence[int]) -> Iterable[np.ndarray]:
@@ -148,20 +148,39 @@ class FrameReader(ABC):
         for place, number in enumerate(wanted.tolist()):
             places.setdefault(number, []).append(place)
         numbers = sorted(places)
+        with self._reading():
+            for number, frame in zip(numbers, self._converted(numbers, full_depth), strict=True):
+                if frame.dtype != np.uint8 and frames.dtype == np.uint8:
+                    frames = to_unit_range(frames)
+                for place in places[number]:  # a list as the index would copy more slowly
+                    frames[place] = frame if frame.dtype == frames.dtype else to_unit_range(frame)
+        return frames
+
+    def _separate_frames(self, indices: np.ndarray) -> list[np.ndarray]:
+        """Do as `get_frames` at full depth for increasing numbers, if possible without copying the frames."""
+        with self._reading():
+            frames = list(self._converted([self._position(number) for number in indices], full_depth=True))
+        if all(frame.flags.c_contiguous and frame.flags.writeable and frame.shape[2] == 3 for frame in frames):
+            return frames
+
+        # Grey, or with padded rows
+        batch = np.empty((len(frames), self.height, self.width, 3), np.result_type(*frames))
+        for row, frame in zip(batch, frames, strict=True):
+            row[:] = frame if frame.dtype == batch.dtype else to_unit_range(frame)
+        return list(batch)
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Keep the decoder for this thread, and open."""
         with self._decoding:
             self._check_usable()  # while this waited, it may have been closed
             self._busy = True
             try:
-                for number, frame in zip(numbers, self._converted(numbers, full_depth), strict=True):
-                    if frame.dtype != np.uint8 and frames.dtype == np.uint8:
-                        frames = to_unit_range(frames)
-                    for place in places[number]:  # a list as the index would copy more slowly
-                        frames[place] = frame if frame.dtype == frames.dtype else to_unit_range(frame)
+                yield
             finally:
                 self._busy = False
                 if self._pid is None:  # closed meanwhile, by what was cleaned up in this very thread
                     self._release()
-        return frames
 
     def _converted(self, numbers: Sequence[int], full_depth: bool) -> Iterator[np.ndarray]:
         """Yield frames (height, width, 3 or 1), stretched if asked for: uint8, or float32 to keep their depth."""
@@ -244,20 +263,24 @@ class FrameReader(ABC):
         """
         if step < 1 or batch < 1:
             raise ValueError(f"step and batch must be at least 1, got step={step} and batch={batch}")
-        return self.read_ahead(range(len(self))[start:stop:step], batch, full_depth=full_depth)
+        read = partial(self.get_frames, full_depth=full_depth)
+        return self._batches_ahead(read, range(len(self))[start:stop:step], batch)
 
-    def read_ahead(
-        self, numbers: Sequence[int], batch: int, *, full_depth: bool = False
-    ) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Do as `iterate` for increasing frame numbers, which need not be evenly spaced."""
+    def read_ahead(self, numbers: Sequence[int], batch: int) -> Iterator[tuple[np.ndarray, list[np.ndarray]]]:
+        """Do as `iterate` at full depth for any increasing frame numbers. A batch is a list of frames."""
+        return self._batches_ahead(self._separate_frames, numbers, batch)
+
+    def _batches_ahead[T](
+        self, read: Callable[[np.ndarray], T], numbers: Sequence[int], batch: int
+    ) -> Iterator[tuple[np.ndarray, T]]:
         batches = [np.array(numbers[at : at + batch], np.int64) for at in range(0, len(numbers), batch)]
-        coming = self._read_beside(batches[0], numbers, full_depth) if batches else None
+        coming = self._read_beside(partial(read, batches[0]), numbers) if batches else None
         for following, current in enumerate(batches, start=1):
             assert coming is not None
             self._check_usable()  # in a forked child nobody would ever answer
             frames = coming.result()
             if following < len(batches):
-                coming = self._read_beside(batches[following], numbers, full_depth)
+                coming = self._read_beside(partial(read, batches[following]), numbers)
             yield current, frames
 
     def close(self) -> None:
@@ -282,15 +305,15 @@ class FrameReader(ABC):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path.name}: {len(self)} frames of {self.width}x{self.height}>"
 
-    def _read_beside(self, batch: np.ndarray, iterated: Sequence[int], full_depth: bool) -> Future[np.ndarray]:
+    def _read_beside[T](self, read_batch: Callable[[], T], iterated: Sequence[int]) -> Future[T]:
         """Decode in a thread; a plain one, as pools take no more work once the main thread is done."""
-        coming: Future[np.ndarray] = Future()
+        coming: Future[T] = Future()
 
         def read() -> None:
             with self._decoding:
                 self._iterated = iterated
                 try:
-                    coming.set_result(self.get_frames(batch, full_depth=full_depth))
+                    coming.set_result(read_batch())
                 except BaseException as error:
                     coming.set_exception(error)
                 finally:

@@ -20,10 +20,12 @@ FORMATS = [
 ]
 
 
-def write(path, codec, pixel_format, alphas):
+def write(path, codec, pixel_format, alphas, rotation=0):
     options = {"auto-alt-ref": "0", "crf": "4", "qmax": "4", "g": "2"} if "vpx" in codec else {}
     with av.open(str(path), "w") as container:
         stream = container.add_stream(codec, rate=5, options=options, width=48, height=16, pix_fmt=pixel_format)
+        if rotation:
+            stream.set_display_rotation(rotation)
         for alpha in alphas:
             pixels = np.dstack([np.broadcast_to(COLOUR, (16, 48, 3)), alpha]).astype(np.uint8)
             container.mux(stream.encode(av.VideoFrame.from_ndarray(pixels, "rgba")))
@@ -41,6 +43,13 @@ def test_alpha_is_composited(tmp_path, name, codec, pixel_format):
     with open_video(write(tmp_path / name, codec, pixel_format, alphas), reader="decord") as video:
         for number in (3, 0, 1):
             np.testing.assert_allclose(video.get_frames([number])[0], over_grey(alphas[number]), atol=5)
+
+
+def test_alpha_is_turned_with_the_colours(tmp_path):
+    write(tmp_path / "straight.mov", "png", "rgba", [ALPHA])
+    write(tmp_path / "turned.mov", "png", "rgba", [ALPHA], rotation=90)
+    with open_video(tmp_path / "straight.mov") as straight, open_video(tmp_path / "turned.mov") as turned:
+        np.testing.assert_array_equal(turned.get_frames([0])[0], np.rot90(straight.get_frames([0])[0]))
 
 
 def test_transparent_frame_is_grey(tmp_path):

@@ -160,6 +160,7 @@ def test_leading_pictures_without_their_key_frame_are_not_counted(made, tmp_path
         ((-1, 0, 0, 1), lambda f: f[:, ::-1], None),
         ((1, 0, 0, -1), lambda f: f[::-1], None),
         ((0, 1, 1, 0), lambda f: f.swapaxes(0, 1), None),
+        ((0, -1, -1, 0), lambda f: np.rot90(f, 2).swapaxes(0, 1), None),
     ],
 )
 def test_pictures_are_turned_and_mirrored_as_the_display_matrix_says(made, tmp_path, matrix, turned, rotation):
@@ -172,6 +173,9 @@ def test_pictures_are_turned_and_mirrored_as_the_display_matrix_says(made, tmp_p
     with open_video(made("key frames only.mp4")) as straight, open_video(path) as reader:
         expected = turned(straight.get_frames([9])[0])
         np.testing.assert_array_equal(reader.get_frames([9])[0], expected)
+        [(_, [frame])] = reader.read_ahead([9], 1)
+        np.testing.assert_array_equal(frame, expected)
+        assert frame.flags.c_contiguous
         assert (reader.height, reader.width) == expected.shape[:2]
         assert rotation is None or reader.rotation == rotation
 

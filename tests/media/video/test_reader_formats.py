@@ -1,6 +1,8 @@
 """Pixels that are not square, and colour of more than 8 bits."""
 
+import sys
 from fractions import Fraction
+from pathlib import Path
 
 import av
 import numpy as np
@@ -90,3 +92,36 @@ def test_deep_colour_of_a_wide_range_stays_uint8(tmp_path, stretch):
         frames = video.get_frames([0], full_depth=True)
     assert frames.dtype == np.uint8
     assert np.abs(frames - 255 * RAMP).max() < 4
+
+
+def write_noise(path, codec, pixel_format, width):
+    noise = np.random.default_rng(0).integers(0, 256, (6, 16, width, 3), np.uint8)
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream(codec, rate=5, width=width, height=16, pix_fmt=pixel_format)
+        for pixels in noise:
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(pixels, "rgb24")))
+        container.mux(stream.encode())
+    return path
+
+
+@pytest.mark.parametrize("width", [64, 50])  # FFmpeg pads the rows of the second
+@pytest.mark.parametrize(("codec", "pixel_format"), [("ffv1", "yuv420p"), ("ffv1", "gray16le"), ("png", "rgb24")])
+def test_frames_read_ahead_belong_to_the_caller(tmp_path, codec, pixel_format, width):
+    with open_video(write_noise(tmp_path / "clip.nut", codec, pixel_format, width)) as video:
+        expected = video.get_frames(range(6), full_depth=True)
+        frames = [frame for _, batch in video.read_ahead(range(6), 2) for frame in batch]
+        np.testing.assert_array_equal(frames, expected, strict=True)
+        assert all(frame.flags.c_contiguous for frame in frames)
+
+        frames[-1][:] = 0
+        np.testing.assert_array_equal(video.get_frames([5], full_depth=True), expected[5:])
+    np.testing.assert_array_equal(frames[:-1], expected[:-1])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="counts the threads in /proc")
+def test_one_thread_starts_no_others(tmp_path):
+    path = write_noise(tmp_path / "clip.mkv", "ffv1", "yuv420p", 64)
+    before = set(Path("/proc/self/task").iterdir())
+    with open_video(path, num_threads=1) as video:
+        video.get_frames([0])
+        assert set(Path("/proc/self/task").iterdir()) <= before
