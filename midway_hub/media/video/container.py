@@ -171,7 +171,7 @@ class Scan:
         durations: Duration in ticks by presentation time, 0 where it is not known.
         only_idr: Every key frame resets the decoder (H.264; True for other codecs).
         head: Presentation times of the first pictures that come out, hidden ones included.
-        first_frame: The first of them.
+        first_frame: The first of them, for its size and format; its pixels are not exact.
         head_error: Why a packet up to there was rejected.
         tail_error: Why reading stops before the end.
     """
@@ -195,6 +195,7 @@ class Scan:
 
         context = video.codec_context
         context.thread_count = 1
+        context.options = {"skip_loop_filter": "all"}  # no pixel of these pictures is used
         h264 = NalUnits("h264", context.extradata) if context.codec.canonical_name == "h264" else None
         try:
             for packet in container.demux(video):
@@ -330,14 +331,21 @@ def _rate_above_clock(video: VideoStream) -> Fraction | None:
 
 
 @contextmanager
-def open_container(path: Path) -> Iterator[InputContainer]:
-    """Open a file with PyAV, which may read that file and nothing else."""
+def open_container(path: Path, *, probe: bool = True) -> Iterator[InputContainer]:
+    """Open a file with PyAV, which may read that file and nothing else.
+
+    Without `probe`, FFmpeg decodes no picture to describe the streams, and knows only what the file's header says.
+    """
     import av
 
     try:
         # A playlist could name other files and addresses.
         options = {"protocol_whitelist": "file"}
-        container = av.open(str(path.absolute()), container_options=options)
+        decoding = {}
+        if not probe:
+            options["probesize"] = "32"  # bytes, the least that FFmpeg takes
+            decoding["skip_frame"] = "all"
+        container = av.open(str(path.absolute()), options=decoding, container_options=options)
     except (av.FFmpegError, OSError) as error:
         _check_file(path)
         missing, _ = check_container(path)

@@ -60,11 +60,12 @@ class LostError(Exception):
 
 
 class Decoder:
-    """An open container and decoder, positioned by packet."""
+    """An open container and decoder, positioned by packet. `probe` is as for `open_container`."""
 
-    def __init__(self, index: VideoIndex, num_threads: int) -> None:
+    def __init__(self, index: VideoIndex, num_threads: int, *, probe: bool = True) -> None:
         self._index = index
         self._num_threads = num_threads
+        self._probe = probe
         self._seekable = index.packets is not None
         self._primed = False
         self._opened = ExitStack()
@@ -185,7 +186,7 @@ class Decoder:
 
         self._opened.close()
         self._primed = False
-        self._container = self._opened.enter_context(open_container(self._index.path))
+        self._container = self._opened.enter_context(open_container(self._index.path, probe=self._probe))
         self._stream = self._container.streams[self._index.stream]
         self._context = self._stream.codec_context
         if self._index.codec in ALPHA_DECODERS and self._index.pixel_format.startswith(ALPHA_FORMATS):
@@ -201,6 +202,11 @@ class Decoder:
 
 def _allows_skipping(index: VideoIndex) -> bool:
     return index.codec in NalUnits.CODECS and index.has_packet_per_frame
+
+
+def _has_full_header(index: VideoIndex) -> bool:
+    """Return whether a decoder needs only the header: that of MP4 has the parameter sets, and the packets' times."""
+    return index.format.startswith("mov") and _allows_skipping(index)
 
 
 class RGBConverter:
@@ -280,7 +286,7 @@ class PyAVReader(FrameReader):
 
     def __init__(self, index: VideoIndex, *, num_threads: int) -> None:
         self._describe(index, num_threads)
-        self._decoder = Decoder(index, num_threads)
+        self._decoder = Decoder(index, num_threads, probe=not _has_full_header(index))
         self._careful = Decoder(index, 1)
         self._run: _Run | None = None
         self._health: dict[int, _Health] = {}
