@@ -4,7 +4,7 @@
     python benchmarks/speed/step_counts.py --steps flow --lines
 
 These are counts on a simulated device, not times. The networks have their full size and random weights, and the data
-are synthetic scenes. The counted step is one that is logged. Kernels are counted as in `task_counts.py`; an operation
+are synthetic scenes. The counted step is one that is logged. Kernels are neither views nor allocations; an operation
 on a list of tensors, such as the optimizer's, counts as one. The device computes on the CPU, so a recipe takes minutes.
 """
 

@@ -1,4 +1,4 @@
-"""The tasks and baselines that `task_counts.py` counts and `gpu_day.py` times. Each reads a video with its defaults."""
+"""The tasks and baselines that `gpu_day.py` times. Each reads a video with its defaults."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -15,7 +15,6 @@ import midway_hub as mh
 Run = Callable[[int], int]
 """Processes about this many frames, from the file to results on the host, and returns the exact number."""
 
-FRAMES = 64  # two of the largest batches that a task chooses
 BASELINE_BATCH = 8  # frames
 CLIP_FRAMES = 10  # that `embed_clip` reads of each clip
 
@@ -125,8 +124,4 @@ TASKS: dict[str, Callable[[Path, str], Run]] = {
     "embed": partial(task, "embed"),
     "motion": partial(task, "motion"),
     "embed_clip": embed_clip,
-}
-BASELINES = {
-    "raft_small": f"torchvision's RAFT-small, in batches of {BASELINE_BATCH}",
-    "dinov2": f"transformers' DINOv2, in batches of {BASELINE_BATCH}",
 }

@@ -20,24 +20,30 @@ def spare_cores() -> int:
 
 
 class OrderedPool[R]:
-    """Threads whose results and errors come in the order of the tasks.
+    """Threads whose results and errors come in the order of the tasks. When its context ends, it waits for them.
 
-    When its context ends, it waits for the tasks that are running, and drops the others.
+    With 0 threads, a task runs as it is submitted.
     """
 
     def __init__(self, name: str, threads: int) -> None:
-        self._executor = ThreadPoolExecutor(threads, thread_name_prefix=name)
+        self._executor = ThreadPoolExecutor(max(1, threads), thread_name_prefix=name)
         self._pending: deque[Future[R]] = deque()
         self._threads = threads
 
+    def __len__(self) -> int:
+        """The tasks whose results have not been read."""
+        return len(self._pending)
+
     def submit(self, task: Callable[[], R]) -> None:
         """Queue a task. Read `ready` after each, which bounds the queue."""
-        try:
-            future = self._executor.submit(contextvars.copy_context().run, task)
-        except RuntimeError:  # executors take no work once the main thread has ended, though other threads go on
-            self._executor.shutdown()
-            future = Future()
-            future.set_result(task())
+        if self._threads:
+            try:
+                self._pending.append(self._executor.submit(contextvars.copy_context().run, task))
+                return
+            except RuntimeError:  # executors take no work once the main thread has ended, though other threads go on
+                self._executor.shutdown()
+        future: Future[R] = Future()
+        future.set_result(task())
         self._pending.append(future)
 
     def ready(self) -> Iterator[R]:
@@ -54,16 +60,16 @@ class OrderedPool[R]:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._executor.shutdown(cancel_futures=True)
+        self._executor.shutdown()
 
 
-def map_in_threads[T, R](function: Callable[[T], R], items: Iterable[T]) -> Generator[R]:
+def map_in_threads[T, R](function: Callable[[T], R], items: Iterable[T], threads: int | None = None) -> Generator[R]:
     """Do as `map` on several items at once. It pays for functions that release Python's lock, as NumPy and Pillow do.
 
     Items are read in the calling thread. An error in reading one comes after the results of those before it. If the
-    function writes files, close the generator: no call is running after that.
+    function writes files, close the generator: no call is running after that. `threads` defaults to `spare_cores`.
     """
-    with OrderedPool[R]("writer", spare_cores()) as pool:
+    with OrderedPool[R]("writer", spare_cores() if threads is None else threads) as pool:
         iterator = iter(items)
         while True:
             try:

@@ -33,7 +33,7 @@ def send_batch(batch: Tensor, device: torch.device) -> Tensor:
     if device.type != "cuda" or not batch.is_cpu:
         return batch.to(device)
     computing = torch.cuda.current_stream(device)
-    copying = _copy_stream(torch.cuda.current_device() if device.index is None else device.index)
+    copying = _copy_stream(torch.cuda.current_device() if device.index is None else device.index, "to the device")
     with torch.cuda.stream(copying):
         copy = batch.to(device, non_blocking=True)
     computing.wait_stream(copying)
@@ -42,19 +42,30 @@ def send_batch(batch: Tensor, device: torch.device) -> Tensor:
 
 
 @cache
-def _copy_stream(index: int) -> torch.cuda.Stream:
+def _copy_stream(index: int, direction: str) -> torch.cuda.Stream:
+    """Return the stream of a device for one direction, since both can copy at once."""
     return torch.cuda.Stream(index)
 
 
 class Download:
-    """A copy to the host. On CUDA it is queued, and `wait` does not wait for work that is queued later."""
+    """A copy to the host of values that no longer change. On CUDA it runs beside the work that is queued later."""
 
     def __init__(self, values: Tensor) -> None:
-        self._copy = values.to("cpu", non_blocking=values.is_cuda)
-        self._arrival = torch.cuda.current_stream(values.device).record_event() if values.is_cuda else None
+        self._arrival = None
+        if not values.is_cuda:
+            self._copy = values.cpu()
+            return
+        self._copy = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
+        copying = _copy_stream(values.device.index, "to the host")
+        copying.wait_stream(torch.cuda.current_stream(values.device))
+        values.record_stream(copying)  # or later work could reuse their memory while it is being copied
+        with torch.cuda.stream(copying):
+            self._copy.copy_(values, non_blocking=True)
+        self._arrival = copying.record_event()
 
     def wait(self) -> Tensor:
         """Return the values on the CPU, once they have arrived."""
         if self._arrival is not None:
             self._arrival.synchronize()
+            self._arrival = None
         return self._copy

@@ -2,8 +2,7 @@
 
 import shlex
 import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -17,12 +16,12 @@ from midway_hub._utils.files.atomic import no_empty_folder, whole_file, write_te
 from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.progress import Progress, no_progress
+from midway_hub._utils.threads import OrderedPool
 from midway_hub.app import figures, overview, pages
 from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import Model
 from midway_hub.media.drawing import strip
 from midway_hub.media.own_outputs import DEMO_FILES, DEMO_PAGE, has_demo
-from midway_hub.models.batching.workers import submit_or_defer
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
 
@@ -166,15 +165,15 @@ class _Results:
         if overview.has_overview(self.net):
             predictions = overview.predict(self.net, self.clip, self.numbers, self.progress)
             self.description = overview.describe(predictions)
-            with ThreadPoolExecutor(1) as pool:  # encoding the GIF takes seconds, on one core
-                paths = submit_or_defer(pool, lambda: overview.write_overview(predictions, self.out, model=self.model))
+            with OrderedPool[Sequence[Path]]("overview", threads=1) as pool:  # a GIF takes seconds, on one core
+                pool.submit(lambda: overview.write_overview(predictions, self.out, model=self.model))
                 if predictions.segmentation is not None:
                     self._segmentation(len(predictions.segmentation.names))
                 if predictions.flow is not None:
                     self._flow(predictions.flow)
                 if predictions.tracks is not None:
                     self._tracks(predictions.tracks, predictions.frames)
-            self.files += [path.name for path in paths()]
+                self.files += [path.name for paths in pool.remaining() for path in paths]
 
         if self.net.config.dynamics:
             numbers = range(self.clip.source, self.clip.source + self.clip.far + 1, self.clip.far)

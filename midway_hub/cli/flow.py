@@ -132,7 +132,7 @@ def flow(
     from midway_hub.inference.core.stored_models import model_of_record
     from midway_hub.inference.flow.comparison import Comparison
     from midway_hub.inference.flow.drawing import FlowStyle
-    from midway_hub.inference.flow.function import FlowOptions, computed_ahead
+    from midway_hub.inference.flow.function import FlowOptions
     from midway_hub.inference.flow.writer import write_flow_pair, write_flow_video
     from midway_hub.jobs.records import read_record
     from midway_hub.media.outputs import output_suffix
@@ -226,9 +226,8 @@ def flow(
             write = partial(comparison.write_video, progress=bars) if is_video else comparison.write_pair
             facts = write(clip, path, largest=max_flow)
         elif is_video:
-            results = midway_hub.flow(clip, model=net, progress=bars, **opt.keywords(options))
-            with closing(computed_ahead(results, net, clip, options)) as ahead:
-                facts = write_flow_video(ahead, first_frames(clip, "flow"), path, look)
+            with closing(midway_hub.flow(clip, model=net, progress=bars, **opt.keywords(options))) as results:
+                facts = write_flow_video(results, first_frames(clip, "flow"), path, look)
         else:
             results = midway_hub.flow(clip, model=net, progress=False, **opt.keywords(options))
             files: dict[str, Any] = {"bidirectional": bidirectional, "kitti": kitti, "preview": preview}

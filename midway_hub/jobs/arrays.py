@@ -1,7 +1,7 @@
 """The job that stores the rows of an `Extractor`, as for features and motion latents."""
 
 from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, cast
 
@@ -14,11 +14,7 @@ from midway_hub.inference.core.stored_models import name_to_store
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.file_job import FileJob, FileTask
 from midway_hub.jobs.pipeline import batched_outcomes
-from midway_hub.jobs.runner import (
-    Outcome,
-    Report,
-    Written,
-)
+from midway_hub.jobs.runner import Finish, Outcome, Report, Written
 from midway_hub.media.sources import Sources, StrPath
 from midway_hub.models.processing.validation import need_finite
 
@@ -54,21 +50,27 @@ class ArrayJob(FileJob):
             yield frames
 
     @torch.inference_mode()
-    def _store(self, task: FileTask, frames: Frames, results: Iterator[Any], report: Report) -> Written:
+    def _store(self, task: FileTask, frames: Frames, results: Iterator[Any], report: Report) -> Finish:
         total = self._extractor.count(frames)
         done = 0
         report(total=total)
-        with Spool(self.folder) as spool:
+        with ExitStack() as cleanup:
+            spool = cleanup.enter_context(Spool(self.folder))
             for rows in self._extractor.rows(frames, results):
                 for name, values in rows.items():
                     need_finite(values, name, where=f" in row {done}")
                     spool.append(name, values)
                 done += 1
                 report(done=done, total=total)
+            kept = cleanup.pop_all()
+
+        def save() -> Written:
             format = cast(FileFormat, task.output.suffix[1:].lower())
-            with self._writing(task):
+            with kept, self._writing(task):
                 spool.save(task.output, {} if format == "npy" else self._metadata(task, frames), format)
-        return Written(task.source, task.output, done, frames.clip.note)
+            return Written(task.source, task.output, done, frames.clip.note)
+
+        return save
 
     def _metadata(self, task: FileTask, frames: Frames) -> dict[str, str]:
         loaded = self._settings.net.load_report

@@ -80,6 +80,7 @@ class FileJob(Job[FileTask]):
         root: Path | None = None,
     ) -> None:
         self._settings = settings
+        self.net = settings.net
         self.sources = with_shared_scales(sources.items, settings.reading)
         self._left_out = sources.left_out
         self.overwrite = overwrite

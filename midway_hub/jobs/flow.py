@@ -1,11 +1,12 @@
 """The flow of many clips and pairs as numbered files in a folder that a later run can resume."""
 
+import threading
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from itertools import groupby, islice
+from itertools import groupby, islice, repeat
 from pathlib import Path, PurePosixPath
 from typing import Any, Unpack
 
@@ -13,6 +14,7 @@ from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub._utils.messages import some_of
+from midway_hub._utils.threads import map_in_threads
 from midway_hub.inference.core.inputs import first_frames, open_source
 from midway_hub.inference.flow.drawing import DEFAULT_LOOK, ColourScale, FlowStyle, common_scale
 from midway_hub.inference.flow.function import FlowOptions, FrameAfterGap, predict_clips
@@ -23,7 +25,7 @@ from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request
 from midway_hub.jobs.receipts import Receipt, describe_edits
 from midway_hub.jobs.records import ADVICE, LOOK, OutputExistsError, read_record
-from midway_hub.jobs.runner import JobResult, Outcome, Outputs, Report, RunOptions, Written, run_job
+from midway_hub.jobs.runner import Finish, JobResult, Outcome, Outputs, Report, RunOptions, Written, run_job
 from midway_hub.jobs.truncation import is_readable
 from midway_hub.media.bars import without_bars
 from midway_hub.media.clip import Clip, Frame, Reading
@@ -165,6 +167,7 @@ class FlowJob(FolderJob[FlowTask]):
     tally: Tally = field(default_factory=Tally)  # of the pairs that were written, also for a clip that fails later
     kept: list[int] = field(default_factory=list)  # how many pairs existed, of each clip that was resumed
     notes: list[str] = field(default_factory=list)  # on single clips, such as where one is cut off
+    _counting: threading.Lock = field(default_factory=threading.Lock)
 
     def make_request(self) -> dict[str, Any]:
         """Formats are left out, so that more can be added."""
@@ -261,12 +264,10 @@ class FlowJob(FolderJob[FlowTask]):
             missing = [position for position, name in enumerate(names) if not self._has(task, name)]
             yield _Pairs(clip, names, [*_consecutive(missing)])
 
-    def _store(self, task: FlowTask, pairs: _Pairs, results: Iterator[FlowResult], report: Report) -> Written:
+    def _store(self, task: FlowTask, pairs: _Pairs, results: Iterator[FlowResult], report: Report) -> Written | Finish:
         if task.pair_name is not None:
             (result,) = results
-            self._write(task, task.pair_name, result, self.look.largest or common_scale([result.flow]))
-            self.outputs(task).finish(task.receipt)
-            return Written(task.source, task.output, count=1)
+            return partial(self._store_pair, task, task.pair_name, result)
 
         if pairs.clip.note:
             self.notes.append(f"{task.source}: {pairs.clip.note}")
@@ -281,12 +282,18 @@ class FlowJob(FolderJob[FlowTask]):
         is_updated = self.overwrite or not _is_other_file(colours, pairs.names)
         with task.receipt.writing(extended, Backup(self.folder, overwrite=is_updated)):
             for run in pairs.missing:
-                for name, result, largest in self._with_scales(islice(results, len(run)), pairs.names, run, colours):
-                    self._write(task, name, result, largest)
-                    done += 1
-                    report(done=done, total=total)
+                scaled = self._with_scales(islice(results, len(run)), pairs.names, run, colours)
+                with closing(map_in_threads(lambda each: self._write(task, *each), scaled, self.writers)) as written:
+                    for _ in written:
+                        done += 1
+                        report(done=done, total=total)
         self._clip_outputs(task, pairs).finish(task.receipt)
         return Written(task.source, task.output, count, pairs.clip.note)
+
+    def _store_pair(self, task: FlowTask, name: str, result: FlowResult) -> Written:
+        self._write(task, name, result, (self.look.largest or common_scale([result.flow])) if self._draws else 0.0)
+        self.outputs(task).finish(task.receipt)
+        return Written(task.source, task.output, count=1)
 
     @property
     def _look(self) -> list[Any]:
@@ -308,8 +315,8 @@ class FlowJob(FolderJob[FlowTask]):
         if self._draws:
             write_json(colours, steps)  # drops the scale of files that are being replaced
 
-        for result, name in zip(results, names[positions.start : positions.stop], strict=True):
-            largest = scale.of(result.flow, reliable=bool(result.reliable)) if self._draws else 0.0
+        scaled = scale.along(results) if self._draws else zip(results, repeat(0.0))
+        for (result, largest), name in zip(scaled, names[positions.start : positions.stop], strict=True):
             if self._draws and scale.largest > recorded:
                 recorded = scale.largest
                 steps[name] = recorded
@@ -317,6 +324,7 @@ class FlowJob(FolderJob[FlowTask]):
             yield name, result, largest
 
     def _write(self, task: FlowTask, name: str, result: FlowResult, largest: float) -> None:
+        """Write the missing files of a pair, in any thread."""
         forward, backward = self._files(task.output, name)
         look = replace(self.look, legend=self.look.legend and "corner")  # so that images keep the frames' size
         files = self._variants(task.output, name)
@@ -325,7 +333,8 @@ class FlowJob(FolderJob[FlowTask]):
             raise ValueError(describe_edits(edited))
         with task.receipt.writing(missing, Backup(self.folder, overwrite=self.overwrite)):
             write_flow_files(result, forward, list(backward), look=look, largest=largest, keep=files.keys() - missing)
-        self.tally.add(result)
+        with self._counting:
+            self.tally.add(result)
 
     def _prepare_folder(self, folder: Path, names: Sequence[str]) -> None:
         """Create the folder for pairs of these names; a ValueError refuses clashes among them or with other files."""

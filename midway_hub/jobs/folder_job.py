@@ -35,7 +35,6 @@ class FolderJob[FolderTaskT: FolderTask](Job[FolderTaskT]):
     """A `Job` with one request for its whole folder.
 
     Attributes:
-        net: The network, or another estimator.
         reading: Which frames of each clip are read, and how.
     """
 

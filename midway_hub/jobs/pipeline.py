@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, closing
 from functools import partial
 from typing import Any
 
-from midway_hub.jobs.runner import Outcome, Report, Task, Written
+from midway_hub.jobs.runner import Finish, Outcome, Report, Task, Written
 
 
 def batched_outcomes[TaskT: Task, Opened, Result](
@@ -15,7 +15,7 @@ def batched_outcomes[TaskT: Task, Opened, Result](
     open_task: Callable[[TaskT], AbstractContextManager[Opened]],
     read: Callable[[Opened], Iterable[Any]],
     compute: Callable[[Iterable[Iterable[Any]]], Generator[Iterator[Result]]],
-    write: Callable[[TaskT, Opened, Iterator[Result], Report], Written],
+    write: Callable[[TaskT, Opened, Iterator[Result], Report], Written | Finish],
 ) -> Generator[Outcome]:
     """Yield the outcome of every task. An error in any of the steps concerns only the task that caused it.
 
@@ -24,7 +24,7 @@ def batched_outcomes[TaskT: Task, Opened, Result](
         open_task: Opens a task's source, in the decoding thread.
         read: Returns its frames, likewise. The source is closed after the last one.
         compute: Maps the frames of all sources to one iterator of results for each, as `Batcher.map_clips` does.
-        write: Writes the output of a task.
+        write: Writes the output of a task, as an `Outcome` does.
     """
     waiting: deque[list[Opened]] = deque()  # for each source that is being read, what `open_task` gave, if anything
 
@@ -39,7 +39,7 @@ def batched_outcomes[TaskT: Task, Opened, Result](
             waiting.append(slot)
             yield frames_of(task, slot)
 
-    def outcome(task: TaskT, slot: list[Opened], results: Iterator[Result], report: Report) -> Written:
+    def outcome(task: TaskT, slot: list[Opened], results: Iterator[Result], report: Report) -> Written | Finish:
         if not slot:
             next(results)  # raises the error of opening it
         return write(task, slot[0], results, report)

@@ -4,6 +4,7 @@ A file counts as unchanged while its size and times are. Otherwise its checksum 
 In a folder without a record, the outputs carry their own checksums, and a receipt only saves verifying them again.
 """
 
+import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
@@ -24,7 +25,7 @@ DISCARDED = Entry(size=-1, times="", checksum=0, variant="")  # of a file that i
 
 
 class Receipt:
-    """The receipt of one source. Only writing outputs needs write access.
+    """The receipt of one source. Only writing outputs needs write access, and several threads may do that at once.
 
     Args:
         store: The receipts of the job's output folder.
@@ -45,6 +46,7 @@ class Receipt:
         self._store = store
         self._name = name
         self._selection = selection
+        self._lock = threading.RLock()
         self._outdated: dict[str, Entry] = {}  # files that it listed before it discarded them
         self._is_changed = False  # since the store last got it
         self._is_journaled = False  # whether its journal has every change
@@ -139,7 +141,8 @@ class Receipt:
             for path in files:
                 if not backup.overwrite and path.is_file() and not self._is_as_written(path):
                     backup.move(path)
-            self.discard(files)
+            with self._lock:
+                self.discard(files)
             yield
         self.add(files)
 
@@ -195,18 +198,21 @@ class Receipt:
 
     def _change(self, line: Mapping[str, Any]) -> None:
         """Apply a line in memory. A receipt of another request or input is replaced."""
-        if not self.is_current:
-            self._data = ReceiptData(self._store.request, self.inputs.stamp, self.inputs.checksum, DECODING_REVISION)
-            self.exists = self._has_request = self.has_same_input = True
-        self._data.update(line)
-        self._is_changed = True
-        self._is_journaled = self._is_verified = False
+        with self._lock:
+            if not self.is_current:
+                inputs = self.inputs
+                self._data = ReceiptData(self._store.request, inputs.stamp, inputs.checksum, DECODING_REVISION)
+                self.exists = self._has_request = self.has_same_input = True
+            self._data.update(line)
+            self._is_changed = True
+            self._is_journaled = self._is_verified = False
 
     def _write(self, line: Mapping[str, Any]) -> None:
-        can_append = self._is_journaled and self.is_current
-        self._change(line)
-        self._store.write_journal(self._name, self._data, line if can_append else None)
-        self._is_journaled = True
+        with self._lock:
+            can_append = self._is_journaled and self.is_current
+            self._change(line)
+            self._store.write_journal(self._name, self._data, line if can_append else None)
+            self._is_journaled = True
 
     def _is_intact(self, key: str) -> bool:
         entry = self._data.files.get(key, DISCARDED)

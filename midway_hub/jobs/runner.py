@@ -8,7 +8,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing, nullcontext, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypedDict
@@ -18,7 +18,9 @@ from midway_hub._utils.launch import current_launch
 from midway_hub._utils.memory import OUT_OF_MEMORY, is_out_of_memory
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.progress import JobProgress
+from midway_hub._utils.threads import OrderedPool, spare_cores
 from midway_hub.inference.core.array_files import StorageError
+from midway_hub.inference.core.models import is_network
 from midway_hub.jobs.disk_forecast import DiskForecast
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
@@ -113,10 +115,13 @@ class Outputs:
         receipt.finish(self.files, count=self.count, note=self.note)
 
 
-Outcome = Callable[[Report], Written]
-"""Writes the missing files of one task and finishes its receipt, or raises that task's error.
+Finish = Callable[[], Written]
+"""The rest of a task, which needs no more results. It may run in any thread, beside the next tasks."""
 
-Files appear atomically, since a process may die.
+Outcome = Callable[[Report], Written | Finish]
+"""Writes the missing files of one task and finishes its receipt, or leaves that to a `Finish`.
+
+It raises that task's error. Files appear atomically, since a process may die.
 """
 
 
@@ -129,6 +134,7 @@ class Job[TaskT: Task](ABC):
         overwrite: Whether outputs may be replaced that were edited, or made in another way.
         request: What all outputs depend on besides their sources, as JSON values.
         receipts: The receipts of the folder.
+        net: The network, or another estimator.
         copies: How often the outputs end up on the disk; 2 if they are merged into a table.
         smaller_with: The options of its command that make the outputs smaller.
     """
@@ -138,8 +144,14 @@ class Job[TaskT: Task](ABC):
     overwrite: bool
     request: Mapping[str, Any]
     receipts: ReceiptStore
+    net: Any
     copies = 1
     smaller_with: Sequence[str] = ()
+
+    @property
+    def writers(self) -> int:
+        """How many threads write behind the network. There are none if that needs the cores itself."""
+        return 0 if is_network(self.net) and self.net.device.type == "cpu" else spare_cores()
 
     @abstractmethod
     def plan(self, share: slice) -> Sequence[TaskT]:
@@ -261,36 +273,56 @@ def _run_tasks[TaskT: Task](
     if unfinished:
         output_folder(job.folder)
     forecast = DiskForecast(job, [*unfinished.values()], world_size)
+    pool = OrderedPool[tuple[int, Written | Failure]]("writer", job.writers)
 
-    with timed(result.timing), closing(job.process([*unfinished.values()])) as outcomes:
-        for position, task in enumerate(tasks):
-            report = partial(_report, progress, JobProgress(task.source.title, position + 1, len(tasks)))
-            if position not in unfinished:
-                result.skipped.append(Written(task.source, task.output, count=0))
-                report(state="skipped")
-                continue
+    def report(position: int, **state: Any) -> None:
+        if progress is not None:
+            progress(JobProgress(tasks[position].source.title, position + 1, len(tasks), **state))
 
-            write = next(outcomes)
-            try:
-                written = write(report)
-            except Exception as error:
-                reason = _failure_reason(error)
-                if reason is None:
-                    raise
-                logger.debug("%s failed", task.source, exc_info=True)
-                result.failed.append(Failure(task.source, reason))
-                report(state="failed")
-            else:
-                result.done.append(written)
+    def record(endings: Iterable[tuple[int, Written | Failure]]) -> None:
+        for position, ending in endings:
+            task = tasks[position]
+            if isinstance(ending, Failure):
+                result.failed.append(ending)
+                report(position, state="failed")
+            elif position in unfinished:
+                result.done.append(ending)
                 forecast.add(task)
-                report(state="done", done=written.count, total=written.count)
+                report(position, state="done", done=ending.count, total=ending.count)
+            else:
+                result.skipped.append(ending)
+                report(position, state="skipped")
             if task.receipt is not None:
                 task.receipt.put_away()
 
+    def report_frames(position: int, *, done: int = 0, total: int = 0) -> None:
+        record(pool.ready())
+        if not pool:  # or it would come before the end of an earlier task
+            report(position, done=done, total=total)
 
-def _report(progress: Callable[[JobProgress], None] | None, start: JobProgress, **changes: Any) -> None:
-    if progress is not None:
-        progress(replace(start, **changes))
+    def finish(position: int, ending: Written | Finish | Failure) -> tuple[int, Written | Failure]:
+        return position, _attempt(tasks[position], ending) if callable(ending) else ending
+
+    with timed(result.timing), closing(job.process([*unfinished.values()])) as outcomes, pool:
+        for position, task in enumerate(tasks):
+            ending: Written | Finish | Failure = Written(task.source, task.output, count=0)
+            if position in unfinished:
+                ending = _attempt(task, partial(next(outcomes), partial(report_frames, position)))
+            pool.submit(partial(finish, position, ending))
+            record(pool.ready())
+        record(pool.remaining())
+
+
+def _attempt[T](task: Task, step: Callable[[], T]) -> T | Failure:
+    """Return the result of a step, or the failure if its error concerns only this task."""
+    try:
+        return step()
+    except Exception as error:
+        reason = _failure_reason(error)
+        if reason is None:
+            raise
+        logger.debug("%s failed", task.source, exc_info=True)
+        return Failure(task.source, reason)
 
 
 def _failure_reason(error: Exception) -> str | None:

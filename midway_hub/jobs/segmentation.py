@@ -1,7 +1,7 @@
 """The segmentation of many images and videos, one file each, in a folder that a later run can resume."""
 
 import copy
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import groupby
@@ -24,7 +24,7 @@ from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request
 from midway_hub.jobs.receipts import Receipt, describe_edits
 from midway_hub.jobs.records import LOOK, read_record
-from midway_hub.jobs.runner import JobResult, Outcome, Outputs, Report, RunOptions, Written, run_job
+from midway_hub.jobs.runner import Finish, JobResult, Outcome, Outputs, Report, RunOptions, Written, run_job
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.identity import InputFiles
 from midway_hub.media.outputs import resumable_folder
@@ -201,10 +201,13 @@ class LabelJob(FolderJob[LabelTask]):
                 open_task=lambda task: open_source(task.source, self.reading),
                 read=partial(_read, self.net, options=options),
                 compute=partial(predict_clips, self.net, options=options),
-                write=self._write,
+                write=self._image if kind == "image" else self._write,
             )
 
-    def _write(self, task: LabelTask, clip: Clip, results: Iterator[SegmentationResult], report: Report) -> Written:
+    def _image(self, task: LabelTask, clip: Clip, results: Iterator[SegmentationResult], report: Report) -> Finish:
+        return partial(self._write, task, clip, [*results], report)
+
+    def _write(self, task: LabelTask, clip: Clip, results: Iterable[SegmentationResult], report: Report) -> Written:
         for path in filter(None, (task.output, task.labels)):
             path.parent.mkdir(parents=True, exist_ok=True)
         outputs = self._outputs(task, clip.numbers)

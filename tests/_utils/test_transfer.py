@@ -1,12 +1,8 @@
-"""Copies that overlap a GPU's work."""
-
-from contextlib import contextmanager
-from unittest.mock import Mock
+"""Copies that overlap a GPU's work. `test_simulated_gpu.py` checks their order."""
 
 import pytest
 import torch
 
-from midway_hub._utils import transfer
 from midway_hub._utils.transfer import Download, send_batch
 
 
@@ -14,36 +10,6 @@ def test_cpu_needs_no_copy():
     values = torch.arange(3)
     assert send_batch(values, torch.device("cpu")) is values
     assert Download(values).wait() is values
-
-
-def test_batch_is_awaited_and_kept_for_its_reader(monkeypatch):
-    calls = Mock()
-
-    @contextmanager
-    def use(stream):
-        calls.enter(stream)
-        yield
-        calls.leave()
-
-    monkeypatch.setattr(torch.cuda, "current_stream", lambda device: calls.computing)
-    monkeypatch.setattr(torch.cuda, "stream", use)
-    monkeypatch.setattr(transfer, "_copy_stream", lambda index: "copying")
-    send_batch(Mock(is_cpu=True, to=calls.copy), torch.device("cuda", 0))
-
-    order = [name for name, *_ in calls.mock_calls]
-    assert order == ["enter", "copy", "leave", "computing.wait_stream", "copy().record_stream"]
-    calls.enter.assert_called_with("copying")
-    calls.computing.wait_stream.assert_called_with("copying")
-    calls.copy().record_stream.assert_called_with(calls.computing)
-
-
-def test_download_waits_for_the_event_behind_its_copy(monkeypatch):
-    calls = Mock()
-    monkeypatch.setattr(torch.cuda, "current_stream", lambda device: calls.stream)
-    download = Download(calls.values)
-    assert [name for name, *_ in calls.mock_calls] == ["values.to", "stream.record_event"]
-    assert download.wait() is calls.values.to.return_value
-    assert calls.mock_calls[-1][0] == "stream.record_event().synchronize"
 
 
 @pytest.mark.gpu

@@ -68,7 +68,7 @@ def counting(monkeypatch):
 
     def count(source, target, flow):
         counted.extend([1] * len(flow))
-        return [False] * len(flow)
+        return flow.new_zeros(len(flow)).bool()
 
     monkeypatch.setattr("midway_hub.inference.flow.function.unreliable_pairs", count)
     return counted

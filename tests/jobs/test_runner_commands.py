@@ -261,7 +261,9 @@ def test_flow_leaves_no_thread_and_changes_no_setting(threads, tmp_path, monkeyp
         ran = run_cli("flow", clip, "-o", tmp_path / out, "-m", model, "--device", "cpu")
         assert ran.exit_code == (130 if interrupted else 0)
         assert [
-            thread for thread in set(threading.enumerate()) - before if thread.name.startswith(("worker", "ahead"))
+            thread
+            for thread in set(threading.enumerate()) - before
+            if thread.name.startswith(("worker", "writer", "encoder"))
         ] == []
 
 

@@ -34,7 +34,13 @@ def replace_or_die(source, target, replace=os.replace):
         os.kill(os.getpid(), signal.SIGKILL)
     replace(source, target)
 
-event = sys.argv.pop(1)
+event, _, threads = sys.argv.pop(1).partition(", ")
+if threads:  # as beside a GPU
+    from midway_hub.jobs import runner
+    from midway_hub.models.batching import batcher
+    os.process_cpu_count = lambda: 16
+    runner.Job.writers = 4
+    batcher._count_readers = lambda device: 4
 if event == "kill":  # when an output is complete, but does not have its name yet
     os.replace = replace_or_die
 if event == "full disk":
@@ -84,7 +90,10 @@ def test_job_ends_with_the_same_bytes(root, job):
     expected = finish(new_folder())
     assert expected.items() > NOTES.items()
 
-    for event, code in (("kill", -signal.SIGKILL), ("full disk", 1)):
+    events = {"kill": -signal.SIGKILL, "full disk": 1}
+    if job in ("features", "flow", "segment"):
+        events |= {f"{event}, in threads": code for event, code in events.items()} | {"none, in threads": 0}
+    for event, code in events.items():
         ran = run_python(*arguments(event), cwd=new_folder())
         assert (ran.returncode, "Traceback" in ran.stderr) == (code, False), ran.stderr
         assert finish(root / "work") == expected, event

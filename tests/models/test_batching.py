@@ -16,7 +16,7 @@ from midway_hub.inference.flow import function as flow
 from midway_hub.inference.masks.per_frame import SegmentOptions
 from midway_hub.inference.segmentation import function as segmentation
 from midway_hub.media.clip import Frame, FrameOrigin
-from midway_hub.models.batching import Batcher, Row, download, gather, mark_first, timing, upload
+from midway_hub.models.batching import Batcher, HostRows, Row, gather, mark_first, timing, upload
 from midway_hub.models.batching.batcher import _count_readers
 from midway_hub.models.batching.readers import read_in_order
 from midway_hub.models.running.flow import FlowEstimator
@@ -239,7 +239,7 @@ def test_upload_keeps_uint8_and_mixes_kinds(frames):
 
 
 def test_downloaded_rows_do_not_keep_the_batch():
-    assert all(row.base is None for row in download(torch.zeros(3, 2)))
+    assert all(row.base is None for row in HostRows(torch.zeros(3, 2)))
 
 
 @pytest.mark.parametrize(

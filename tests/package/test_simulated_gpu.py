@@ -59,6 +59,11 @@ def test_a_task_waits_per_batch_and_not_per_frame(results, name, limit):
     assert 0 < sum(waits.values()) <= limit, waits
 
 
+@pytest.mark.parametrize("name", gpu_scenarios.BATCHED_TASKS)
+def test_device_has_work_while_a_task_waits(results, name):
+    assert results[f"stalls of {name}"]["waits"] == {}
+
+
 def test_only_the_documented_methods_use_nondeterministic_kernels(results):
     found = {
         name

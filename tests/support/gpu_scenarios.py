@@ -13,10 +13,12 @@ import sys
 import threading
 import traceback
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from unittest.mock import Mock, patch
 
 import numpy as np
+import pytest
 import torch
 from commands import invoke
 from disc_clips import disc_frames
@@ -29,6 +31,7 @@ from training_runs import without_plots
 
 import midway_hub
 from midway_hub import MidwayNetwork, open_video
+from midway_hub._utils.transfer import Download, send_batch, to_device
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.pca import PcaBasis, motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
@@ -36,7 +39,8 @@ from midway_hub.cli import app as hub_commands
 from midway_hub.inference.masks.smoothing import smooth_along_flow
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.batching import Batcher
+from midway_hub.models.batching import Batcher, HostRows
+from midway_hub.models.processing.validation import need_finite
 from midway_hub.tracking.moving.background import Background
 from midway_hub.tracking.moving.by_features import Appearance, MotionCues
 from midway_hub.tracking.objects.refiner import refine_moving
@@ -214,6 +218,70 @@ def task_waits(task, options):
     return dict(waits[2] - waits[1])
 
 
+def task_stalls(task, options):
+    """Return the waits that leave the device idle in two more batches, whose results have to be the CPU's."""
+    with open_video(sample_clip()) as video:
+        clip = video.get_frames(range(60, 81))[:, ::8, ::10].copy()
+    run_on = partial(getattr(midway_hub, task), batch=4, progress=False, **options)
+    expected = run_on(clip, device="cpu")
+    stalls = []
+    for count in (2, 13, 21):  # the first run loads the model
+        with counted() as cost:
+            result = run_on(clip[:count], device="cuda")
+        stalls.append(cost.stalls)
+    arrays = (getattr(each, each._ARRAYS[0]) if task in ("flow", "segment") else each for each in (result, expected))
+    assert np.isclose(*arrays, atol=1e-3).mean() > 0.999
+    return dict(stalls[2] - stalls[1])
+
+
+def overlapped_failures():
+    """A batch that is not finite, or too large, is repeated once the one before it has been read."""
+
+    def invert(numbers):
+        if len(numbers) > 2:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        inverse = 1 / to_device(np.float32(numbers), "cuda")
+        need_finite(inverse, "the inverse")
+        return HostRows(inverse)
+
+    for batch in (2, 4):
+        results = Batcher(torch.device("cuda"), batch).map(invert, [1, 2, 4, 8, 16, 0, 32, 64], lambda _: [(1, 1)])
+        assert [*islice(results, 5)] == [1, 0.5, 0.25, 0.125, 0.0625]
+        with pytest.raises(ValueError, match="the inverse"):
+            next(results)
+
+
+def transfers():
+    """Batches go there and back while later ones are launched."""
+    downloads = []
+    for number in range(3):
+        batch = send_batch(torch.full((4,), number).pin_memory(), torch.device("cuda"))
+        downloads.append(Download(2 * batch))
+    assert [download.wait().tolist() for download in downloads] == [[0] * 4, [2] * 4, [4] * 4]
+
+
+def stream_mistakes():
+    """The same is noticed to be wrong without any one of its waits, or if it reuses a buffer."""
+
+    def reuse_a_buffer():
+        buffer = torch.zeros(4).pin_memory()
+        batch = send_batch(buffer, torch.device("cuda"))
+        buffer += 1
+        Download(batch).wait()
+
+    with patch("pretend_streams.Event.synchronize"), pytest.raises(AssertionError):
+        transfers()
+    for mistake, program, faults in [
+        (patch("pretend_streams.Stream.wait_stream"), transfers, 2),
+        (patch.object(type(torch.zeros(1, device="cuda")), "record_stream"), transfers, 2),
+        (contextlib.nullcontext(), reuse_a_buffer, 1),
+    ]:
+        with mistake, contextlib.suppress(AssertionError):
+            program()
+        assert len(SEEN.faults) == faults, SEEN.faults  # one for each direction
+        SEEN.faults.clear()
+
+
 def prepare_step(recipe, overrides):
     kind_of_run = kind(kind_of(recipe))
     training = kind_of_run(kind_of_run.load(recipe, f"{ENGINE} {overrides}".split()), Path("unused"))
@@ -374,6 +442,10 @@ BATCHED_TASKS = {
 }
 SCENARIOS = {
     **{f"waits of {name}": partial(task_waits, name, options) for name, options in BATCHED_TASKS.items()},
+    **{f"stalls of {name}": partial(task_stalls, name, options) for name, options in BATCHED_TASKS.items()},
+    "overlapped failures": overlapped_failures,
+    "transfers": transfers,
+    "stream mistakes": stream_mistakes,
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},
     "analysis": analysis,
     "mask refiner": mask_refiner,

@@ -7,7 +7,8 @@
 Its tensors are a wrapper subclass that says `cuda:0` and carries CUDA's dispatch keys. So code takes its CUDA branches,
 and torch itself applies CUDA's autocast lists and refuses `.numpy()`. Needs a CUDA build of torch, and no driver.
 It counts kernels, waits for the device, floating point operations and transferred bytes: see `counted`.
-It says nothing of speed, memory, kernels' own rounding and limits, streams, NCCL or torch.compile.
+It notices a missing wait between streams, or for a copy: see `pretend_streams`.
+It says nothing of speed, memory, kernels' own rounding and limits, NCCL or torch.compile.
 It uses torch's private hooks. It cannot be undone entirely: give it a process of its own.
 """
 
@@ -15,14 +16,17 @@ import ctypes
 import os
 import runpy
 import sys
+import threading
+import time
 import warnings
 from collections import Counter
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from unittest.mock import patch
 
 import torch
+from pretend_streams import DEFAULT, Host, Memory, Stream, host, is_pinned, pinned, use_stream
 from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
 
 aten, CPU, GPU = torch.ops.aten, torch.device("cpu"), torch.device("cuda", 0)
@@ -46,9 +50,9 @@ def is_supported():
 
 
 def line():
-    """Return the innermost line that is running outside installed packages and this file."""
+    """Return the innermost line that is running outside installed packages and the simulation."""
     frame = sys._getframe()
-    while frame and (frame.f_globals is globals() or "/lib/python" in frame.f_code.co_filename):
+    while frame and any(part in frame.f_code.co_filename for part in ("support/pretend_", "/lib/python")):
         frame = frame.f_back
     return f"{frame.f_code.co_filename}:{frame.f_lineno}" if frame else "?"
 
@@ -69,6 +73,7 @@ class OnGpu(torch.Tensor):
         with torch._C._InferenceMode(held.is_inference()):  # views of ordinary tensors stay ordinary
             self = torch.Tensor._make_wrapper_subclass(cls, held.shape, device=GPU, **layout)
         self.held = held
+        self.memory = Memory(host.stream, host.stream, host.stream.clock[host.stream])
         return self
 
     def __init__(self, held):
@@ -76,7 +81,7 @@ class OnGpu(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, op, types, args=(), kwargs=None):
-        return compute(op, args, kwargs or {})
+        return call(op, args, kwargs or {})
 
     # What torch refuses of any subclass, though a GPU can do it; and torch's words for what a GPU cannot.
     def tolist(self):
@@ -96,6 +101,9 @@ class OnGpu(torch.Tensor):
     def __reduce_ex__(self, protocol):  # saved as a CPU tensor
         return self.held.__reduce_ex__(protocol)
 
+    def record_stream(self, stream):
+        self.memory.recorded.add(stream)
+
     def data_ptr(self):
         return self.held.data_ptr()
 
@@ -109,7 +117,7 @@ class OnGpu(torch.Tensor):
     @data.setter
     def data(self, value):
         torch.Tensor.data.__set__(self, value)
-        self.held = value.held
+        self.held, self.memory = value.held, value.memory
 
 
 def map_tensors(function, value):
@@ -123,6 +131,36 @@ def map_tensors(function, value):
     return value
 
 
+def is_queued(op, args, kwargs):
+    """Return whether a copy leaves the host free. Into memory that is not pinned, none does."""
+    is_pageable = op.overloadpacket is aten.copy_ and not isinstance(args[0], OnGpu) and not is_pinned(args[0])
+    return bool(kwargs.get("non_blocking") or args[2:] == (True,)) and not is_pageable
+
+
+def wait(clock):
+    """Let the host wait for the device's work up to a clock."""
+    seen.waits[line()] += 1
+    if seen.cost is not None and clock[DEFAULT] == DEFAULT.clock[DEFAULT]:
+        seen.cost.stalls[line()] += 1
+    with device_time():
+        for fault in host.settle(clock):
+            refuse(fault)
+
+
+@contextmanager
+def device_time():
+    """Within `counted`, note the CPU time of a block as the device's."""
+    if seen.cost is None or getattr(host, "is_timing", False):
+        yield
+        return
+    cost, start, host.is_timing = seen.cost, time.thread_time(), True
+    try:
+        yield
+    finally:
+        host.is_timing = False
+        cost.seconds[threading.current_thread()] += time.thread_time() - start
+
+
 def check(op, args, kwargs, tensors, on_gpu):
     """Refuse what CUDA refuses of one operation, and note where the host would wait for the device."""
     kind = op.overloadpacket
@@ -131,8 +169,8 @@ def check(op, args, kwargs, tensors, on_gpu):
     seen.pid = seen.pid or os.getpid()
     on_cpu = [t for t in tensors if not isinstance(t, OnGpu) and t.device == CPU]
     if kind in COPIES:
-        if (not on_gpu or on_cpu) and not (kwargs.get("non_blocking") or args[2:] == (True,)):
-            seen.waits[line()] += 1  # a blocking copy in either direction synchronises the stream
+        if (not on_gpu or on_cpu) and not is_queued(op, args, kwargs):
+            wait(host.stream.clock)  # a blocking copy in either direction synchronises the stream
     elif kind in INDEXING:
         indices = [t for t in args[1] if t is not None]
         if not isinstance(args[0], OnGpu) and any(isinstance(t, OnGpu) for t in indices):
@@ -140,14 +178,17 @@ def check(op, args, kwargs, tensors, on_gpu):
         elif args[2:] and args[2].ndim and isinstance(args[0], OnGpu) != isinstance(args[2], OnGpu):
             refuse(f"{op}: expected all tensors to be on the same device, but found cuda:0 and cpu")
         if any(t.dtype == torch.bool or not isinstance(t, OnGpu) for t in indices):
-            seen.waits[line()] += 1
+            wait(host.stream.clock)
     elif on_cpu and "device" not in kwargs and not op.is_view:
         # A number on the CPU may be read, but neither written to, nor stacked.
         written = op._schema.is_mutable and any(t is args[0] or t is kwargs.get("out") for t in on_cpu)
         if written or kind in (aten.cat, aten.stack) or any(t.ndim for t in on_cpu):
             refuse(f"{op}: expected all tensors to be on the same device, but found cuda:0 and cpu")
     if kind in WAITING:
-        seen.waits[line()] += 1
+        wait(host.stream.clock)
+    for tensor in () if op.is_view else tensors:
+        if isinstance(tensor, OnGpu) and (fault := tensor.memory.fault(host.stream)):
+            refuse(f"{op}: {fault}")
     if kwargs.get("generator") is not None and not isinstance(kwargs["generator"], OnGpuGenerator):
         refuse(f"{op}: expected a 'cuda' device type for generator but found 'cpu'")
     seen.ops.add(op)
@@ -160,12 +201,18 @@ class Cost:
     Attributes:
         kernels: By line, the operations that are neither views nor allocations. cuDNN may launch several for one.
         waits: By line, how often the host waited for the device.
+        stalls: Those of the waits behind which no work was queued, so that the device then stands idle.
+        calls: By thread, all operations that it asked for.
+        seconds: By thread, the CPU time in which it stood in for the device.
         flop: Floating point operations of matrix products, convolutions and attention; a multiply-add is two.
         transferred: Bytes copied between the host and the device, in both directions.
     """
 
     kernels: Counter = field(default_factory=Counter)
     waits: Counter = field(default_factory=Counter)
+    stalls: Counter = field(default_factory=Counter)
+    calls: Counter = field(default_factory=Counter)
+    seconds: Counter = field(default_factory=Counter)
     flop: int = 0
     transferred: int = 0
 
@@ -201,6 +248,15 @@ def counted():
         cost.waits = seen.waits - earlier_waits
 
 
+def call(op, args, kwargs):
+    """Take an operation from torch. A blocking copy to the host takes the host's time, which provides its memory."""
+    if seen.cost is None or (op.overloadpacket is aten._to_copy and kwargs.get("device") == CPU):
+        return compute(op, args, kwargs)
+    seen.cost.calls[threading.current_thread()] += not getattr(host, "is_timing", False)
+    with device_time():
+        return compute(op, args, kwargs)
+
+
 def compute(op, args, kwargs):
     """Run and count an operation; of a composite one, its parts."""
     if torch.is_inference_mode_enabled() and op.has_kernel_for_dispatch_key("CompositeImplicitAutograd"):
@@ -224,7 +280,10 @@ def execute(op, args, kwargs):
         return held
 
     unwrapped = map_tensors(unwrap, (args, kwargs))
+    host.stream.clock[host.stream] += not op.is_view
     check(op, args, kwargs, given.values(), on_gpu)
+    is_in_flight = op.overloadpacket in COPIES and is_queued(op, args, kwargs)
+    first, source = (args[0], args[op is aten.copy_.default]) if args else (None, None)
     args, kwargs = unwrapped
     if on_gpu and kwargs.get("device") is not None:
         kwargs = {**kwargs, "device": CPU, "pin_memory": None}
@@ -240,13 +299,25 @@ def execute(op, args, kwargs):
             tensor = given[id(result)]
             if (tensor.shape, tensor.stride()) != (result.shape, result.stride()):
                 torch.Tensor.data.__set__(tensor, OnGpu(result))
+            if isinstance(tensor, OnGpu):
+                tensor.memory.writer, tensor.memory.written = host.stream, host.stream.clock[host.stream]
             return tensor
         if on_gpu and seen.like_mps and result.dtype == torch.float64:
             refuse("Cannot convert a MPS Tensor to float64 dtype as the MPS framework doesn't support float64")
-        return OnGpu(result) if on_gpu else result
+        if not on_gpu:
+            return result
+        tensor = OnGpu(result)
+        if op.is_view and isinstance(first, OnGpu):
+            tensor.memory = first.memory
+        return tensor
 
     with torch._C._SetExcludeDispatchKeyGuard(torch._C.DispatchKey.ADInplaceOrView, False):
-        return map_tensors(placed, op(*args, **kwargs))
+        result = map_tensors(placed, op(*args, **kwargs))
+        if is_in_flight and not on_gpu:
+            host.start_download(result)
+        elif is_in_flight and not isinstance(source, OnGpu) and is_pinned(source):
+            host.start_upload(source)
+    return result
 
 
 def is_float16(*tensors):
@@ -282,20 +353,8 @@ class OnGpuGenerator(torch.Generator):
     """Stands for `torch.Generator("cuda")`, which needs a driver."""
 
 
-class Stream:
-    """Stands for a stream or an event. All work is done at once, so a missing wait goes unnoticed."""
-
-    def __init__(self, *_):
-        pass
-
-    def record_event(self):
-        return self
-
-    def wait_stream(self, other):
-        pass
-
-    def synchronize(self):
-        seen.waits[line()] += 1
+def empty(*args, pin_memory=False, plain=torch.empty, **kwargs):
+    return pinned(plain(*args, **kwargs)) if pin_memory else plain(*args, **kwargs)
 
 
 @contextmanager
@@ -346,7 +405,7 @@ def pretend_gpu(*, like_mps=False, strict=True):
 
     `like_mps` refuses float64 on it too; it still calls itself CUDA, so code that asks for "mps" first is refused.
     """
-    seen.like_mps, seen.strict = like_mps, strict
+    seen.like_mps, seen.strict, Host.wait = like_mps, strict, wait
     nothing, card = (lambda *_, **__: None), SimpleNamespace(name="Pretend GPU", total_memory=2**34, major=8, minor=0)
     # What functions of torch.cuda and torch.accelerator return.
     answers = {"is_available": True, "device_count": 1, "current_device": 0, "current_device_index": 0}
@@ -365,12 +424,11 @@ def pretend_gpu(*, like_mps=False, strict=True):
         for name, stand_in in {
             "torch.cuda.get_rng_state": lambda *_: torch.get_rng_state(),  # the device draws from the CPU's generator
             "torch.cuda.set_rng_state": lambda state, *_: torch.set_rng_state(state),
-            "torch.Tensor.pin_memory": lambda self, *_: self.clone(),
-            "torch.empty": lambda *args, pin_memory=None, empty=torch.empty, **kwargs: empty(*args, **kwargs),
-            "torch.Tensor.record_stream": nothing,
+            "torch.Tensor.pin_memory": lambda self, *_: pinned(self.clone()),
+            "torch.empty": empty,
             "torch.cuda.Stream": Stream,
-            "torch.cuda.current_stream": Stream,
-            "torch.cuda.stream": nullcontext,
+            "torch.cuda.current_stream": lambda *_: host.stream,
+            "torch.cuda.stream": use_stream,
             "torch._C._cuda_clearCublasWorkspaces": nothing,
             "torch.optim.Optimizer._accelerator_graph_capture_health_check": nothing,
             "torch.optim.optimizer._foreach_supported_types": [torch.Tensor, torch.nn.Parameter, OnGpu],
@@ -384,7 +442,7 @@ def pretend_gpu(*, like_mps=False, strict=True):
         for name in FACTORIES:  # all that makes a tensor on the device out of none that is there
             packet, _, overload = name.partition(".")
             op = getattr(getattr(aten, packet), overload or "default")
-            library.impl(op, lambda *args, op=op, **kwargs: compute(op, args, kwargs), "CUDA")
+            library.impl(op, lambda *args, op=op, **kwargs: call(op, args, kwargs), "CUDA")
         library.impl("_efficientzerotensor", aten.zeros.default, "CUDA")  # forward-mode derivatives make them
         library.impl(SDPA, attention, "AutogradCUDA")
         yield seen

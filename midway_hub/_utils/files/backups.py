@@ -5,6 +5,7 @@ import itertools
 import logging
 import os
 import shutil
+import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
@@ -18,6 +19,8 @@ from midway_hub._utils.messages import some_of
 logger = logging.getLogger("midway_hub")
 
 BACKUP_SUFFIX = ".replaced"  # of a folder with earlier versions of outputs, which are not inputs
+
+_folders_lock = threading.Lock()  # so that no thread removes an empty folder to which another is moving a file
 
 
 class Backup:
@@ -47,7 +50,8 @@ class Backup:
                 if not os.path.lexists(file):
                     _move(backup, file)
                 if not os.path.lexists(backup) or filecmp.cmp(file, backup, shallow=False):
-                    delete_files(self._place_of(file)[0], [backup])
+                    with _folders_lock:
+                        delete_files(self._place_of(file)[0], [backup])
                     continue
             kept.append(f"{file} to {backup}")
         if kept:
@@ -70,8 +74,9 @@ class Backup:
                 return None
             candidates = (folder / str(number) / name for number in itertools.count(1))
             backup = next(path for path in candidates if not os.path.lexists(path))
-            backup.parent.mkdir(parents=True, exist_ok=True)
-            _move(file, backup)
+            with _folders_lock:
+                backup.parent.mkdir(parents=True, exist_ok=True)
+                _move(file, backup)
             self._moved[file] = backup
         except OSError as error:
             if file.exists():  # otherwise another process has just moved it

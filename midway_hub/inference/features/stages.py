@@ -1,10 +1,9 @@
 """Encoder features and motion latents of a clip, computed in batches."""
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from itertools import starmap
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -17,7 +16,7 @@ from midway_hub.inference.core.stored_models import StoredModel
 from midway_hub.inference.features.motion_files import LATENTS
 from midway_hub.inference.features.stream import MotionEncoder, MotionFrames
 from midway_hub.media.clip import Clip, Frame, size_of
-from midway_hub.models.batching import CONSECUTIVE, Batcher, Marked, Pairing, Row, download
+from midway_hub.models.batching import CONSECUTIVE, Batcher, HostRows, Marked, Pairing, Row
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.running.encoded_frame import Frames
@@ -92,8 +91,8 @@ def features_of_frames(
     """Yield one row for every frame: what `keep` names, and `layer_{i}` for further blocks."""
 
     @torch.inference_mode()
-    def encode(images: list[Tensor]) -> list[Rows]:
-        return _feature_rows(net, torch.stack(images), options)
+    def encode(images: list[Tensor]) -> Iterator[Rows]:
+        return map(_feature_rows(net, torch.stack(images), options), range(len(images)))
 
     return batcher.map(encode, (image for _, image in model_inputs(batcher, processor, frames)), input_sizes)
 
@@ -112,23 +111,25 @@ def motion_of_frames(
     layers = () if features is None else features.layers
 
     @torch.inference_mode()
-    def encode(images: list[Tensor]) -> tuple[list[Rows], MotionFrames]:
+    def encode(images: list[Tensor]) -> tuple[Callable[[int], Rows], MotionFrames]:
         encoded = net.encode_frame(torch.stack(images), heads=["motion"], layers=layers)
-        rows = [{}] * len(images) if features is None else _feature_rows(net, encoded, features)
+        rows = _single_rows({}) if features is None else _feature_rows(net, encoded, features)
         return rows, encoder.encode(encoded)[1]
 
     @torch.inference_mode()
-    def infer(sources: MotionFrames, targets: MotionFrames) -> list[Rows]:
+    def infer(sources: MotionFrames, targets: MotionFrames) -> Iterator[Rows]:
         motion = encoder.motion(sources, targets)
         finest_first = zip(motion.levels[::-1], motion.latents[::-1], strict=True)
-        return _single_rows({f"{LATENTS}{level}": latents for level, latents in finest_first})
+        rows = _single_rows({f"{LATENTS}{level}": latents for level, latents in finest_first})
+        return map(rows, range(len(motion.latents[0])))
 
-    # The features wait on the host until the pair that ends in their frame is inferred.
+    # The features are read once the pair that ends in their frame is inferred.
     by_features = (
-        (row.batch[0][row.position], (is_first, cast("Row[MotionFrames]", row._replace(batch=row.batch[1]))))
+        (partial(row.batch[0], row.position), (is_first, cast("Row[MotionFrames]", row._replace(batch=row.batch[1]))))
         for is_first, row in batcher.map_rows(encode, model_inputs(batcher, processor, frames), input_sizes)
     )
-    return starmap(FrameRows, with_keys(by_features, partial(batcher.map_pairs, infer, pairing=pairing)))
+    inferred = with_keys(by_features, partial(batcher.map_pairs, infer, pairing=pairing))
+    return (FrameRows(read_features(), latents) for read_features, latents in inferred)
 
 
 def by_source(results: Iterable[tuple[Frame, FrameRows]], pairing: Pairing) -> Iterator[tuple[Frame, FrameRows]]:
@@ -165,14 +166,14 @@ def features_of_clips(
         yield from by_source(results, pairing)
 
 
-def _feature_rows(net: MidwayNetwork, images: Frames, options: FeatureOptions) -> list[Rows]:
+def _feature_rows(net: MidwayNetwork, images: Frames, options: FeatureOptions) -> Callable[[int], Rows]:
     features = net.encode(images, layers=options.layers, output_format=options.output_format, network=options.network)
     tensors = {name: getattr(features, name) for name in options.keep}
     tensors |= {f"layer_{index}": layer for index, layer in zip(options.layers, features.layers, strict=True)}
     return _single_rows(tensors)
 
 
-def _single_rows(tensors: Mapping[str, Tensor]) -> list[Rows]:
-    """Copy batches to the host, and split them into rows that keep a first axis of length 1."""
-    columns = [download(tensor.float()[:, None]) for tensor in tensors.values()]
-    return [dict(zip(tensors, row, strict=True)) for row in zip(*columns, strict=True)]
+def _single_rows(tensors: Mapping[str, Tensor]) -> Callable[[int], Rows]:
+    """Start to copy batches to the host. Return the function that reads a row, which keeps a first axis of length 1."""
+    columns = {name: HostRows(tensor.float()[:, None]) for name, tensor in tensors.items()}
+    return lambda position: {name: column[position] for name, column in columns.items()}

@@ -3,17 +3,21 @@
 import math
 import statistics
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.threads import map_in_threads
 from midway_hub.media.drawing import PAPER, inset
 from midway_hub.media.flow import draw_arrows, flow_picture, flow_wheel
 from midway_hub.media.flow.pictures import vector_lengths
+
+if TYPE_CHECKING:
+    from midway_hub.inference.flow.result import FlowResult
 
 WHEEL_SHARE = 0.3  # of the image's short side that the colour wheel takes
 MIN_WHEEL = 64  # pixels; a smaller wheel is left out
@@ -119,13 +123,24 @@ class ColourScale:
 
     def of(self, flow: np.ndarray, *, reliable: bool = True) -> float:
         """Return the scale in pixels for the next pair's flow (H, W, 2)."""
+        return self._next(self._length(flow), reliable)
+
+    def along(self, pairs: Iterable[FlowResult]) -> Iterator[tuple[FlowResult, float]]:
+        """Yield the next pairs with their scales. Their flow is measured in threads."""
+        for pair, length in map_in_threads(lambda pair: (pair, self._length(pair.flow)), pairs):
+            yield pair, self._next(length, bool(pair.reliable))
+
+    def _length(self, flow: np.ndarray) -> float:
+        return 0.0 if self._fixed else moving_length(flow)
+
+    def _next(self, length: float, reliable: bool) -> float:
         if reliable and not self._fixed:
-            self._recent.append(moving_length(flow))
+            self._recent.append(length)
             self.largest = max(self.largest, step_above(statistics.median(self._recent)))
 
         scale = self.largest
         if not scale:
-            self._recent_unreliable.append(moving_length(flow))
+            self._recent_unreliable.append(length)
             scale = max(self._current, step_above(statistics.median(self._recent_unreliable)))
 
         if scale != self._current:

@@ -4,9 +4,9 @@ import logging
 import math
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache, partial
-from itertools import chain, pairwise
+from itertools import chain, pairwise, repeat
 from typing import Any, Literal
 
 import numpy as np
@@ -42,8 +42,8 @@ from midway_hub.inference.flow.result import FlowResult
 from midway_hub.media.arrays import pixels_from_array
 from midway_hub.media.bars import cropped, find_bars, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading, as_pixels, size_of
-from midway_hub.models.batching import Batcher, Marked, Row, check_batch, download, gather, upload
-from midway_hub.models.batching.workers import ahead, map_with_workers, with_workers
+from midway_hub.models.batching import Batcher, HostRows, Marked, Row, check_batch, gather, upload
+from midway_hub.models.batching.workers import map_with_workers, with_workers
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.flow import occluded
 from midway_hub.models.processing import IMAGENET, load_frame
@@ -259,15 +259,6 @@ def predict(net: Estimator, frames: Iterable[Frame], options: FlowOptions = DEFA
     return results
 
 
-def computed_ahead(
-    results: Generator[FlowResult], net: Estimator, clip: Clip, options: FlowOptions
-) -> Generator[FlowResult]:
-    """Compute the next batch of a clip's results while the caller writes one, with any estimator on any device."""
-    if _suits_workers(net, options):  # they do so already
-        return results
-    return ahead(results, max(2, Batcher(_device(net), options.batch).size(clip.size)))
-
-
 def predict_clips(
     net: Estimator, clips: Iterable[Iterable[Frame]], options: FlowOptions = DEFAULT_OPTIONS
 ) -> Generator[Iterator[FlowResult]]:
@@ -276,12 +267,7 @@ def predict_clips(
     name = model_name(net)
     batcher = Batcher(_device(net), options.batch, networks=[net], read_ahead=True)
     stages = _stages(net, options, batcher)
-
-    def compute(frames: Iterator[Marked[Frame]]) -> Iterator[FlowEstimate | None]:
-        if _suits_workers(net, options):
-            return map_with_workers(stages, batcher.device, [net], frames)
-        return ahead(stages(frames), lambda estimate: 1 if estimate is None else batcher.size(size_of(estimate.flow)))
-
+    compute = partial(map_with_workers, stages, batcher.device, [net]) if _suits_workers(net, options) else stages
     with closing(batcher.map_clips(compute, map(_paired, clips))) as estimated:
         for estimates in estimated:
             yield _results(name, estimates)
@@ -426,7 +412,7 @@ class _NetworkFlow:
         return _Prepared(self._estimator.frames(model_input(images)), model_input)
 
     @torch.inference_mode()
-    def _estimate(self, sources: _Prepared, targets: _Prepared) -> list[FlowEstimate]:
+    def _estimate(self, sources: _Prepared, targets: _Prepared) -> Iterator[FlowEstimate]:
         source, target = (self._estimator.encoded(each.frames) for each in (sources, targets))
         backward = self._estimator.flow(target, source) if self._estimator.both else None
         if self._has_uncertainty:
@@ -453,22 +439,15 @@ class _NetworkFlow:
 
 def _finished(
     sources: _Prepared, targets: _Prepared, flow: Tensor, backward: Tensor | None, uncertainty: Tensor | None = None
-) -> list[FlowEstimate]:
+) -> Iterator[FlowEstimate]:
     """Judge the flow (B, 2, h, w) of the model input, and bring it to the frames' size and to the host."""
-    model_input = targets.model_input
+    placement = targets.model_input.placement
     unreliable = unreliable_pairs(sources.frames.pixels, targets.frames.pixels, flow)
-    flow = restore_flow(flow, model_input.placement)
-    estimates = [
-        FlowEstimate(each, model_input.reach, flag) for each, flag in zip(download(flow), unreliable, strict=True)
-    ]
     if uncertainty is not None:
-        placement = model_input.placement
-        maps = from_model(uncertainty[:, None], placement, size_of(uncertainty), "bilinear", math.nan)[:, 0]
-        maps = maps + math.log(placement.source[0] / placement.resized[0])
-        estimates = [replace(each, uncertainty=values) for each, values in zip(estimates, download(maps), strict=True)]
-    if backward is None:
-        return estimates
-    return _with_backward(estimates, flow, restore_flow(backward, model_input.placement))
+        uncertainty = from_model(uncertainty[:, None], placement, size_of(uncertainty), "bilinear", math.nan)[:, 0]
+        uncertainty = uncertainty + math.log(placement.source[0] / placement.resized[0])
+    backward = None if backward is None else restore_flow(backward, placement)
+    return _on_host(restore_flow(flow, placement), targets.model_input.reach, unreliable, backward, uncertainty)
 
 
 def _peer_flow(peer: FlowPeer, both: bool, frames: Iterable[Marked[Frame]]) -> Iterator[FlowEstimate | None]:
@@ -481,23 +460,21 @@ def _peer_flow(peer: FlowPeer, both: bool, frames: Iterable[Marked[Frame]]) -> I
         estimate = None
         if not is_first:
             flow = torch.from_numpy(peer(first, second))[None]
-            (unreliable,) = unreliable_pairs(source[None], target[None], flow)
-            estimate = FlowEstimate(flow=flow[0].movedim(0, -1).numpy(), reach=None, out_of_reach=unreliable)
-            if both:
-                backward = torch.from_numpy(peer(second, first))[None]
-                (estimate,) = _with_backward([estimate], flow.movedim(1, -1), backward.movedim(1, -1))
+            unreliable = unreliable_pairs(source[None], target[None], flow)
+            backward = torch.from_numpy(peer(second, first))[None].movedim(1, -1) if both else None
+            (estimate,) = _on_host(flow.movedim(1, -1), None, unreliable, backward)
         source = target
         first = second
         yield estimate
 
 
-def _with_backward(estimates: list[FlowEstimate], flow: Tensor, backward: Tensor) -> list[FlowEstimate]:
-    """Add the backward flow to estimates, and the occlusions that follow from both flows (B, H, W, 2)."""
-    occlusions = occluded(flow.movedim(-1, 1), backward.movedim(-1, 1))
-    return [
-        replace(estimate, backward=back, occluded=mask)
-        for estimate, back, mask in zip(estimates, download(backward), download(occlusions), strict=True)
-    ]
+def _on_host(
+    flow: Tensor, reach: float | None, unreliable: Tensor, backward: Tensor | None, uncertainty: Tensor | None = None
+) -> Iterator[FlowEstimate]:
+    """Start to copy a batch of estimates to the host, with the occlusions that follow from both flows (B, H, W, 2)."""
+    occlusions = None if backward is None else occluded(flow.movedim(-1, 1), backward.movedim(-1, 1))
+    optional = [repeat(None) if each is None else HostRows(each) for each in (backward, occlusions, uncertainty)]
+    return map(FlowEstimate, HostRows(flow), repeat(reach), map(bool, HostRows(unreliable)), *optional)
 
 
 # Sizes

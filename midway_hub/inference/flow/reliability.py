@@ -67,6 +67,6 @@ def unexplained_share(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
     return torch.where(visible.flatten(1).float().mean(1) < MIN_OVERLAP, 1.0, share)
 
 
-def unreliable_pairs(source: Tensor, target: Tensor, flow: Tensor) -> list[bool]:
-    """Return whether the flow of each pair is probably wrong; the arguments are those of `unexplained_share`."""
-    return (unexplained_share(source, target, flow) > MAX_UNEXPLAINED).tolist()
+def unreliable_pairs(source: Tensor, target: Tensor, flow: Tensor) -> Tensor:
+    """Return whether the flow of each pair is probably wrong, (B,) bool; see `unexplained_share`."""
+    return unexplained_share(source, target, flow) > MAX_UNEXPLAINED

@@ -1,6 +1,6 @@
 """Write optical flow as arrays, images and videos."""
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
+from midway_hub._utils.threads import map_in_threads
 from midway_hub.inference.core.writer import Facts, StrPath, joined_notes
 from midway_hub.inference.flow.drawing import ColourScale, FlowStyle, common_scale
 from midway_hub.media.clip import Clip
@@ -115,12 +116,12 @@ def write_flow_video(results: Iterable[FlowResult], firsts: Clip, out: StrPath, 
     scale = ColourScale(look.largest)
     tally = Tally()
 
-    def draw(result: FlowResult) -> np.ndarray:
-        tally.add(result)
-        largest = scale.of(result.flow, reliable=bool(result.reliable))
-        return np.asarray(look.picture(result.flow, largest, result.frame))
+    def to_draw() -> Iterator[tuple[np.ndarray, float, np.ndarray]]:
+        for result, largest in scale.along(results):
+            tally.add(result)
+            yield result.flow, largest, result.frame
 
-    done = firsts.write_video(out, map(draw, results))
+    done = firsts.write_video(out, map_in_threads(lambda each: np.asarray(look.picture(*each)), to_draw()))
     return {"out": str(out), "pairs": done, "fps": round(firsts.fps, 3), **scale.facts(), **tally.facts(firsts.note)}
 
 

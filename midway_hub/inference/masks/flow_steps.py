@@ -10,7 +10,7 @@ from midway_hub._utils.iterators import with_keys
 from midway_hub.inference.flow.reliability import unreliable_pairs
 from midway_hub.media.arrays import compact_pixels
 from midway_hub.media.clip import Frame, size_of
-from midway_hub.models.batching import Batcher, Marked
+from midway_hub.models.batching import Batcher, HostRows, Marked
 from midway_hub.models.processing import IMAGENET
 from midway_hub.models.processing.geometry import place, to_model
 from midway_hub.models.running.flow import FlowEstimator, FlowFrames
@@ -41,10 +41,10 @@ def flow_steps(batcher: Batcher, auxiliary: Release, frames: Iterable[Marked[Fra
         return estimator.frames(torch.stack(images))
 
     @torch.inference_mode()
-    def link(sources: FlowFrames, targets: FlowFrames) -> list[Tensor | None]:
+    def link(sources: FlowFrames, targets: FlowFrames) -> Iterator[Tensor | None]:
         flows = estimator.flow(estimator.encoded(sources), estimator.encoded(targets))
-        unreliable = unreliable_pairs(sources.pixels, targets.pixels, flows)
-        return [None if is_cut else flow for flow, is_cut in zip(flows.split(1), unreliable, strict=True)]
+        unreliable = HostRows(unreliable_pairs(sources.pixels, targets.pixels, flows))
+        return (None if is_cut else flow for flow, is_cut in zip(flows.split(1), unreliable, strict=True))
 
     def flows_to(images: Iterable[Marked[Tensor]]) -> Iterator[Tensor | None]:
         return batcher.map_pairs(link, batcher.map_rows(prepare, images, lambda image: [size_of(image)]))

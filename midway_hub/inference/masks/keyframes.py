@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any
 
 import numpy as np
@@ -33,7 +33,7 @@ from midway_hub.inference.masks.per_frame import (
 from midway_hub.inference.masks.spacing import keyframe_interval
 from midway_hub.media.clip import Frame, size_of
 from midway_hub.media.edits import Opening
-from midway_hub.models.batching import Batcher, Marked, mark_first, upload
+from midway_hub.models.batching import Batcher, HostRows, Marked, mark_first, upload
 from midway_hub.models.layers.conv import channels_last
 from midway_hub.models.layers.flow import constant, inverted, resize_flow, resized, warp
 from midway_hub.models.network import MidwayNetwork
@@ -54,8 +54,22 @@ class _Keyframe:
 
     labelling: Labelling
     scores: Tensor  # (1, S, K, h, w), the softmax of the logits; then the probabilities, if these differ
-    present: Tensor  # (K,) bool on the CPU, the classes that win anywhere
+    present: np.ndarray  # (K,) bool, the classes that win anywhere
     geometry: Geometry
+
+
+@dataclass(frozen=True)
+class _InnerFrame:
+    """A frame between two keyframes, by its position in the steps from one to the other."""
+
+    start: _Keyframe
+    end: _Keyframe
+    span: Sequence[FlowStep]
+    position: int
+
+    @property
+    def geometry(self) -> Geometry:
+        return self.start.geometry
 
 
 class Segmenter:
@@ -89,8 +103,13 @@ class Segmenter:
             return self._batcher.map(self._label, (frame for _, frame in frames), self._sizes)
         keyframes = partial(self._batcher.map, self._keyframes, sizes=self._sizes)
         steps = partial(flow_steps, self._batcher, auxiliary_of(self._net))
-        results = _interpolated(_restarted_in_openings(frames), self._interval, steps, keyframes, self._between)
-        return (result.labelling if isinstance(result, _Keyframe) else result for result in results)
+        results = _interpolated(_restarted_in_openings(frames), self._interval, steps, keyframes, _inner_frames)
+        return self._batcher.map(
+            self._label_span,
+            results,
+            sizes=lambda frame: [*frame.geometry.sizes, frame.geometry.model_size],
+            is_last=lambda frame: isinstance(frame, _Keyframe),
+        )
 
     def _sizes(self, frame: Frame) -> list[tuple[int, int]]:
         return segmentation_sizes(self._net, size_of(frame.pixels), self._options.size)
@@ -98,11 +117,11 @@ class Segmenter:
     def _upload(self, frames: list[Frame]) -> Tensor:
         return upload([frame.pixels for frame in frames], self._net.device)
 
-    def _label(self, frames: list[Frame]) -> list[Labelling]:
+    def _label(self, frames: list[Frame]) -> Iterator[Labelling]:
         return segment_batch(self._net, self._upload(frames), self._options)[0]
 
     @torch.inference_mode()
-    def _keyframes(self, frames: list[Frame]) -> list[_Keyframe]:
+    def _keyframes(self, frames: list[Frame]) -> Iterator[_Keyframe]:
         release_free_memory()  # memory peaks in the encoder
         labellings, output, geometry = segment_batch(self._net, self._upload(frames), self._options)
         size = reduced_size(geometry.model_size, SCORE_SIDE)
@@ -112,25 +131,30 @@ class Segmenter:
             scores = scores[:, None]
         else:
             scores = torch.stack([scores, F.interpolate(output.probabilities, size, mode="bilinear")], 1)
-        rows = zip(labellings, scores.split(1), present.cpu(), strict=True)
-        return [_Keyframe(*row, geometry=geometry[:1]) for row in rows]
+        rows = zip(labellings, scores.split(1), HostRows(present), strict=True)
+        return (_Keyframe(*row, geometry=geometry[:1]) for row in rows)
 
-    def _between(self, start: _Keyframe, end: _Keyframe, span: Sequence[FlowStep]) -> Iterator[Labelling]:
-        """Yield the labels of the frames between two keyframes."""
-        geometry = start.geometry
+    def _label_span(self, frames: list[_Keyframe | _InnerFrame]) -> Iterator[Labelling]:
+        """Label consecutive frames of one span, of which the last may be the keyframe that ends it."""
+        inner = [frame for frame in frames if isinstance(frame, _InnerFrame)]
+        last = [frame.labelling for frame in frames if isinstance(frame, _Keyframe)]
+        return chain(self._carry(inner) if inner else (), last)
 
-        @torch.inference_mode()
-        def carry(positions: list[int]) -> list[Labelling]:
-            classes = to_device((start.present | end.present).nonzero()[:, 0], self._net.device)
-            first, last = (keyframe.scores[:, :, classes].flatten(1, 2) for keyframe in (start, end))
-            scores = _blend(first, last, span, positions)
-            scores = F.interpolate(channels_last(scores), geometry.model_size, mode="bilinear")
-            winners = scores[:, : len(classes)].max(1, keepdim=True).indices
-            confidence = scores[:, -len(classes) :].gather(1, winners)[:, 0]
-            of_batch = replace(geometry, placements=geometry.placements * len(positions))
-            return restore_labellings(classes[winners[:, 0]], confidence, self._net, of_batch, self._options)
+    @torch.inference_mode()
+    def _carry(self, frames: list[_InnerFrame]) -> Iterator[Labelling]:
+        start, end, geometry = frames[0].start, frames[0].end, frames[0].geometry
+        classes = to_device(np.flatnonzero(start.present | end.present), self._net.device)
+        first, last = (keyframe.scores[:, :, classes].flatten(1, 2) for keyframe in (start, end))
+        scores = _blend(first, last, frames[0].span, [frame.position for frame in frames])
+        scores = F.interpolate(channels_last(scores), geometry.model_size, mode="bilinear")
+        winners = scores[:, : len(classes)].max(1, keepdim=True).indices
+        confidence = scores[:, -len(classes) :].gather(1, winners)[:, 0]
+        of_batch = replace(geometry, placements=geometry.placements * len(frames))
+        return restore_labellings(classes[winners[:, 0]], confidence, self._net, of_batch, self._options)
 
-        return self._batcher.map(carry, range(1, len(span) - 1), lambda _: [*geometry.sizes, geometry.model_size])
+
+def _inner_frames(start: _Keyframe, end: _Keyframe, span: Sequence[FlowStep]) -> list[_InnerFrame]:
+    return [_InnerFrame(start, end, span, position) for position in range(1, len(span) - 1)]
 
 
 def _restarted_in_openings(frames: Iterable[Marked[Frame]]) -> Iterator[Marked[Frame]]:

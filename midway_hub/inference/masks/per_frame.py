@@ -1,8 +1,9 @@
 """Segmentation of frames, each by itself."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import repeat
 from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
 import numpy as np
@@ -14,7 +15,7 @@ from midway_hub._utils.scales import rescaled_size
 from midway_hub.inference.core.sizes import Size, short_side
 from midway_hub.inference.masks.drawing import Classes
 from midway_hub.media.clip import size_of
-from midway_hub.models.batching import check_batch, download
+from midway_hub.models.batching import HostRows, check_batch
 from midway_hub.models.batching.workers import interruptible
 from midway_hub.models.heads.class_sets import (
     ClassSelection,
@@ -91,7 +92,7 @@ def _processor_for(net: MidwayNetwork, frame: tuple[int, int], size: Size) -> Mi
 @torch.inference_mode()
 def segment_batch(
     net: MidwayNetwork, frames: Tensor, options: SegmentOptions
-) -> tuple[list[Labelling], SegmentationOutput, Geometry]:
+) -> tuple[Iterator[Labelling], SegmentationOutput, Geometry]:
     """Segment frames (B, 3, H, W) on the network's device, uint8 or in [0, 1].
 
     Returns:
@@ -137,16 +138,16 @@ def caps_size(net: MidwayNetwork) -> bool:
 
 def restore_labellings(
     labels: Tensor, confidence: Tensor, net: MidwayNetwork, geometry: Geometry, options: SegmentOptions
-) -> list[Labelling]:
+) -> Iterator[Labelling]:
     """Bring the labels and their confidence, each (B, h, w), of a model input back to the original size."""
     uncertainty = 255 - (255 * confidence.float()).round()
     restored = restore_labels(torch.stack([labels.byte(), uncertainty.byte()], 1), net.image_processor, geometry)
-    exact: Sequence[np.ndarray | None] = [None] * len(restored)
+    exact: Iterable[np.ndarray | None] = repeat(None)
     if options.confidence:
-        exact = download(cast(Tensor, net.image_processor.undo(confidence, geometry, mode="nearest", fill=0)).float())
-    return [Labelling(planes[0], planes[1], values) for planes, values in zip(restored, exact, strict=True)]
+        exact = HostRows(cast(Tensor, net.image_processor.undo(confidence, geometry, mode="nearest", fill=0)).float())
+    return (Labelling(planes[0], planes[1], values) for planes, values in zip(restored, exact, strict=False))
 
 
-def restore_labels(labels: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> list[np.ndarray]:
+def restore_labels(labels: Tensor, processor: MidwayImageProcessor, geometry: Geometry) -> HostRows:
     """Bring the labels (B, ..., h, w) of frames of one size back to that size, each (..., H, W) uint8."""
-    return download(cast(Tensor, processor.undo(labels.to(torch.uint8), geometry, mode="nearest", fill=UNLABELLED)))
+    return HostRows(cast(Tensor, processor.undo(labels.to(torch.uint8), geometry, mode="nearest", fill=UNLABELLED)))

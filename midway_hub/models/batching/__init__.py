@@ -10,16 +10,16 @@ from midway_hub.models.batching.batcher import Batcher, check_batch
 from midway_hub.models.batching.clips import Marked, mark_first
 from midway_hub.models.batching.pairs import CONSECUTIVE, Pairing
 from midway_hub.models.batching.rows import Row, gather
-from midway_hub.models.batching.transfer import download, upload
+from midway_hub.models.batching.transfer import HostRows, upload
 
 __all__ = [
     "CONSECUTIVE",
     "Batcher",
+    "HostRows",
     "Marked",
     "Pairing",
     "Row",
     "check_batch",
-    "download",
     "gather",
     "mark_first",
     "upload",

@@ -7,13 +7,13 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import islice
+from itertools import islice, starmap
 from typing import Self
 
 import torch
 from torch import Tensor
 
-from midway_hub._utils.iterators import with_keys
+from midway_hub._utils.iterators import one_behind, with_keys
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub._utils.threads import spare_cores
 from midway_hub._utils.validation import check_integer
@@ -24,6 +24,7 @@ from midway_hub.models.batching.rows import Row, gather
 from midway_hub.models.batching.transfer import upload
 from midway_hub.models.batching.workers import has_hooks, parallel_map
 from midway_hub.models.processing.geometry import Size
+from midway_hub.models.processing.validation import deferred_checks
 
 CPU_FRAMES = 8  # in a default batch, at most
 CPU_PIXELS = 2**19  # in a default batch, which bounds its memory
@@ -53,6 +54,7 @@ class Batcher:
         networks: While one of these has forward hooks, the default is one frame, so that a hook sees the current one.
         read_ahead: Threads decode the frames of `map_clips` ahead of the device: one beside a CPU, whose cores the
             network needs, and otherwise several clips at once. It is meant for files.
+        is_live: The frames come as they are recorded, so each batch is finished before the next is read.
 
     Raises:
         ValueError: `batch` is not a positive integer.
@@ -65,11 +67,14 @@ class Batcher:
         *,
         networks: Iterable[object] = (),
         read_ahead: bool = False,
+        is_live: bool = False,
     ) -> None:
         check_batch(batch)
         self.device = device
         self._readers = _count_readers(device) if read_ahead else 0
-        self._requested = 1 if batch is None and has_hooks(networks) else batch
+        is_stepwise = is_live or has_hooks(networks)
+        self._requested = 1 if batch is None and is_stepwise else batch
+        self._overlaps = device.type == "cuda" and not is_stepwise
         self._fitting: dict[Sizes, int] = {}  # the largest batch that may fit into memory, once one has not
         self._largest: dict[Sizes, int] = {}  # the largest that has run since the task was started
         self._max_frames, self._max_pixels = _default_limits(device)
@@ -84,14 +89,18 @@ class Batcher:
         """
         is_live = frames.count is None if isinstance(frames, Clip) else not hasattr(frames, "__len__")
         from_files = isinstance(frames, VideoClip) or (isinstance(frames, Clip) and bool(frames.files))
-        return cls(device, 1 if batch is None and is_live else batch, networks=networks, read_ahead=from_files)
+        return cls(device, batch, networks=networks, read_ahead=from_files, is_live=is_live)
 
     def size(self, *sizes: Size) -> int:
         """Return the number of frames in a batch; `sizes` are the heights and widths at which a stage handles them."""
         return int(min(self._requested or self._default_size(sizes), self._fitting.get(sizes, math.inf)))
 
     def map[T, R](
-        self, function: Callable[[list[T]], Iterable[R]], items: Iterable[T], sizes: Callable[[T], Sequence[Size]]
+        self,
+        function: Callable[[list[T]], Iterable[R]],
+        items: Iterable[T],
+        sizes: Callable[[T], Sequence[Size]],
+        is_last: Callable[[T], bool] = lambda item: False,
     ) -> Iterator[R]:
         """Apply a function to batches of consecutive items, and yield its result for each item.
 
@@ -99,12 +108,17 @@ class Batcher:
         runs out, the function is called again on parts of the batch. It must therefore have no side effects. It may run
         in another thread, so it chooses its own gradient mode.
 
+        On CUDA the results of a batch are read once the next one has been launched. A function that returns them
+        lazily from `HostRows`, and does not wait for the device otherwise, thus keeps it busy.
+
         Args:
             function: Maps a list of items to as many results.
-            items: Read as far as the current batch reaches.
+            items: Read as far as the current batch reaches, and on CUDA the next.
             sizes: Returns the heights and widths at which the function handles an item. Those of a batch are equal.
+            is_last: Whether an item ends its batch.
         """
-        return self._map(function, items, sizes, self.size)
+        batches = _grouped(items, sizes, self.size, is_last)
+        return self._map_overlapped(function, batches) if self._overlaps else self._map(function, batches)
 
     def load(self, function: Callable[[Tensor], Tensor], frames: Iterable[Marked[Frame]]) -> Iterator[Marked[Tensor]]:
         """Send frames to the device, and yield what a function such as resizing makes of each, (C, h, w).
@@ -121,7 +135,7 @@ class Batcher:
             return function(upload([frame.pixels for frame in batch], self.device)).unbind()
 
         def load_all(unmarked: Iterable[Frame]) -> Iterator[Tensor]:
-            return self._map(load_batch, unmarked, lambda frame: [size_of(frame.pixels)], limit)
+            return self._map(load_batch, _grouped(unmarked, lambda frame: [size_of(frame.pixels)], limit))
 
         return with_keys(frames, load_all)
 
@@ -147,11 +161,11 @@ class Batcher:
             pairing: Which of them form pairs.
         """
 
-        def estimate_batch(batch: list[tuple[Row[B] | None, Row[B]]]) -> list[R | None]:
+        def estimate_batch(batch: list[tuple[Row[B] | None, Row[B]]]) -> Iterator[R | None]:
             sources = [source for source, _ in batch if source is not None]
             targets = [target for source, target in batch if source is not None]
             results = iter(estimate(gather(sources), gather(targets)) if sources else ())
-            return [None if source is None else next(results) for source, _ in batch]
+            return (next(results) if is_pair else None for is_pair in [source is not None for source, _ in batch])
 
         return self.map(estimate_batch, pairing.pair_up(rows), lambda pair: pair[1].sizes)
 
@@ -240,22 +254,35 @@ class Batcher:
         return largest > 1
 
     def _map[T, R](
-        self,
-        function: Callable[[list[T]], Iterable[R]],
-        items: Iterable[T],
-        sizes: Callable[[T], Sequence[Size]],
-        limit: Callable[..., int],
+        self, function: Callable[[list[T]], Iterable[R]], batches: Iterable[tuple[list[T], Sizes]]
     ) -> Iterator[R]:
-        def run(batch: list[T]) -> tuple[deque[R], Exception | None]:
-            key = tuple(sizes(batch[0]))
-            self._largest[key] = max(len(batch), self._largest.get(key, 1))
-            return self._run(function, batch, key)
+        def run(batch: list[T], sizes: Sizes) -> tuple[deque[R], Exception | None]:
+            self._largest[sizes] = max(len(batch), self._largest.get(sizes, 1))
+            return self._run(function, batch, sizes)
 
-        for results, error in parallel_map(run, _grouped(items, sizes, limit), ahead=1):
+        for results, error in parallel_map(lambda each: run(*each), batches, ahead=1):
             while results:  # a result that has been passed on is not kept
                 yield results.popleft()
             if error is not None:
                 raise error
+
+    def _map_overlapped[T, R](
+        self, function: Callable[[list[T]], Iterable[R]], batches: Iterable[tuple[list[T], Sizes]]
+    ) -> Iterator[R]:
+        """Do as `_map`, a batch behind the device. A batch that fails in any way is repeated by `_map`."""
+
+        def launch(batch: list[T], sizes: Sizes) -> Callable[[], Iterable[R]]:
+            self._largest[sizes] = max(len(batch), self._largest.get(sizes, 1))
+            repeat = partial(self._map, function, [(batch, sizes)])
+            try:
+                with deferred_checks() as have_passed:
+                    results = function(batch)
+            except Exception:
+                return repeat
+            return lambda: results if have_passed() else repeat()
+
+        for read in one_behind(starmap(launch, batches)):
+            yield from read()
 
     def _run[T, R](
         self, function: Callable[[list[T]], Iterable[R]], batch: list[T], sizes: Sizes
@@ -295,25 +322,28 @@ def _default_limits(device: torch.device) -> tuple[int, int]:
 
 
 def _grouped[T](
-    items: Iterable[T], sizes: Callable[[T], Sequence[Size]], limit: Callable[..., int]
-) -> Iterator[list[T]]:
-    """Yield batches of items with equal sizes. A full one does not wait for the next item."""
+    items: Iterable[T],
+    sizes: Callable[[T], Sequence[Size]],
+    limit: Callable[..., int],
+    is_last: Callable[[T], bool] = lambda item: False,
+) -> Iterator[tuple[list[T], Sizes]]:
+    """Yield batches of items with equal sizes, and these. A full one does not wait for the next item."""
     batch: list[T] = []
-    batch_sizes: Sequence[Size] = ()
+    batch_sizes: Sizes = ()
     try:
         for item in items:
-            item_sizes = sizes(item)
+            item_sizes = tuple(sizes(item))
             if batch and item_sizes != batch_sizes:
-                yield batch
+                yield batch, batch_sizes
                 batch = []
             batch.append(item)
             batch_sizes = item_sizes
-            if len(batch) >= limit(*batch_sizes):
-                yield batch
+            if len(batch) >= limit(*batch_sizes) or is_last(item):
+                yield batch, batch_sizes
                 batch = []
     except Exception:  # such as a damaged frame, which must not lose the results before it
         if batch:
-            yield batch
+            yield batch, batch_sizes
         raise
     if batch:
-        yield batch
+        yield batch, batch_sizes

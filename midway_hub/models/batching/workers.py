@@ -8,11 +8,10 @@ A step that runs no network uses `map_on_host`, which also has workers beside a 
 import atexit
 import ctypes
 import math
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from itertools import chain, groupby, islice
@@ -154,40 +153,6 @@ def interruptible() -> AbstractContextManager[object]:
     """Let a worker give up a step of seconds at torch's next operation, once nobody waits for it, as after Ctrl+C."""
     pool: _Pool | None = getattr(_current, "pool", None)
     return nullcontext() if pool is None else _StopWhenClosed(pool)
-
-
-def submit_or_defer[T](executor: ThreadPoolExecutor, task: Callable[[], T]) -> Callable[[], T]:
-    """Start a task in the background if possible, and return a function to call once for its result."""
-    try:
-        return executor.submit(task).result
-    except RuntimeError:  # executors take no work once the main thread has ended, though other threads go on
-        return task
-
-
-def ahead[T](items: Iterable[T], count: int | Callable[[T], int] = 2) -> Generator[T]:
-    """Produce items in a background thread, which ends when the generator is closed.
-
-    Args:
-        items: If it is a generator, it is closed too.
-        count: How many items are produced in advance; or a function that tells this, given the latest item.
-    """
-    coming = iter(items)
-    end: Any = object()
-    is_finalizing = sys.is_finalizing  # by then the thread has ended, and this module's names may be gone
-    thread = ThreadPoolExecutor(1, thread_name_prefix="ahead")
-    request = partial(submit_or_defer, thread, partial(next, coming, end))
-
-    try:
-        waiting = deque([request()])
-        while (item := waiting.popleft()()) is not end:
-            missing = (count(item) if callable(count) else count) - len(waiting)
-            waiting.extend(request() for _ in range(missing))
-            yield item
-    finally:
-        if not is_finalizing():
-            thread.shutdown(cancel_futures=True)
-            if isinstance(coming, Generator):
-                coming.close()
 
 
 class _Pool:

@@ -2,12 +2,15 @@
 
 import math
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub._utils.transfer import Download
 from midway_hub._utils.warnings import warn_user
 from midway_hub.media.arrays import FLOATS, bounds
 from midway_hub.models.processing.normalisation import Normalisation
@@ -54,6 +57,28 @@ def sizes_are_free() -> bool:
     return torch.jit.is_tracing() or torch.compiler.is_exporting()
 
 
+_deferred: ContextVar[list[tuple[Download, float]] | None] = ContextVar("deferred", default=None)
+
+
+@contextmanager
+def deferred_checks() -> Iterator[Callable[[], bool]]:
+    """Let the checks of values pass without waiting for a GPU. Yield a function that tells later whether they hold."""
+    checks: list[tuple[Download, float]] = []
+    token = _deferred.set(checks)
+    try:
+        yield lambda: all((extremes.wait().abs() < limit).all() for extremes, limit in checks)
+    finally:
+        _deferred.reset(token)
+
+
+def _defer(values: Tensor, limit: float) -> bool:
+    """Within `deferred_checks`, queue the check that all magnitudes are below a limit, and return True."""
+    checks = _deferred.get()
+    if checks is not None:
+        checks.append((Download(torch.stack([values.amin(), values.amax()]).detach()), limit))
+    return checks is not None
+
+
 def need_finite(values: Tensor | np.ndarray, name: str, *, where: str = "") -> None:
     """Refuse results that hold NaN or infinity, before a file, a picture or a number is made of them.
 
@@ -61,7 +86,9 @@ def need_finite(values: Tensor | np.ndarray, name: str, *, where: str = "") -> N
     refused while values cannot be looked at, as in `torch.compile`. The error calls them `name`, and may say `where`.
     """
     if isinstance(values, Tensor):
-        if not values.numel() or is_recorded(values) or all(map(math.isfinite, bounds(values))):
+        if not values.numel() or is_recorded(values) or _defer(values, math.inf):
+            return
+        if all(map(math.isfinite, bounds(values))):
             return
         broken, total = int((~torch.isfinite(values)).sum()), values.numel()
     else:
@@ -144,7 +171,7 @@ def check_size(height: int, width: int, *, name: str, multiple: int) -> None:
 
 def check_values(frames: Tensor, name: str, normalisation: Callable[[], Normalisation]) -> None:
     """Refuse values that no normalised frame has, with one synchronisation; `check_frames` describes the arguments."""
-    if is_recorded(frames):
+    if is_recorded(frames) or _defer(frames, max(USUAL, 2 * normalisation().largest)):
         return
     low, high = bounds(frames)
     if not (math.isfinite(low) and math.isfinite(high)):

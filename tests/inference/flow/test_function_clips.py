@@ -172,7 +172,9 @@ def test_a_fixed_scale_stays_what_it_is():
 def test_a_video_whose_motion_grows_says_from_where_on_its_colours_stand_for_what(tmp_path, net, clip, monkeypatch):
     lengths = iter([0.5, 0.5, 30, 30, 30, 30])
     monkeypatch.setattr("midway_hub.inference.flow.drawing.moving_length", lambda flow: next(lengths))
-    monkeypatch.setattr("midway_hub.inference.flow.function.unreliable_pairs", lambda *pairs: [False] * len(pairs[0]))
+    monkeypatch.setattr(
+        "midway_hub.inference.flow.function.unreliable_pairs", lambda *pairs: torch.zeros(len(pairs[0])).bool()
+    )
     _, facts, _ = command_on(net, monkeypatch, "flow")(clip, "-o", tmp_path / "out.mp4")
     assert facts["colours_full_at"] == 30
     assert facts["colours_grew"] == {"from pair 0": 1.0, "from pair 3": 20.0, "from pair 4": 30.0}

@@ -38,21 +38,21 @@ def test_correct_flow_is_reliable_however_long(shift):
 @pytest.mark.parametrize("factor", [-1, 0, 0.1, 50])
 def test_wrong_flow_is_unreliable_however_short(factor):
     source, target, flow = pan(20)
-    assert unreliable_pairs(source, target, factor * flow) == [True]
+    assert unreliable_pairs(source, target, factor * flow).tolist() == [True]
 
 
 @pytest.mark.parametrize(("gain", "offset"), [(255, 0), (4, -2), (0.002, 0.5)])
 def test_the_range_of_values_does_not_matter(gain, offset):
     source, target, flow = pan(20)
     source, target = gain * source + offset, gain * target + offset
-    assert unreliable_pairs(source, target, flow) == [False]
-    assert unreliable_pairs(source, target, 0 * flow) == [True]
+    assert unreliable_pairs(source, target, flow).tolist() == [False]
+    assert unreliable_pairs(source, target, 0 * flow).tolist() == [True]
 
 
 def test_a_change_of_exposure_and_some_noise_are_not_a_cut():
     source, target, flow = pan(3)
     noise = 0.03 * torch.randn(target.shape, generator=torch.Generator().manual_seed(1))
-    assert unreliable_pairs(source, 0.7 * target + 0.1 + noise, flow) == [False]
+    assert unreliable_pairs(source, 0.7 * target + 0.1 + noise, flow).tolist() == [False]
 
 
 def test_each_pair_of_a_batch_is_judged_alone():
@@ -66,7 +66,7 @@ def test_each_pair_of_a_batch_is_judged_alone():
 @pytest.mark.parametrize("size", [(1, 1), (3, 300), (300, 5)])
 def test_tiny_frames_are_judged_too(size):
     frame = torch.rand(1, 3, *size)
-    assert unreliable_pairs(frame, frame, torch.zeros(1, 2, *size)) == [False]
+    assert unreliable_pairs(frame, frame, torch.zeros(1, 2, *size)).tolist() == [False]
 
 
 @pytest.fixture(scope="module", params=["midway_pico_fast", "dis"])

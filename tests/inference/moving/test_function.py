@@ -42,7 +42,8 @@ def test_flow_carries_masks_between_keyframes(monkeypatch, keyframes, reliable, 
     monkeypatch.setattr(moving_section, "FITTED_FRAMES", 3)
     monkeypatch.setattr(moving_section.Background, "fit", lambda frames, device: None)
     monkeypatch.setattr(
-        "midway_hub.inference.masks.flow_steps.unreliable_pairs", lambda *pairs: [not reliable] * len(pairs[0])
+        "midway_hub.inference.masks.flow_steps.unreliable_pairs",
+        lambda *pairs: torch.tensor([not reliable] * len(pairs[0])),
     )
     frames = moving_square(7)
     with patch.object(moving_section.Appearance, "of_batch", wraps=moving_section.Appearance.of_batch) as encode:

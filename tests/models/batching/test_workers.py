@@ -12,7 +12,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import midway_hub as mh
 from midway_hub.inference.core.inputs import open_clip
-from midway_hub.models.batching.workers import ahead, interruptible, map_on_host, parallel_map, with_workers
+from midway_hub.models.batching.workers import interruptible, map_on_host, parallel_map, with_workers
 from midway_hub.registry import FLOW_MODEL
 
 
@@ -23,29 +23,6 @@ def counted(until, made, fail_at=None):
             raise ValueError(f"frame {number} is damaged")
         made.append((number, threading.current_thread()))
         yield number
-
-
-def test_items_come_in_order_from_another_thread():
-    made = []
-    assert list(ahead(counted(20, made))) == list(range(20))
-    assert {thread for _, thread in made} != {threading.current_thread()}
-
-
-def test_no_more_are_made_than_are_asked_for_and_a_few():
-    made = []
-    coming = ahead(counted(100, made), count=3)
-    assert next(coming) == 0
-    time.sleep(0.1)
-    assert len(made) <= 4
-    coming.close()
-    assert len(made) <= 4
-
-
-def test_an_error_is_raised_where_its_item_would_come():
-    seen = []
-    with pytest.raises(ValueError, match="frame 3 is damaged"):
-        seen.extend(ahead(counted(9, [], fail_at=3)))
-    assert seen == [0, 1, 2]
 
 
 @pytest.fixture(scope="module")
