@@ -138,6 +138,7 @@ def flow(
     from midway_hub.media.outputs import output_suffix
     from midway_hub.media.own_outputs import FLOW_RECORD
     from midway_hub.media.sources import PAIRS, find_clips
+    from midway_hub.models.layers.regions import compiles_forward
     from midway_hub.models.storage.default_heads import name_with_default_heads
 
     # Decide what is read and written.
@@ -204,7 +205,7 @@ def flow(
     nets = {name: net, **{other: runtime.flow_estimator(other) for other in others}}
     for each, estimator in nets.items():
         head = getattr(estimator, "flow_head", None)
-        if runtime.compiled and head is not None and not head.layers and head.config.kind != "all_pairs":
+        if runtime.compiled and head is not None and not head.layers and not compiles_forward(head):
             console.warning(
                 f"--compile has no effect on the flow of {each}, whose {head.config.kind} head is not compiled"
             )

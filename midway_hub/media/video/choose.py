@@ -55,7 +55,8 @@ def open_video(
         path: The file or folder.
         reader: "auto", "pyav", "decord" or "torchcodec".
         stream: Index of a video stream within the container; None for the one that FFmpeg picks.
-        num_threads: Decoding threads, 0 for automatic; 1 is best with many worker processes.
+        num_threads: Decoding threads, 0 for automatic; 1 is best with many worker processes. With several, FFmpeg
+            may conceal damage in H.264 that one thread reports. Some damage shows to neither.
         index_cache: Folder that caches the frame index; without it, the whole file is scanned whenever it is opened.
         stretch: Map the range of values that the clip uses to the full scale, for thermal and microscopy footage. The
             range is measured once, on frames spread over the clip, so that brightness does not flicker.

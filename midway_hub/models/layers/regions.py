@@ -13,6 +13,8 @@ type Compiler = Callable[[Callable[..., Any]], Callable[..., Any]]
 compilers: WeakKeyDictionary[nn.Module, Compiler] = WeakKeyDictionary()
 """Of the modules whose regions run compiled. It is no attribute, so copies and pickles of a module are uncompiled."""
 
+_regions: set[Callable[..., Any]] = set()
+
 
 def region[M: nn.Module, **P, R](method: Callable[Concatenate[M, P], R]) -> Callable[Concatenate[M, P], R]:
     """Mark a module's method as one graph in eval mode. The first axis of all tensors that it takes is the batch."""
@@ -22,7 +24,13 @@ def region[M: nn.Module, **P, R](method: Callable[Concatenate[M, P], R]) -> Call
         compiler = None if torch.compiler.is_compiling() or module.training else compilers.get(module)
         return (method if compiler is None else compiler(method))(module, *args, **kwargs)
 
+    _regions.add(call)
     return call
+
+
+def compiles_forward(module: nn.Module) -> bool:
+    """Return whether compiling reaches a module's `forward`."""
+    return type(module).forward in _regions
 
 
 def is_compiled(network: object) -> bool:
