@@ -85,6 +85,19 @@ def thread_times() -> Iterator[tuple[Counter[str], set[str]]]:
     seconds.update({ALL: time.process_time() - start, "main": time.thread_time() - main_start})
 
 
+def load_once() -> contextlib.AbstractContextManager[object]:
+    """Let the commands share their networks. The time of loading one varies by more than a run's frames take."""
+    load = mh.MidwayNetwork.from_pretrained
+    networks = {}
+
+    def from_pretrained(*args: object, **options: object) -> mh.MidwayNetwork:
+        if (key := repr([args, options])) not in networks:
+            networks[key] = load(*args, **options)
+        return networks[key]
+
+    return patch.object(mh.MidwayNetwork, "from_pretrained", from_pretrained)
+
+
 def simulation_seconds() -> float:
     """Return what an operation on the simulated device takes beyond the time that is noted as the device's."""
     values = torch.zeros(2, device="cuda")
@@ -187,6 +200,7 @@ def main() -> None:
         contextlib.chdir(folder),
         patch.object(os, "process_cpu_count", lambda: CORES),
         pretend_gpu(),
+        load_once(),
     ):
         write_inputs(options.video, options.frames)
         overhead = min(simulation_seconds() for _ in range(5)) - LAUNCH_SECONDS
