@@ -73,11 +73,12 @@ def map_in_threads[T, R](function: Callable[[T], R], items: Iterable[T], threads
         iterator = iter(items)
         while True:
             try:
-                pool.submit(partial(function, next(iterator)))
+                item = next(iterator)
             except StopIteration:
                 break
             except Exception:
                 yield from pool.remaining()
                 raise
+            pool.submit(partial(function, item))
             yield from pool.ready()
         yield from pool.remaining()

@@ -234,6 +234,17 @@ def task_stalls(task, options):
     return dict(stalls[2] - stalls[1])
 
 
+def hooks():
+    """A hook has seen the batch of the current result, and no later one."""
+    net = midway_hub.MidwayNetwork.from_pretrained("midway_pico").cuda()
+    frames = np.random.default_rng(0).integers(0, 256, (6, 32, 32, 3), np.uint8)
+    calls = []
+    net.student.blocks[0].register_forward_hook(lambda *_: calls.append(1))
+    for task in (midway_hub.embed, midway_hub.features):
+        calls.clear()
+        assert [len(calls) for _ in task(frames, model=net, size=32, batch=2, stream=True)] == [1, 1, 2, 2, 3, 3]
+
+
 def overlapped_failures():
     """A batch that is not finite, or too large, is repeated once the one before it has been read."""
 
@@ -444,6 +455,7 @@ SCENARIOS = {
     **{f"waits of {name}": partial(task_waits, name, options) for name, options in BATCHED_TASKS.items()},
     **{f"stalls of {name}": partial(task_stalls, name, options) for name, options in BATCHED_TASKS.items()},
     "overlapped failures": overlapped_failures,
+    "hooks": hooks,
     "transfers": transfers,
     "stream mistakes": stream_mistakes,
     **{f"inference {name}": partial(inference, name) for name in ("midway_pico", "midway_pico_fast")},

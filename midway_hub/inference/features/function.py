@@ -29,6 +29,7 @@ from midway_hub.inference.features.video_folders import JoinedClips, is_video_fo
 from midway_hub.media.clip import Clip, Frame, Reading, size_of
 from midway_hub.models.batching import Batcher, Pairing
 from midway_hub.models.config import normalise_layers
+from midway_hub.models.layers.recording import has_hooks
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.processing.geometry import place
@@ -243,7 +244,7 @@ def features(
         )
 
     options = FeatureOptions(keep=(), layers=tuple(dict.fromkeys([layer, *blocks])))
-    batcher = Batcher.for_frames(clip, net.device, batch)
+    batcher = Batcher.for_frames(clip, net.device, batch, overlap=not has_hooks([net]))
     frames = features_of_clips(net, processor, options, batcher, clips, pairing if motion else None)
     results = reported(starmap(result_of, frames), clip, "features", progress)
     if stream:
@@ -286,7 +287,9 @@ def _collected_with_latents(results: Iterable[FeatureResult], clip: Clip, firsts
 
 def _batcher(net: MidwayNetwork, batch: int | None, clip: Clip, stream: bool) -> Batcher:
     """Return the batcher of a task that keeps no frames. Without `stream`, nobody waits for an iterator's results."""
-    return Batcher.for_frames(clip, net.device, batch) if stream or clip.count else Batcher(net.device, batch)
+    if stream or clip.count:
+        return Batcher.for_frames(clip, net.device, batch, overlap=not has_hooks([net]))
+    return Batcher(net.device, batch)
 
 
 def _row(

@@ -22,7 +22,8 @@ from midway_hub.models.batching.clips import Marked, results_by_clip
 from midway_hub.models.batching.pairs import CONSECUTIVE, Pairing
 from midway_hub.models.batching.rows import Row, gather
 from midway_hub.models.batching.transfer import upload
-from midway_hub.models.batching.workers import has_hooks, parallel_map
+from midway_hub.models.batching.workers import parallel_map
+from midway_hub.models.layers.recording import has_hooks
 from midway_hub.models.processing.geometry import Size
 from midway_hub.models.processing.validation import deferred_checks
 
@@ -30,6 +31,7 @@ CPU_FRAMES = 8  # in a default batch, at most
 CPU_PIXELS = 2**19  # in a default batch, which bounds its memory
 ACCELERATOR_FRAMES = 32
 ACCELERATOR_PIXELS = 2**22  # on a device that does not tell its memory
+CUDA_PIXELS = 2**25  # on any card, which bounds the pinned memory of the host
 RESTART_BATCHES = 2  # of a clip, within which its task can start again; the use of memory peaks in the second
 BYTES_PER_PIXEL = 2**10  # of a CUDA device's memory that a default batch may count on
 
@@ -54,7 +56,8 @@ class Batcher:
         networks: While one of these has forward hooks, the default is one frame, so that a hook sees the current one.
         read_ahead: Threads decode the frames of `map_clips` ahead of the device: one beside a CPU, whose cores the
             network needs, and otherwise several clips at once. It is meant for files.
-        is_live: The frames come as they are recorded, so each batch is finished before the next is read.
+        overlap: On CUDA, a batch may be launched before the results of the last are returned. That is never so with
+            batches of one frame, or while the `networks` have hooks.
 
     Raises:
         ValueError: `batch` is not a positive integer.
@@ -67,21 +70,27 @@ class Batcher:
         *,
         networks: Iterable[object] = (),
         read_ahead: bool = False,
-        is_live: bool = False,
+        overlap: bool = True,
     ) -> None:
         check_batch(batch)
         self.device = device
         self._readers = _count_readers(device) if read_ahead else 0
-        is_stepwise = is_live or has_hooks(networks)
-        self._requested = 1 if batch is None and is_stepwise else batch
-        self._overlaps = device.type == "cuda" and not is_stepwise
+        is_hooked = has_hooks(networks)
+        self._requested = 1 if batch is None and is_hooked else batch
+        self._overlaps = device.type == "cuda" and overlap and batch != 1 and not is_hooked
         self._fitting: dict[Sizes, int] = {}  # the largest batch that may fit into memory, once one has not
         self._largest: dict[Sizes, int] = {}  # the largest that has run since the task was started
         self._max_frames, self._max_pixels = _default_limits(device)
 
     @classmethod
     def for_frames(
-        cls, frames: object, device: torch.device, batch: int | None = None, networks: Iterable[object] = ()
+        cls,
+        frames: object,
+        device: torch.device,
+        batch: int | None = None,
+        networks: Iterable[object] = (),
+        *,
+        overlap: bool = True,
     ) -> Self:
         """Return the batcher for a clip, a sequence of frames or an iterator.
 
@@ -89,7 +98,8 @@ class Batcher:
         """
         is_live = frames.count is None if isinstance(frames, Clip) else not hasattr(frames, "__len__")
         from_files = isinstance(frames, VideoClip) or (isinstance(frames, Clip) and bool(frames.files))
-        return cls(device, batch, networks=networks, read_ahead=from_files, is_live=is_live)
+        batch = 1 if batch is None and is_live else batch
+        return cls(device, batch, networks=networks, read_ahead=from_files, overlap=overlap and not is_live)
 
     def size(self, *sizes: Size) -> int:
         """Return the number of frames in a batch; `sizes` are the heights and widths at which a stage handles them."""
@@ -317,7 +327,8 @@ def _default_limits(device: torch.device) -> tuple[int, int]:
     if device.type == "cpu":
         return CPU_FRAMES, CPU_PIXELS
     if device.type == "cuda":
-        return ACCELERATOR_FRAMES, torch.cuda.get_device_properties(device).total_memory // BYTES_PER_PIXEL
+        fitting = torch.cuda.get_device_properties(device).total_memory // BYTES_PER_PIXEL
+        return ACCELERATOR_FRAMES, min(fitting, CUDA_PIXELS)
     return ACCELERATOR_FRAMES, ACCELERATOR_PIXELS
 
 

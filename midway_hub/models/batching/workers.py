@@ -18,12 +18,11 @@ from itertools import chain, groupby, islice
 from typing import Any
 
 import torch
-from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from midway_hub._utils.threads import map_in_threads, spare_cores
 from midway_hub.media.clip import Clip, Frame, size_of
-from midway_hub.models.layers.recording import is_recording_hook
+from midway_hub.models.layers.recording import has_hooks
 from midway_hub.models.layers.regions import is_compiled
 
 MAX_WORKERS = 4  # more would mostly wait for Python's global interpreter lock
@@ -92,15 +91,6 @@ def is_observed(networks: Iterable[object]) -> bool:
     """
     has_modes = torch._C._len_torch_function_stack() or torch._C._len_torch_dispatch_stack()
     return bool(has_modes) or torch.autograd._profiler_enabled() or has_hooks(networks)
-
-
-def has_hooks(networks: Iterable[object]) -> bool:
-    """Return whether the caller has registered forward hooks on any of the networks, or on all modules."""
-    hooks = [*nn.modules.module._global_forward_hooks.values(), *nn.modules.module._global_forward_pre_hooks.values()]
-    for network in networks:
-        for module in network.modules() if isinstance(network, nn.Module) else ():
-            hooks += [*module._forward_hooks.values(), *module._forward_pre_hooks.values()]
-    return not all(map(is_recording_hook, hooks))
 
 
 def parallel_map[T, R](function: Callable[[T], R], items: Iterable[T], *, ahead: int = 2) -> Iterator[R]:

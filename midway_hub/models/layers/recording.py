@@ -45,3 +45,12 @@ def _record(module: nn.Module, inputs: Any, output: Any) -> None:
         if wanted is module:
             values = inputs if key < 0 else output
             outputs[key] = values[0] if isinstance(values, tuple) else values
+
+
+def has_hooks(networks: Iterable[object]) -> bool:
+    """Return whether the caller has registered forward hooks on any of the networks, or on all modules."""
+    hooks = [*nn.modules.module._global_forward_hooks.values(), *nn.modules.module._global_forward_pre_hooks.values()]
+    for network in networks:
+        for module in network.modules() if isinstance(network, nn.Module) else ():
+            hooks += [*module._forward_hooks.values(), *module._forward_pre_hooks.values()]
+    return not all(map(is_recording_hook, hooks))

@@ -8,6 +8,8 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import nn
 
+from midway_hub.models.layers.recording import has_hooks
+
 type Compiler = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 compilers: WeakKeyDictionary[nn.Module, Compiler] = WeakKeyDictionary()
@@ -22,7 +24,9 @@ def region[M: nn.Module, **P, R](method: Callable[Concatenate[M, P], R]) -> Call
     @wraps(method)
     def call(module: M, /, *args: P.args, **kwargs: P.kwargs) -> R:
         compiler = None if torch.compiler.is_compiling() or module.training else compilers.get(module)
-        return (method if compiler is None else compiler(method))(module, *args, **kwargs)
+        if compiler is None or has_hooks([module]):  # a graph would not call hooks that were registered after it
+            return method(module, *args, **kwargs)
+        return compiler(method)(module, *args, **kwargs)
 
     _regions.add(call)
     return call

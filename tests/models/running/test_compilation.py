@@ -146,6 +146,17 @@ def test_each_size_compiles_once(like_default):
 
 
 @torch.inference_mode()
+def test_later_hook_is_called(like_default):
+    traced, _ = counted(like_default)
+    images, _ = pairs(2)
+    traced.segment(images)
+    calls = []
+    traced.segmentation_head.classifier.register_forward_hook(lambda *_: calls.append(1))
+    traced.segment(images)
+    assert calls == [1]
+
+
+@torch.inference_mode()
 def test_sizes_beyond_the_limit_run_uncompiled(like_default):
     graphs = []
     traced = compiled(like_default, backend=lambda graph, _: graphs.append(graph) or graph.forward)
