@@ -92,7 +92,7 @@ def need_finite(values: Tensor | np.ndarray, name: str, *, where: str = "") -> N
             return
         broken, total = int((~torch.isfinite(values)).sum()), values.numel()
     else:
-        broken, total = values.size - np.count_nonzero(np.isfinite(values)), values.size
+        broken, total = values.size - int(np.count_nonzero(np.isfinite(values))), values.size
         if not broken:
             return
     raise ValueError(
