@@ -150,12 +150,14 @@ def test_hooks(net, images):
     assert_close([net.encoder().norm(output) for output in captured], [tokens])
 
 
-def test_compile_reaches_the_encoder(net, images, expected):
+def test_compile_reaches_the_encoder(net, images, monkeypatch):
+    # On some processors only uncompiled code would multiply in oneDNN, which rounds differently.
+    monkeypatch.setattr("midway_hub.models.layers.products.prefers_onednn", lambda: False)
     graphs = []
     compiled = copy.deepcopy(net)
     torch.compiler.reset()
     compiled.compile(backend=lambda graph, inputs: graphs.append(graph) or graph)
-    assert_close(compiled.encode(images[:1]).last, expected["features"])
+    assert_close(compiled.encode(images[:1]).last, net.encode(images[:1]).last)
     assert graphs
 
 

@@ -23,7 +23,8 @@ import torch
 from commands import invoke
 from disc_clips import disc_frames
 from PIL import Image
-from pretend_gpu import Stream, counted, pretend_gpu
+from pretend_gpu import counted, pretend_gpu
+from pretend_streams import Event, Stream
 from safetensors.torch import load_file
 from small_scenes import FEW_TILES
 from tiny_networks import make_tiny_net
@@ -280,10 +281,10 @@ def stream_mistakes():
         buffer += 1
         Download(batch).wait()
 
-    with patch("pretend_streams.Event.synchronize"), pytest.raises(AssertionError):
+    with patch.object(Event, "synchronize"), pytest.raises(AssertionError):
         transfers()
     for mistake, program, faults in [
-        (patch("pretend_streams.Stream.wait_stream"), transfers, 2),
+        (patch.object(Stream, "wait_stream"), transfers, 2),
         (patch.object(type(torch.zeros(1, device="cuda")), "record_stream"), transfers, 2),
         (contextlib.nullcontext(), reuse_a_buffer, 1),
     ]:
@@ -320,7 +321,10 @@ def prefetching(recipe, overrides):
         stepper, feed = prepare_step(recipe, f"{overrides} epochs=null steps=2")
         calls = Mock(finish=Mock(wraps=stepper.batches.finish), wait=Mock())
         torch.manual_seed(0)
-        with patch.object(stepper.batches, "finish", calls.finish), patch.object(Stream, "synchronize", calls.wait):
+        with (
+            patch.object(stepper.batches, "finish", calls.finish),
+            patch.object(Event, "synchronize", lambda event, wait=Event.synchronize: (calls.wait(), wait(event))),
+        ):
             steps = [stepper.take(step, feed, stop=not ahead, save=False, read=True) for step in range(2)]
         return [name for name, *_ in calls.mock_calls], [step.means for step in steps]
 
