@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple
 
 
@@ -147,7 +148,10 @@ class _Readers[T]:
         def has_room() -> bool:
             if queue is self._queues[0]:
                 return len(queue.items) < ahead
-            return self._count < ahead or self._bytes < self._max_bytes
+            # More than one source per thread gains little, so further ones get only a thread's share of the bytes.
+            threads = len(self._threads)
+            is_near = any(queue is each for each in islice(self._queues, threads + 1))
+            return self._count < ahead or self._bytes < self._max_bytes // (1 if is_near else threads)
 
         with self._changed:
             queue.items.append((item, size))

@@ -66,7 +66,16 @@ def test_waiting_bytes_are_bounded(sources, length):
     items = read((source(range(length), made) for _ in range(sources)), threads=4, max_bytes=100, size=lambda item: 10)
     for taken in range(1, 4):
         next(items)
-        assert 10 <= settled(made) - taken <= 10 + 4 + 2  # an item for each thread, and `count` of the first source
+        least = min(10, 4 * length)  # a source for each thread
+        assert least <= settled(made) - taken <= 10 + 4 + 2  # an item for each thread, and `count` of the first source
+    items.close()
+
+
+def test_short_sources_do_not_fill_the_bytes():
+    made = []
+    items = read((source(range(50), made) for _ in range(1000)), threads=4, max_bytes=1000, count=2)
+    next(items)
+    assert 4 * 50 <= settled(made) <= 1000 // 4 + 4 * 50
     items.close()
 
 
