@@ -122,7 +122,8 @@ class Segmenter:
 
     @torch.inference_mode()
     def _keyframes(self, frames: list[Frame]) -> Iterator[_Keyframe]:
-        release_free_memory()  # memory peaks in the encoder
+        if self._net.device.type == "cpu":
+            release_free_memory()  # memory peaks in the encoder
         labellings, output, geometry = segment_batch(self._net, self._upload(frames), self._options)
         size = reduced_size(geometry.model_size, SCORE_SIDE)
         scores = F.interpolate(output.logits, size, mode="bilinear").softmax(1)  # smooth, so no antialiasing
