@@ -1,4 +1,4 @@
-"""The host's time per frame of each command if the GPU took none, and so the most frames per second that it can feed.
+"""An estimate of the host's time per frame of each command if the GPU took none, and of the rate that it can feed.
 
     python benchmarks/speed/host_time.py VIDEO.mp4
     python benchmarks/speed/host_time.py VIDEO.mp4 --commands embed "features --motion" --lines
@@ -204,7 +204,7 @@ def main() -> None:
     ):
         write_inputs(options.video, options.frames)
         overhead = min(simulation_seconds() for _ in range(5)) - LAUNCH_SECONDS
-        print("| per frame | all, ms | serial, ms | busiest thread | frames/s at most | kernels | waits |")
+        print("| per frame | all, ms | serial, ms | busiest thread | frames/s | kernels | waits |")
         print("| --- | --- | --- | --- | --- | --- | --- |")
         for command in options.commands:
             measure(arguments_of(command, 3, 1), overhead)  # imports, and loads the models
