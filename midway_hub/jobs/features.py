@@ -258,8 +258,7 @@ class _Motion(Extractor):
 
     def rows(self, frames: Frames, results: Iterator[tuple[Frame, FrameRows]]) -> Iterator[Rows]:
         times = "timestamps" if self.features is None else PAIR_TIMES
-        if self.reading.sample_fps is None:
-            self.spans.add(frames.clip, self.pairing)
+        self.spans.add(frames.clip, self.pairing)
         for index, (_, (features, latents, _)) in enumerate(by_source(results, self.pairing)):
             position = index * self.pairing.stride
             rows: dict[str, np.ndarray] = {}
