@@ -35,6 +35,7 @@ from midway_hub.models.storage.resolving import resolve_part
 from midway_hub.models.storage.saving import save_model
 from midway_hub.models.storage.states import differs_from_samples
 from midway_hub.models.storage.upload import push_model, push_saved
+from midway_hub.models.storage.wrappers import unwrapped
 from midway_hub.registry import HeadSource
 
 UPLOAD_OPTIONS = ("private", "revision", "commit_message", "commit_description", "create_pr", "tags", "base")
@@ -186,8 +187,9 @@ class MidwayPreTrainedModel(PreTrainedModel):
             FileExistsError: The folder has weights that this class does not load, such as a video classifier's, or an
                 adapter that this model does not have.
             OSError: The folder cannot be written, or the upload fails.
-            ValueError: `include_encoder` is set for an external encoder other than DINOv2-small and DINO ViT-S/16, or
-                an encoder has a `head` that is not an `nn.Linear`.
+            ValueError: `include_encoder` is set for an external encoder other than DINOv2-small and DINO ViT-S/16; an
+                encoder has a `head` that is not an `nn.Linear`; or layers were wrapped or replaced, so that their keys
+                would not load. Parts that `torch.compile` has wrapped are saved as if it had not.
 
         Note:
             A finetuned DINO ViT-S/16 or DINOv2-small is saved as the checkpoint's own encoder, so that it loads without
@@ -197,9 +199,11 @@ class MidwayPreTrainedModel(PreTrainedModel):
         directory = local_path(save_directory)
         repo_id = kwargs.pop("repo_id", None) or directory.resolve().name
         pushing = {name: kwargs.pop(name) for name in UPLOAD_OPTIONS if name in kwargs}
+        self._apply_labels()
+        model = unwrapped(self)
         save_model(
-            self,
-            super().save_pretrained,
+            model,
+            super(MidwayPreTrainedModel, model).save_pretrained,
             directory,
             is_main_process=is_main_process,
             state_dict=state_dict,
@@ -286,7 +290,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
             save_directory: Folder for `config.json` and `model.safetensors`; an existing head is replaced.
 
         Raises:
-            ValueError: The network has no head for that task.
+            ValueError: The network has no head for that task, or its keys would not load.
             FileExistsError: The folder contains another model, which would be overwritten.
         """
         write_head(self, task, local_path(save_directory))

@@ -64,6 +64,7 @@ class ExternalEncoder(PublishedMixin):
         self._has_cls = any(name.endswith(CLS) for name in parameters)
         self.embed_dim = self._width(config)
         self.config = replace(config, sha256=values_digest(parameters))
+        self.original_shapes = {key: tuple(value.shape) for key, value in self.state_dict().items()}  # as loading needs
 
     @property
     def blocks(self) -> Sequence[nn.Module]:

@@ -19,6 +19,7 @@ from midway_hub.hub.weight_files import CARD, PREPROCESSOR, VIDEO_PREPROCESSOR, 
 from midway_hub.migrations.adapters import adapter_key_mapping
 from midway_hub.models.storage.parts import stored_processor
 from midway_hub.models.storage.weight_checks import WeightsMismatchError
+from midway_hub.models.storage.wrappers import WRAPPED_NAMES
 
 OWN_PROCESSOR_TAG = "midway-own-processor"  # the adapter was not trained with the image processor of its base
 OWN_VIDEO_PROCESSOR_TAG = "midway-own-video-processor"  # nor with the video processor of a saved classifier
@@ -87,6 +88,7 @@ def load_adapter(model: Any, adapter: str, name: str | None, access: Mapping[str
     options = {key: access[key] for key in ("cache_dir", "local_files_only", "token") if key in access}
     advice = "If it has a layer for your own classes, pass their id2label, which an adapter does not store"
     renamed = {pattern.removeprefix("^"): prefix for pattern, prefix in adapter_key_mapping(model).items()}
+    renamed |= {rf"\.{name}(?=\.)": "" for name in WRAPPED_NAMES}  # PEFT saves the keys of compiled parts as they are
     try:
         mapping = get_model_conversion_mapping(model, key_mapping=renamed)
         info = model.load_adapter(adapter, name, adapter_kwargs=options, weight_mapping=mapping)

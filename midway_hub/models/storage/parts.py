@@ -47,6 +47,7 @@ from midway_hub.models.heads.staleness import IncompatibleHeadError, stale_head_
 from midway_hub.models.processing import MidwayImageProcessor, Normalisation, read_processor
 from midway_hub.models.running.auxiliary import auxiliary_of
 from midway_hub.models.storage.states import below, stored_form, weight_samples
+from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes, unwrapped
 from midway_hub.registry import HEAD_TASKS, HeadSource
 
 if TYPE_CHECKING:
@@ -170,7 +171,11 @@ def write_head(net: Any, task: str, directory: Path) -> None:
     check_head_folder(directory)
     if task in net._stale_heads():
         raise stale_head_error(task, "this network")
-    head = net.require_head(task)
+    head = unwrapped(net.require_head(task))
+    with torch.device("meta"):
+        rebuilt = build_head(task, getattr(net.config, f"{task}_head"), net.config.feature_info)
+    check_loadable(head.state_dict(), tensor_shapes(rebuilt.state_dict()))
+
     settings = head.config.to_dict()
     if resizing := _resizing(task, net.image_processor):  # a head is saved without a processor
         settings["scale"] = list(net.image_processor.scale)
@@ -348,8 +353,8 @@ def _build(stored: StoredHead, trunk: Trunk) -> Head:
         if (head.layers, head.config.requires) != (original.layers, original.config.requires):
             raise ValueError(f"The settings {dict(settings)} change which features {stored.name} reads.")
 
-    expected = {key: tuple(value.shape) for key, value in head.state_dict().items()}
-    actual = {key: tuple(value.shape) for key, value in stored.weights.items()}
+    expected = tensor_shapes(head.state_dict())
+    actual = tensor_shapes(stored.weights)
     if wrong := sorted(key for key in expected.keys() | actual.keys() if expected.get(key) != actual.get(key)):
         cause = f"the settings {dict(settings)}" if settings else "its configuration"
         raise ValueError(

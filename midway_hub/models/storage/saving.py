@@ -6,6 +6,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers.utils import ADAPTER_CONFIG_NAME
@@ -20,14 +21,18 @@ from midway_hub.hub.weight_files import (
 )
 from midway_hub.models.auto.global_state import without_bars
 from midway_hub.models.config import MidwayConfig
+from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.encoders.frozen import AnyEncoder
 from midway_hub.models.encoders.importing import is_importable
+from midway_hub.models.encoders.published import WRAPPED
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.layers.initialisation import SkipMetaInitialisation
 from midway_hub.models.storage.adapters import write_tags
 from midway_hub.models.storage.cards import renew_card
 from midway_hub.models.storage.parts import stored_processor
 from midway_hub.models.storage.states import below, stored_form
-from midway_hub.models.storage.weight_checks import NETWORK_PARTS
+from midway_hub.models.storage.weight_checks import NETWORK_PARTS, StoredWeights
+from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes, unwrapped_keys
 from midway_hub.models.trainable import flags_to_store
 
 
@@ -45,16 +50,18 @@ def save_model(
     """Save a model in a folder.
 
     Args:
-        model: A `MidwayPreTrainedModel`, whose `save_pretrained` describes the other arguments.
+        model: A `MidwayPreTrainedModel` without wrappers, whose `save_pretrained` describes the other arguments.
         write_folder: Transformers' own `save_pretrained` of that model.
     """
     _check_classifiers(model)
     check_nothing_is_lost(model, directory)
-    model._apply_labels()
+    state_dict = None if state_dict is None else unwrapped_keys(state_dict)
     config, tensors = stored_form(model, state_dict)
     is_adapter = getattr(model, "_hf_peft_config_loaded", False)
     if is_adapter:  # only that is saved, under the keys by which `load_adapter` finds its layers
         tensors = dict(model.state_dict() if state_dict is None else state_dict)
+    elif state_dict is None or state_dict.keys() >= dict(model.named_parameters()).keys():  # not the caller's own keys
+        _check_keys(model, config, tensors)
     if include_encoder and config.encoder is not None:
         if not is_importable(config):
             raise ValueError(
@@ -129,6 +136,20 @@ def _stored_config(config: MidwayConfig, model: Any, directory: Path) -> MidwayC
     if config.encoder is not None:
         config.encoder["source"] = relative_source(config.encoder["source"], directory)
     return config
+
+
+def _check_keys(model: Any, config: MidwayConfig, tensors: dict[str, Tensor]) -> None:
+    """Refuse tensors that do not fit the network that loading builds from `config`. A subclass may add its own."""
+    if getattr(model, "is_quantized", False):  # transformers' quantisers store and load keys of their own
+        return
+    config = copy.deepcopy(config)
+    config.stored_weights = StoredWeights({}, "this model", strict=False)  # so that no encoder is downloaded
+    own_class = next(each for each in type(model).__mro__ if each.__module__.startswith("midway_hub.models."))
+    with torch.device("meta"), SkipMetaInitialisation():
+        expected = tensor_shapes(own_class(config).state_dict())
+    if below(tensors, f"student.{WRAPPED}") and isinstance(model.student, ExternalEncoder):
+        expected |= {f"student.{WRAPPED}{key}": shape for key, shape in model.student.original_shapes.items()}
+    check_loadable(tensors, expected)
 
 
 def _check_classifiers(model: Any) -> None:

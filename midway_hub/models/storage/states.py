@@ -15,6 +15,7 @@ from midway_hub.models.encoders.importing import known_source, load_published, w
 from midway_hub.models.encoders.published import WRAPPED, PublishedMixin
 from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.layers.sampling import differs_from_sample, sample_weights
+from midway_hub.models.storage.wrappers import unwrapped, unwrapped_keys
 
 
 def without_published_weights(module: nn.Module, state: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
@@ -34,8 +35,9 @@ def stored_form(net: Any, state: Mapping[str, Tensor] | None = None) -> tuple[Mi
     A finetuned DINO ViT-S/16 or DINOv2-small becomes the checkpoint's own encoder, and needs no download. Hashes of a
     network are taken of this form, so that they do not change when it is saved and loaded.
     """
+    net = unwrapped(net)
     config = net.config
-    state = without_published_weights(net, state)
+    state = without_published_weights(net, None if state is None else unwrapped_keys(state))
     if config.encoder is None or not below(state, "student."):
         return config, state
     if isinstance(net.student, MidwayEncoder):

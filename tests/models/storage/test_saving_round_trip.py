@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import warnings
 from contextlib import nullcontext
 
@@ -84,13 +85,30 @@ EDITS = {
 }
 
 
+COMPILABLE = r"(student|teacher)(\.blocks\.\d+(\.mlp)?)?|dynamics|segmentation_head"
+
+
+def compile_parts(net, rng):
+    """Wrap up to three parts in `torch.compile`, which may contain each other."""
+    names = [name for name, _ in net.named_modules() if re.fullmatch(COMPILABLE, name)]
+    for name in sorted(rng.sample(names, rng.randint(1, 3)), reverse=True):
+        net.set_submodule(name, torch.compile(net.get_submodule(name), backend="eager"))
+
+
+@pytest.fixture(autouse=True)
+def _without_tracing():
+    """Saving depends on the wrappers of `torch.compile`, not on its graphs, which take long to trace."""
+    with torch.compiler.set_stance("force_eager"):
+        yield
+
+
 def facts(net):
     result = mh.segment(IMAGE, model=net, confidence=True, progress=False)
     return result.confidence, {
         "names": result.names,
         "id2label": net.config.id2label,
         "processor": net.image_processor.to_dict(),
-        "trainable": [name for name, parameter in net.named_parameters() if parameter.requires_grad],
+        "trainable": [name.replace("._orig_mod", "") for name, each in net.named_parameters() if each.requires_grad],
     }
 
 
@@ -104,6 +122,8 @@ def test_edits_survive_or_are_refused(seed, checkpoints, tmp_path):
     try:
         for name in edits:
             EDITS[name](net)
+        if seed % 2:
+            compile_parts(net, rng)
         net.save_pretrained(tmp_path)
     except TypeError, ValueError:
         refusable = {"unknown setting", *(("other count", "num_labels") if auto_class is AutoSegmenter else ())}
