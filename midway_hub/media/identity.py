@@ -10,8 +10,8 @@ from midway_hub._utils.files.atomic import IS_WINDOWS
 from midway_hub._utils.files.hashes import file_crc, hashed_name, sampled_hash
 from midway_hub.media.finding import files_in
 
-DECODING_REVISION = 2
-"""Goes up when some file gives other pixels. `migrations.revisions` then has to say which files do."""
+DECODING_REVISION = 3
+"""Goes up when some file gives other pixels or times. `migrations.revisions` then has to say which files do."""
 
 
 class InputFiles:

@@ -1,6 +1,7 @@
-"""Which outputs of jobs were made from pixels that a later release has corrected.
+"""Which outputs of jobs were made from pixels or times that a later release has corrected.
 
-Outputs record the revision of the decoding since 0.6. Release 0.5 had revision 1, and all before it 0.
+Outputs record the revision of the decoding since 0.6. Releases 0.6 and 0.7 had revision 2, 0.5 had 1, and all before
+it 0.
 """
 
 from collections.abc import Iterable, Mapping
@@ -11,6 +12,7 @@ from typing import Any
 from PIL import Image
 
 from midway_hub.migrations.corrected_pixels import was_misread_by_0_5
+from midway_hub.migrations.corrected_times import was_mistimed_by_0_7
 
 _HDR_TRANSFERS = (16, 18)  # PQ and HLG, as numbered in ITU-T H.273
 _SAMPLES_PER_PIXEL = 277  # TIFF 6.0, section 8
@@ -29,8 +31,8 @@ def revision_of_folder(record: Mapping[str, Any]) -> int:
 
 
 def was_misread(paths: Iterable[Path], revision: int) -> bool:
-    """Return whether any of some images and clips may have had other pixels in a revision. It errs towards True."""
-    corrections = (_was_misread_by_0_4, was_misread_by_0_5)[revision:]
+    """Return whether any image or clip may have had other pixels or times in a revision. It errs towards True."""
+    corrections = (_was_misread_by_0_4, was_misread_by_0_5, was_mistimed_by_0_7)[revision:]
     return any(is_corrected(path) for path in paths for is_corrected in corrections)
 
 

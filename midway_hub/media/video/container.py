@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from midway_hub._utils.timestamps import repair_times
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media.video.images import index_still
 from midway_hub.media.video.nal_units import NalUnits
@@ -252,6 +253,9 @@ def why(error: Exception) -> str:
 logger = logging.getLogger("midway_hub")
 
 _MAX_REORDER = 64
+_SUBTICKS = 1000  # per tick of the container, so that repaired times fit between two of its ticks
+_DEFAULT_FPS = 25  # as in FFmpeg
+_MAX_STATED_FPS = 1000  # from here on, a codec's header states the resolution of a clock and not a frame rate
 _PICTURES = ("_pipe", "image2")  # how FFmpeg's names of the formats of pictures end
 _PROFILED = ("apng", "png")
 ALPHA_DECODERS = {"vp8": "libvpx", "vp9": "libvpx-vp9"}  # FFmpeg's own decoders drop the alpha channel
@@ -275,21 +279,33 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
         if scan.first_frame is None:
             reason = scan.head_error or "it contains no complete frame"
             raise VideoError(f"{path}: no frame of video stream {video.index} can be decoded: {reason}")
-        packets, times = _frame_times(path, container, video, scan)
+        packets, times, decode_times = _frame_times(path, container, video, scan)
         cut = _why_cut(video, scan, missing)
         if cut and packets is not None:
             times = times[: _contiguous(times, packets)]
-        time_base = Fraction(video.time_base.numerator, video.time_base.denominator)  # PyAV 19: a class of its own
-        start_time = 0.0 if packets is None else _start_time(container, video, int(times[0]) * time_base)
-        end = int(times[-1]) + _last_duration(times, video, scan)
-        if packets is None and (rate := _rate_above_clock(video)):
-            time_base, times, end = 1 / rate, np.arange(len(times), dtype=np.int64), len(times)
+
+        codec = video.codec_context.codec.canonical_name
+        time_base = _fraction(video.time_base)
+        has_start = times[0] != NO_TIME and not _has_made_up_times(container, video)
+        start_time = _start_time(container, video, int(times[0]) * time_base) if has_start else 0.0
+        if _is_increasing(times):
+            end = int(times[-1]) + _last_duration(times, video, scan)
+        else:
+            time_base, repaired = _repaired(times, decode_times, video)
+            times, end = repaired[:-1], int(repaired[-1])
+        if _is_raw(container) and len(times) > 1 and not _stated_rate(video) and codec != "mpeg4":  # which has times
+            logger.warning(
+                "%s states no frame rate, so it counts as %d frames per second; to give it one, run "
+                "`ffmpeg -r RATE -i FILE -c copy NEW.mp4`",
+                path,
+                _DEFAULT_FPS,
+            )
         return VideoIndex(
             path=path,
             stream=video.index,
             is_default_stream=video.index == _best_stream(container).index,
             format=container.format.name,
-            codec=video.codec_context.codec.canonical_name,
+            codec=codec,
             pixel_format="yuva420p" if _has_separate_alpha(video) else scan.first_frame.format.name,
             **_geometry(scan.first_frame, video),
             time_base=time_base,
@@ -315,19 +331,51 @@ def _has_separate_alpha(video: VideoStream) -> bool:
 def _start_time(container: InputContainer, video: VideoStream, first_frame: Fraction) -> float:
     """Seconds by which the first frame, shown at `first_frame` seconds, follows the start of the earliest stream."""
     starts = [
-        stream.start_time * Fraction(stream.time_base.numerator, stream.time_base.denominator)
+        stream.start_time * _fraction(stream.time_base)
         for stream in (video, *container.streams.audio)
         if stream.start_time is not None
     ]
     return float(first_frame - min([first_frame, *starts]))
 
 
-def _rate_above_clock(video: VideoStream) -> Fraction | None:
-    """The frame rate, if the container's clock is too coarse for it: Matroska and WebM count milliseconds."""
-    rate = video.average_rate or video.guessed_rate
-    if not rate or rate * video.time_base <= 1:
-        return None
-    return Fraction(rate.numerator, rate.denominator)
+def _fraction(ratio: Any) -> Fraction:
+    """Convert a ratio of PyAV, which has a class of its own for them."""
+    return Fraction(ratio.numerator, ratio.denominator)
+
+
+def _is_raw(container: InputContainer) -> bool:
+    """Return whether a file is a codec's bare stream, without a container that would store times."""
+    from av.format import Flags
+
+    return bool(container.format.flags & Flags.no_timestamps.value)
+
+
+def _stated_rate(video: VideoStream) -> Fraction | None:
+    """Return the frame rate in the codec's own header, if it has one."""
+    rate = video.codec_context.framerate
+    return _fraction(rate) if rate and rate < _MAX_STATED_FPS else None
+
+
+def _nominal_rate(video: VideoStream) -> Fraction:
+    """Return the frame rate to assume where the frames' times do not tell it."""
+    # Of a raw stream, FFmpeg's average rate is always its default, and so is its guess for high rates
+    rate = _stated_rate(video) if _is_raw(video.container) else video.average_rate or video.guessed_rate
+    return _fraction(rate or _DEFAULT_FPS)
+
+
+def _repaired(times: np.ndarray, decode_times: np.ndarray, video: VideoStream) -> tuple[Fraction, np.ndarray]:
+    """Return a time base, and in its ticks the `repair_times` (frames + 1,) of times that do not increase."""
+    time_base, rate = _fraction(video.time_base), _nominal_rate(video)
+    period = float(1 / (rate * time_base))
+    shown, decoded = (np.where(each == NO_TIME, np.nan, each) for each in (times, decode_times))
+    repaired = repair_times(shown, period, decoded)
+
+    # A clock may be too coarse for the frame rate: Matroska and WebM count milliseconds
+    numbers = np.arange(len(repaired), dtype=np.int64)
+    if period < 1 and np.abs(repaired - numbers * period)[:-1].max() <= 1:
+        return 1 / rate, numbers
+    subticks = (repaired * _SUBTICKS).round().astype(np.int64)
+    return time_base / _SUBTICKS, np.maximum.accumulate(subticks - numbers) + numbers  # still distinct after rounding
 
 
 @contextmanager
@@ -416,11 +464,15 @@ def pick_stream(container: InputContainer, stream: int | None, path: Path) -> Vi
 
 def _frame_times(
     path: Path, container: InputContainer, video: VideoStream, scan: Scan
-) -> tuple[Packets | None, np.ndarray]:
-    """The times of the frames that decoding will put out, and the packets if these tell them apart."""
+) -> tuple[Packets | None, np.ndarray, np.ndarray]:
+    """List the frames that decoding will put out.
+
+    Returns:
+        The packets, if their times tell the frames apart. The stored presentation times of the frames, which increase
+        if there are packets. The decode times at which the frames come out, if the video had to be decoded.
+    """
     packets = scan.packets()
-    # AVI stores no presentation times; FFmpeg makes them up in decode order.
-    made_up = container.format.name == "avi" and video.codec_context.has_b_frames
+    made_up = _has_made_up_times(container, video)
     times, decoded = np.sort(packets.pts[~packets.discard]), np.unique(packets.pts)
     if not made_up and _in_display_order(packets, times):
         if scan.head_error is None:
@@ -429,38 +481,45 @@ def _frame_times(
             lost = decoded[(decoded < max(first_key, scan.head[0])) & ~np.isin(decoded, scan.head)]
             times, decoded = np.setdiff1d(times, lost), np.setdiff1d(decoded, lost)
             if decoded[: len(scan.head)].tolist() == scan.head:
-                return packets, times
+                return packets, times, times[:0]
         elif np.isin(scan.head, decoded).all():
-            return packets, times
+            return packets, times, times[:0]
     logger.info("%s: the packets have no frame timestamps; decoding the video once to count its frames", path)
-    shown = _decode_times(path, video.index)
-    increasing = bool(shown) and shown[0] != NO_TIME and (np.diff(shown) > 0).all()
-    if not increasing:
-        return None, np.arange(len(shown), dtype=np.int64) * _ticks_per_frame(video)
-    if made_up or not np.isin(shown, times).all():
-        return None, np.array(shown, np.int64)
-    return packets, np.array(shown, np.int64)
+    shown, decode_times = np.array(_decode_times(path, video.index), np.int64).reshape(-1, 2).T.copy()
+    is_indexed = _is_increasing(shown) and not made_up and np.isin(shown, times).all()
+    return packets if is_indexed else None, shown, decode_times
+
+
+def _has_made_up_times(container: InputContainer, video: VideoStream) -> bool:
+    """AVI stores no presentation times; FFmpeg makes them up in decode order."""
+    return container.format.name == "avi" and bool(video.codec_context.has_b_frames)
+
+
+def _is_increasing(times: np.ndarray) -> bool:
+    """Return whether there are times, none is missing, and each is later than the one before."""
+    return bool(len(times) and times[0] != NO_TIME and (times[1:] > times[:-1]).all())
 
 
 def _in_display_order(packets: Packets, times: np.ndarray) -> bool:
     """The packets' times are all there, all different, and reordered no further than a decoder can."""
-    if not len(times) or times[0] == NO_TIME or (np.diff(times) <= 0).any():
+    if not _is_increasing(times):
         return False
     rank = np.searchsorted(times, packets.pts[~packets.discard])
     return bool(np.abs(rank - np.arange(len(rank))).max() <= _MAX_REORDER)
 
 
-def _decode_times(path: Path, stream: int) -> list[int]:
+def _decode_times(path: Path, stream: int) -> list[tuple[int, int]]:
+    """Decode a stream, and return the presentation time and the decode time of each frame."""
     import av
 
-    times: list[int] = []
+    times: list[tuple[int, int]] = []
     with open_container(path) as container:
         video = container.streams[stream]
         video.codec_context.thread_type = "AUTO"
         packets = container.demux(video)
         while True:
             try:
-                times.extend(ticks(frame.pts) for frame in next(packets).decode())
+                times.extend((ticks(frame.pts), ticks(frame.dts)) for frame in next(packets).decode())
             except StopIteration:
                 return times
             except av.FFmpegError:
@@ -490,8 +549,7 @@ def _contiguous(times: np.ndarray, packets: Packets) -> int:
 
 
 def _ticks_per_frame(video: VideoStream) -> int:
-    rate = video.average_rate or video.guessed_rate or 25
-    return max(1, round(1 / (rate * video.time_base)))
+    return max(1, round(1 / (_nominal_rate(video) * _fraction(video.time_base))))
 
 
 def _last_duration(times: np.ndarray, video: VideoStream, scan: Scan) -> int:
@@ -514,8 +572,7 @@ def _geometry(frame: VideoFrame, video: VideoStream) -> dict[str, Any]:
         straight = abs(a) + abs(d) >= abs(b) + abs(c)
         matrix = (_sign(a), 0, 0, _sign(d)) if straight else (0, _sign(b), _sign(c), 0)
     width, height = (frame.width, frame.height) if matrix[0] else (frame.height, frame.width)
-    stored = video.sample_aspect_ratio or Fraction(1)  # the container's, or else the codec's
-    aspect = Fraction(stored.numerator, stored.denominator)
+    aspect = _fraction(video.sample_aspect_ratio or 1)  # the container's, or else the codec's
     return {"width": width, "height": height, "matrix": matrix, "pixel_aspect": aspect if matrix[0] else 1 / aspect}
 
 

@@ -18,7 +18,7 @@ from midway_hub.media.video.reader import Packets, VideoIndex
 
 logger = logging.getLogger("midway_hub")
 
-FORMAT = 5  # version of what is written; to be raised with every change of `VideoIndex` or of how it is made
+FORMAT = 6  # version of what is written; to be raised with every change of `VideoIndex` or of how it is made
 
 _COLUMNS = ("pts", "dts", "size", "key", "discard")
 _PLAIN = (

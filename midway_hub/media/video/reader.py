@@ -19,6 +19,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from midway_hub._utils.timestamps import has_early_pauses
 from midway_hub.media.video.depth import (
     NARROW_RANGE,
     RANGE_SAMPLES,
@@ -444,9 +445,17 @@ class VideoIndex:
     @cached_property
     def timestamps(self) -> np.ndarray:
         """(frames,) float64 seconds since the first frame."""
-        seconds = (self.pts - self.pts[0]) * self.time_base.numerator / self.time_base.denominator
+        seconds = self._elapsed * self.time_base.numerator / self.time_base.denominator
         seconds.flags.writeable = False
         return seconds
+
+    @cached_property
+    def _elapsed(self) -> np.ndarray:
+        """(frames,) ticks since the first frame."""
+        packets, times = self.packets, self.pts
+        if packets is not None and has_early_pauses(self.format, self.codec, packets.pts, packets.dts):
+            times = packets.dts[self.ordinals]
+        return times - times[0]
 
     @property
     def still(self) -> bool:
@@ -475,7 +484,7 @@ class VideoIndex:
     @property
     def duration(self) -> float:
         """Seconds from the start of the first frame to the end of the last."""
-        return float((self.end - int(self.pts[0])) * self.time_base)
+        return float((int(self._elapsed[-1]) + self.end - int(self.pts[-1])) * self.time_base)
 
     @property
     def rotation(self) -> int:
