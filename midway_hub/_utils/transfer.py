@@ -33,8 +33,9 @@ def send_batch(batch: Tensor, device: torch.device) -> Tensor:
     if device.type != "cuda" or not batch.is_cpu:
         return batch.to(device)
     computing = torch.cuda.current_stream(device)
-    copying = _copy_stream(torch.cuda.current_device() if device.index is None else device.index, "to the device")
-    with torch.cuda.stream(copying):
+    index = torch.cuda.current_device() if device.index is None else device.index
+    copying = _copy_stream(index, "to the device")
+    with torch.cuda.device(index), torch.cuda.stream(copying):  # leaving a stream alone creates a context on GPU 0
         copy = batch.to(device, non_blocking=True)
     computing.wait_stream(copying)
     copy.record_stream(computing)  # or a later copy could reuse its memory while it is still being read
@@ -59,7 +60,7 @@ class Download:
         copying = _copy_stream(values.device.index, "to the host")
         copying.wait_stream(torch.cuda.current_stream(values.device))
         values.record_stream(copying)  # or later work could reuse their memory while it is being copied
-        with torch.cuda.stream(copying):
+        with torch.cuda.device(values.device), torch.cuda.stream(copying):  # as in `send_batch`
             self._copy.copy_(values, non_blocking=True)
         self._arrival = copying.record_event()
 
