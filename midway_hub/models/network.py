@@ -742,9 +742,9 @@ class MidwayNetwork(MidwayPreTrainedModel):
         of eight graphs, after which further sizes run uncompiled. It is meant for long GPU runs. Parameter names,
         copying and saving are unaffected.
 
-        The heads of the default models (`all_pairs`, `guided`) and warping dynamics are compiled in eval mode, while
-        they have no forward hooks. Other heads, the models of other libraries, and a head that is attached later are
-        not compiled.
+        The heads of the default models (`all_pairs`, `guided`) and warping dynamics are compiled in eval mode. Other
+        heads, the models of other libraries, and a head that is attached later are not compiled. A block or a head runs
+        uncompiled while it has hooks, so that they are called.
 
         Args:
             **options: Passed on to `torch.compile`.

@@ -48,9 +48,10 @@ def _record(module: nn.Module, inputs: Any, output: Any) -> None:
 
 
 def has_hooks(networks: Iterable[object]) -> bool:
-    """Return whether the caller has registered forward hooks on any of the networks, or on all modules."""
+    """Return whether the caller has registered hooks on any of the networks, or forward hooks on all modules."""
     hooks = [*nn.modules.module._global_forward_hooks.values(), *nn.modules.module._global_forward_pre_hooks.values()]
     for network in networks:
         for module in network.modules() if isinstance(network, nn.Module) else ():
             hooks += [*module._forward_hooks.values(), *module._forward_pre_hooks.values()]
+            hooks += [*module._backward_hooks.values(), *module._backward_pre_hooks.values()]
     return not all(map(is_recording_hook, hooks))

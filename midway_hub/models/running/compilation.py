@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from midway_hub.models.encoders.vit import MidwayEncoder
+from midway_hub.models.layers.recording import has_hooks
 from midway_hub.models.layers.regions import compilers
 
 
@@ -23,8 +24,16 @@ def compile_network(net: PreTrainedModel, **options: Any) -> None:
     """
     for block in blocks(net):
         block.compile(**options)
+        block._compiled_call_impl = partial(_call_block, block, block._compiled_call_impl)
     compiler = cache(partial(_compile_region, **options))
     compilers.update(dict.fromkeys(net.children(), compiler))
+
+
+def _call_block(block: nn.Module, compiled: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Run a block's graph, except within a larger graph, or while it has hooks, which a shared graph would skip."""
+    if torch.compiler.is_compiling() or has_hooks([block]):
+        return block._call_impl(*args, **kwargs)
+    return compiled(*args, **kwargs)
 
 
 def _compile_region(method: Callable[..., Any], **options: Any) -> Callable[..., Any]:
