@@ -119,7 +119,7 @@ class FlowNetwork(TaskNetwork):
     """A network with a flow head, which computes the supervised or unsupervised losses.
 
     Attributes:
-        done: Fraction of the run that is complete; it schedules the unsupervised losses.
+        frame_losses: The unsupervised losses, with their schedules.
 
     Raises:
         ValueError: The head declares an unknown loss, or `latent_weight` or `frozen` does not apply to it.
@@ -155,8 +155,7 @@ class FlowNetwork(TaskNetwork):
             head.draw = batch_draw  # type: ignore[assignment]
 
         self.settings = settings
-        self.done = 0.0
-        self._frame_losses = UnsupervisedLosses(
+        self.frame_losses = UnsupervisedLosses(
             settings.unsupervised, settings.gamma, model.image_processor.normalisation
         )
 
@@ -278,7 +277,7 @@ class FlowNetwork(TaskNetwork):
 
     def _unsupervised_step(self, batch: Mapping[str, Tensor]) -> StepOutput:
         """Compute the unsupervised losses on forward and backward flow."""
-        criterion = self._frame_losses
+        criterion = self.frame_losses
 
         # Estimate bidirectional flow; only the network's input is recoloured
         frames = criterion.bidirectional_pairs(batch)
@@ -286,16 +285,14 @@ class FlowNetwork(TaskNetwork):
         estimates, motion, target_tokens = self._estimate_bidirectional(*inputs)
 
         # Photometric and smoothness losses on the original frames, and the prediction loss of pretraining
-        output = criterion.photometric_and_smoothness(frames, estimates, self.done)
+        output = criterion.photometric_and_smoothness(frames, estimates)
         losses = {**output.losses, **self._dynamics_losses(motion, target_tokens)}
 
         # Self-supervision: the flow of the full frames is the teacher for the flow of cropped frames
-        if self.settings.unsupervised.ramp(self.done):
+        if criterion.is_self_supervised:
             cropped, border = criterion.crop_border(inputs)
             student_estimates, _, _ = self._estimate_bidirectional(*cropped)
-            losses["self_supervision"] = criterion.self_supervision_loss(
-                student_estimates[-1], estimates[-1], border, self.done
-            )
+            losses["self_supervision"] = criterion.self_supervision_loss(student_estimates[-1], estimates[-1], border)
 
         # Ground truth, if the data have it, is used only for logging
         diagnostics = dict(output.diagnostics)
@@ -342,7 +339,7 @@ class FlowTask(Task):
         super().__init__(FlowNetwork(model, settings, freeze=freeze), settings.optimization, run_length)
 
     def schedule(self, optimizer: Optimizer, step: int) -> dict[str, float]:
-        self.network.done = step / self.run_length.steps
+        self.network.frame_losses.schedule(step / self.run_length.steps)
         return super().schedule(optimizer, step)
 
 

@@ -5,7 +5,7 @@ from typing import Literal
 
 import torch
 from pydantic import Field
-from torch import Tensor
+from torch import Tensor, nn
 
 from midway_hub._utils.transfer import to_device
 from midway_hub.models.processing import Normalisation
@@ -69,7 +69,7 @@ class UnsupervisedSettings(Settings):
         return self.self_supervision * min(1.0, max(0.0, 10 * (done - self.self_supervision_from)))
 
 
-class UnsupervisedLosses:
+class UnsupervisedLosses(nn.Module):
     """Augmentation and losses of unsupervised training.
 
     Batches are bidirectional: B frame pairs, followed by the same pairs with source and target swapped.
@@ -78,12 +78,31 @@ class UnsupervisedLosses:
         settings: Weights and schedules of the losses.
         gamma: Weight of each estimate relative to the next one, as in `sequence_l1`.
         normalisation: The normalisation of the frames.
+
+    Attributes:
+        is_self_supervised: Whether self-supervision has begun. It takes a second pass of the network.
     """
 
+    masks_occlusion: Tensor
+    self_supervision_weight: Tensor
+
     def __init__(self, settings: UnsupervisedSettings, gamma: float, normalisation: Normalisation) -> None:
+        super().__init__()
         self.settings = settings
         self.gamma = gamma
         self.normalisation = normalisation
+
+        # These are tensors, since a graph would be compiled again whenever a Python number changes.
+        self.register_buffer("masks_occlusion", torch.tensor(False), persistent=False)
+        self.register_buffer("self_supervision_weight", torch.zeros(()), persistent=False)
+        self.schedule(0.0)
+
+    def schedule(self, done: float) -> None:
+        """Apply the schedules for the moment when the fraction `done` of the run is complete."""
+        weight = self.settings.ramp(done)
+        self.is_self_supervised = weight > 0
+        self.self_supervision_weight.fill_(weight)
+        self.masks_occlusion.fill_(done >= self.settings.occlusion_from)
 
     def bidirectional_pairs(self, batch: Mapping[str, Tensor]) -> tuple[Tensor, Tensor]:
         """Append the reversed pairs to a batch; returns source and target, (2B, 3, H, W) each."""
@@ -112,15 +131,12 @@ class UnsupervisedLosses:
         """Map normalised frames (B, 3, H, W) back to [0, 1]."""
         return self.normalisation.undo(frames).clamp(0, 1)
 
-    def photometric_and_smoothness(
-        self, frames: tuple[Tensor, Tensor], estimates: list[Tensor], done: float
-    ) -> StepOutput:
+    def photometric_and_smoothness(self, frames: tuple[Tensor, Tensor], estimates: list[Tensor]) -> StepOutput:
         """Compute the photometric and smoothness losses over all estimates.
 
         Args:
             frames: Normalised source and target, (2B, 3, H, W) each.
             estimates: Flow between them, (2B, 2, H, W) each in pixels, first to last.
-            done: Fraction of the run that is complete.
 
         Returns:
             The weighted losses `photometric` and `smoothness`, and the diagnostic `visible`, the fraction of pixels
@@ -131,8 +147,9 @@ class UnsupervisedLosses:
         source, target = (self.denormalise(frame.float()) for frame in frames)
 
         # Mask occlusions by the final estimate; early in the run, only pixels that leave the frame
-        occlusion = settings.occlusion if done >= settings.occlusion_from else "none"
-        visible = visibility(final, _swap_directions(final), occlusion, ignore_large=settings.ignore_large_occlusion)
+        backward = _swap_directions(final)
+        unoccluded = visibility(final, backward, settings.occlusion, ignore_large=settings.ignore_large_occlusion)
+        visible = torch.where(self.masks_occlusion, unoccluded, visibility(final, backward, "none"))
 
         photometric, smoothness = estimate_losses(
             source,
@@ -156,14 +173,13 @@ class UnsupervisedLosses:
         target, _ = cut_border(frames[1], self.settings.cut)
         return (source, target), border
 
-    def self_supervision_loss(self, student: Tensor, teacher: Tensor, border: int, done: float) -> Tensor:
+    def self_supervision_loss(self, student: Tensor, teacher: Tensor, border: int) -> Tensor:
         """Return the weighted self-supervision loss.
 
         Args:
             student: Flow (2B, 2, H, W) between the frames from `crop_border`.
             teacher: Flow (2B, 2, H, W) between the full frames; it gets no gradient.
             border: Width of the removed border in pixels.
-            done: Fraction of the run that is complete.
         """
         student = student.float()
         teacher = teacher.detach().float()
@@ -173,7 +189,7 @@ class UnsupervisedLosses:
             border,
             over_all=self.settings.divide_by_all_pixels,
         )
-        return self.settings.ramp(done) * error
+        return self.self_supervision_weight * error
 
 
 def _swap_directions(flow: Tensor) -> Tensor:

@@ -625,7 +625,8 @@ def test_schedule_follows_step_and_layer():
     task.schedule(optimizer, LINE.steps // 2)  # halfway along the cosine
     rates = sorted({group["lr"] for group in optimizer.param_groups}, reverse=True)
     assert rates[:3] == pytest.approx([0.5, 0.25, 0.125], rel=1e-3)
-    assert task.network.done == 0.5
+    assert task.network.frame_losses.masks_occlusion
+    assert not task.network.frame_losses.is_self_supervised
 
 
 def test_new_segmentation_head_does_not_inherit_a_size(tmp_path):
