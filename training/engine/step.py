@@ -2,11 +2,12 @@
 
 import logging
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -126,6 +127,12 @@ class OptimizerStep:
         self._is_divisible = self.trainable.has_independent_samples() and not (
             self._uses_cuda_graphs or has_batch_norm(self.trainable.network)
         )
+
+        # Under DDP, the compiler splits a graph so that gradients are reduced during the backward pass. Those of a
+        # divisible step are reduced after it.
+        self._compiler_options: Callable[[], Any] = nullcontext
+        if compile and self._is_divisible:
+            self._compiler_options = partial(torch._dynamo.config.patch, optimize_ddp=False)
 
     def estimate_memory(self, batch: Batch, step: int) -> StepMemory:
         """Estimate the memory of a step on micro-batches like `batch`. Like a skipped step, this changes no state.
@@ -254,7 +261,7 @@ class OptimizerStep:
             # DDP reduces the gradients during the last backward pass, but a pass that has begun to do so cannot be
             # repeated. Those of a divisible step are therefore averaged afterwards.
             with self.fabric.no_backward_sync(self.forward, enabled=self._is_divisible or not is_last):
-                with whole_batch.sharing(divisor) if self._needs_counts() else nullcontext():
+                with self._compiler_options(), whole_batch.sharing(divisor) if self._needs_counts() else nullcontext():
                     losses, diagnostics = self.forward(inputs)
                 if number == step == 0:
                     refuse_own_layers(losses, self.parameters)
