@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 
 from midway_hub._utils.messages import shown
@@ -29,6 +30,10 @@ LABEL_COLUMNS = ("label_name", "class_name", "label", "class", "action", "catego
 SPLIT_COLUMNS = ("split", "subset", "partition", "set")
 TIME_COLUMNS = (("time_start", "time_end"), ("start_time", "end_time"))  # in seconds
 UNITLESS_COLUMNS = ("start", "end", "start_frame", "end_frame")
+BOUND_PAIRS = (  # which may mean anything, unless a table has both; with or without a unit
+    *(("from", "to"), ("in", "out"), ("offset", "duration"), ("offset", "length")),
+    *(("t0", "t1"), ("t1", "t2"), ("tmin", "tmax")),
+)
 
 PROBED_LINES = 500
 CLASS_INDEX = "classInd.txt"  # UCF101's numbers and names of the classes
@@ -38,9 +43,10 @@ _EXTENSIONS = "|".join(map(re.escape, (*finding.VIDEO_SUFFIXES, *finding.IMAGE_S
 _FILE_AND_REST = re.compile(rf"(.+(?:{_EXTENSIONS})[\"'”’]?)(?:[\s,;|]+(.*))?", re.IGNORECASE)
 _FOLDER_AND_REST = re.compile(r"(.+?)(?:\s*[\t,;|](.*)|\s+((?:\d+\s+)?\d+))")
 _NUMBERS = re.compile(r"\d+(\s+\d+)+")
+_UNIT = r"(_?(time|timestamp|frame|sec\w*|ms)|_s)*(_?\(.*\))?"
 _BOUND = re.compile(
     r"((\w+_|time|timestamp|frame)?(start|begin|onset|end)|(t_|time_?|timestamp_?|frame_?)?stop)"  # not `bus_stop`
-    r"(_?(time|timestamp|frame|sec\w*|ms)|_s)*(_?\(.*\))?"
+    + _UNIT
 )
 _OFFSET = re.compile(r"-?\.?\d[\d.,:]* ?(m?s|sec\w*)?")  # unlike a date
 _REMARK = re.compile(r"(^|\s)#.*")
@@ -144,11 +150,8 @@ def clips_of_table(table: Table, listing: Path) -> list[ListedClip]:
     label_column = _column(table.header, LABEL_COLUMNS)
     no_label = None if len(table.header) == 1 else ""
     has_times = any(set(pair) <= set(table.header) for pair in TIME_COLUMNS)
-    if not has_times and (bounds := [name for name in table.header if _is_bound(name, table)]):
-        raise ValueError(
-            f"{table.path} has the columns {', '.join(bounds)}, which may select parts of its videos; give "
-            "time_start and time_end in seconds, or delete these columns to read whole videos"
-        )
+    if not has_times:
+        _refuse_bounds(table)
     titled = [table.header.index(name) for name in SPLIT_COLUMNS if name in table.header]
     split_column = next((column for column in titled if names_splits(cells[column] for _, cells in table.rows)), None)
 
@@ -166,6 +169,8 @@ def clips_of_table(table: Table, listing: Path) -> list[ListedClip]:
     if empty := [clip.line for clip in clips if not clip.path]:
         logger.warning("%s: skipped the lines %s, which name no clip", table.path, shown(empty))
     clips = [clip for clip in clips if clip.path]
+    if not has_times and any(finding.kind_of(clip.path) != "image" for clip in clips):
+        _warn_of_unused_numbers(table)
     if table.header[path_column] != YOUTUBE_ID:
         return _with_class_names(_located(clips, listing, is_published=False), listing)
 
@@ -214,10 +219,42 @@ def _column(header: Sequence[str], names: Sequence[str]) -> int | None:
     return next((header.index(name) for name in names if name in header), None)
 
 
-def _is_bound(name: str, table: Table) -> bool:
-    """Return whether a column may give the start or the end of parts, as `start_sec` or `End time (ms)` do."""
-    cells = [row[table.header.index(name)] for _, row in table.rows] if _BOUND.fullmatch(name) else []
-    return name in UNITLESS_COLUMNS or any(map(_OFFSET.fullmatch, cells))
+def _numeric_columns(table: Table) -> list[str]:
+    """Return the titles of the columns that contain numbers or times, such as `1.5`, `0:01` or `2s`."""
+    columns = enumerate(table.header)
+    return [name for column, name in columns if any(_OFFSET.fullmatch(cells[column]) for _, cells in table.rows)]
+
+
+def _refuse_bounds(table: Table) -> None:
+    """Refuse columns that may give the start or the end of parts, as `start_sec` or `End time (ms)` do."""
+    numeric = _numeric_columns(table)
+    bounds = {*UNITLESS_COLUMNS, *filter(_BOUND.fullmatch, numeric)}
+    for pair in BOUND_PAIRS:
+        patterns = (rf"((t|time|timestamp|frame)_?)?{word}(_?point)?{_UNIT}" for word in pair)
+        starts, ends = ([name for name in numeric if re.fullmatch(pattern, name)] for pattern in patterns)
+        if starts and ends:
+            bounds.update(starts, ends)
+    if names := [name for name in table.header if name in bounds]:
+        raise ValueError(
+            f"{table.path} has the columns {', '.join(names)}, which may select parts of its videos; give "
+            "time_start and time_end in seconds, or delete these columns to read whole videos"
+        )
+
+
+def _warn_of_unused_numbers(table: Table) -> None:
+    """Name the numeric columns that have no meaning here, since no list of the titles of times is complete."""
+    known = ("", *PATH_COLUMNS, *LABEL_COLUMNS, *SPLIT_COLUMNS)
+    if unused := [name for name in _numeric_columns(table) if name not in known]:
+        _warn_once(
+            f"{table.path}: whole videos are read, and the columns {', '.join(unused)} are not used; to select parts, "
+            "give time_start and time_end in seconds"
+        )
+
+
+@cache
+def _warn_once(message: str) -> None:
+    """Log a warning only once, although a command reads its list several times."""
+    logger.warning("%s", message)
 
 
 def _times(table: Table) -> dict[int, tuple[float, float]]:
