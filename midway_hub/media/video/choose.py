@@ -37,7 +37,7 @@ def open_video(
     *,
     reader: str = "auto",
     stream: int | None = None,
-    num_threads: int = 0,
+    num_threads: int | None = None,
     index_cache: str | os.PathLike[str] | None = None,
     stretch: bool = False,
 ) -> FrameReader:
@@ -55,8 +55,9 @@ def open_video(
         path: The file or folder.
         reader: "auto", "pyav", "decord" or "torchcodec".
         stream: Index of a video stream within the container; None for the one that FFmpeg picks.
-        num_threads: Decoding threads, 0 for automatic; 1 is best with many worker processes. With several, FFmpeg
-            may conceal damage in H.264 that one thread reports. Some damage shows to neither.
+        num_threads: Threads for decoding and colour conversion, 0 for automatic; 1 is best with many worker processes.
+            The default is automatic, except that PyAV decodes H.264 with one thread: with several, it may conceal
+            damage that one thread reports. Some damage shows to neither.
         index_cache: Folder that caches the frame index; without it, the whole file is scanned whenever it is opened.
         stretch: Map the range of values that the clip uses to the full scale, for thermal and microscopy footage. The
             range is measured once, on frames spread over the clip, so that brightness does not flicker.
@@ -86,8 +87,8 @@ def open_video(
         close = difflib.get_close_matches(str(reader), ["auto", *READERS])
         hint = f"; did you mean {close[0]!r}?" if close else ""
         raise ValueError(f"unknown reader {reader!r}; choose from 'auto', {', '.join(map(repr, READERS))}{hint}")
-    if isinstance(num_threads, bool) or not isinstance(num_threads, int) or num_threads < 0:
-        raise ValueError(f"num_threads must be 0 (automatic) or a positive integer, got {num_threads!r}")
+    if num_threads is not None and (type(num_threads) is not int or num_threads < 0):
+        raise ValueError(f"num_threads must be None, 0 (automatic) or a positive integer, got {num_threads!r}")
 
     place = Path(path)
     video: FrameReader
@@ -133,7 +134,7 @@ def _has_deep_colour(path: Path) -> bool:
         return has_deep_colour(image)
 
 
-def _open_indexed(index: VideoIndex, reader: str, num_threads: int) -> FrameReader:
+def _open_indexed(index: VideoIndex, reader: str, num_threads: int | None) -> FrameReader:
     path = index.path
     if index.still and reader in ("auto", PyAVReader.name):
         return ImageFilesReader(index, [path])
@@ -144,7 +145,7 @@ def _open_indexed(index: VideoIndex, reader: str, num_threads: int) -> FrameRead
         raise VideoError(f"{path}: reader {reader!r} cannot be used here: {error}; use reader='auto'")
     if reason := asked.refusal(index):
         raise VideoError(f"{path}: reader {reader!r} is not frame-accurate for this file: {reason}; use reader='auto'")
-    return asked(index, num_threads=num_threads)
+    return asked(index, num_threads=num_threads or 0)
 
 
 def available_readers() -> dict[str, str]:

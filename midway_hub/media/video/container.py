@@ -245,6 +245,11 @@ def unhidden(packet: Packet) -> Packet:
     return copy
 
 
+def default_threads(codec: str) -> int:
+    """Return the threads of a decoder, 0 for automatic. With several, that of H.264 reports damage only by chance."""
+    return 1 if codec == "h264" else 0
+
+
 def why(error: Exception) -> str:
     """FFmpeg's reason for an error, without the path and number around it."""
     return getattr(error, "strerror", None) or str(error)
@@ -515,6 +520,7 @@ def _decode_times(path: Path, stream: int) -> list[tuple[int, int]]:
     times: list[tuple[int, int]] = []
     with open_container(path) as container:
         video = container.streams[stream]
+        video.codec_context.thread_count = default_threads(video.codec_context.codec.canonical_name)
         video.codec_context.thread_type = "AUTO"
         packets = container.demux(video)
         while True:

@@ -15,7 +15,7 @@ import numpy as np
 
 from midway_hub.media.alpha import composite, is_alpha
 from midway_hub.media.video.colour import alpha_graph, rgb_graph
-from midway_hub.media.video.container import ALPHA_DECODERS, FilterGraph, open_container, unhidden, why
+from midway_hub.media.video.container import ALPHA_DECODERS, FilterGraph, default_threads, open_container, unhidden, why
 from midway_hub.media.video.depth import as_float, as_uint8
 from midway_hub.media.video.nal_units import NalUnits
 from midway_hub.media.video.reader import ALPHA_FORMATS, NO_TIME, FrameReader, VideoError, VideoIndex, ticks
@@ -284,9 +284,11 @@ class PyAVReader(FrameReader):
     package = "av"
     reports_damage = True
 
-    def __init__(self, index: VideoIndex, *, num_threads: int) -> None:
+    def __init__(self, index: VideoIndex, *, num_threads: int | None) -> None:
+        decoder_threads = default_threads(index.codec) if num_threads is None else num_threads
+        num_threads = num_threads or 0
         self._describe(index, num_threads)
-        self._decoder = Decoder(index, num_threads, probe=not _has_full_header(index))
+        self._decoder = Decoder(index, decoder_threads, probe=not _has_full_header(index))
         self._careful = Decoder(index, 1)
         self._run: _Run | None = None
         self._health: dict[int, _Health] = {}
