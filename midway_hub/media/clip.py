@@ -364,6 +364,15 @@ class VideoClip(Clip):
         with self._decoder.opened() as video:
             return video.get_frames(numbers, full_depth=True)
 
+    def select_within(self, start: int, end: int) -> Self:
+        """Return a `part` whose selection begins anew at the frame `start`, and stops before `end`. It may be empty."""
+        start, end = max(start, self._reading.start), min(end, self._reading.end or end)
+        part = self.part(slice(0))
+        if start < end:
+            part.numbers = replace(self._reading, start=start, end=end).select(self.length, self.path, self.time)
+            part._samples = [*part.numbers, end]
+        return part
+
     def opened(self) -> AbstractContextManager[FrameReader]:
         """Lend the reader. A video in memory has a file only for as long as that is open."""
         return self._decoder.opened()

@@ -24,6 +24,7 @@ from midway_hub.media.natural_order import natural_path_key
 from midway_hub.media.series import select_frames
 from midway_hub.media.sources import find_in_folder, missing_file
 from midway_hub.media.video import FrameReader
+from midway_hub.media.video.timing import is_open_reader
 
 LOOK_AHEAD = 100  # paths of an iterator that are searched for a clip; an iterator of frames may be endless
 MAX_NAMED = 20  # files in one warning
@@ -272,7 +273,8 @@ def _read_item(item: Any, skip_missing: bool) -> Sequence[ClipEntry]:
 def _has_clips(item: Any) -> bool:
     """Return whether an item is one or several clips, rather than a frame or a label."""
     if not isinstance(item, str | os.PathLike):
-        return isinstance(item, list | tuple | FrameReader) or getattr(item, "ndim", 0) >= STACK_AXES
+        is_reader = isinstance(item, FrameReader) or is_open_reader(item)
+        return is_reader or isinstance(item, list | tuple) or getattr(item, "ndim", 0) >= STACK_AXES
     path = _local_path(item)
     if path is None:
         return kind_of(str(item).partition("?")[0]) == "video"
@@ -291,7 +293,7 @@ def _is_iterable(source: Any) -> bool:
     """Return whether a source has items that may be clips, unlike an array of pixels, a file's contents or a reader."""
     is_pixels = getattr(source, "ndim", 1) != 1
     is_file = isinstance(source, bytes | bytearray | memoryview | FrameReader) or hasattr(source, "read")
-    return isinstance(source, Iterable) and not (is_pixels or is_file or hasattr(source, "get_avg_fps"))
+    return isinstance(source, Iterable) and not (is_pixels or is_file or is_open_reader(source))
 
 
 def _is_missing_value(item: Any) -> bool:

@@ -8,6 +8,7 @@ import re
 import sys
 import tempfile
 import weakref
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -56,7 +57,14 @@ from midway_hub.media.video.depth import (
 )
 from midway_hub.media.video.images import ImageFilesReader, numbered_pictures
 from midway_hub.media.video.reader import FrameValueError
-from midway_hub.media.video.timing import IMAGE_TIMING, Timing, decord_timing, read_opencv_capture
+from midway_hub.media.video.timing import (
+    IMAGE_TIMING,
+    Timing,
+    decord_timing,
+    is_torchcodec_decoder,
+    read_opencv_capture,
+    read_torchcodec_decoder,
+)
 from midway_hub.models.batching import CONSECUTIVE, Pairing
 from midway_hub.models.processing.frames import decode_frame
 
@@ -68,6 +76,7 @@ PAIR = 2  # frames
 SIDECAR_SUFFIXES = (".aae", ".csv", ".json", ".txt", ".xml", ".xmp")  # metadata, of which every image may have a file
 LISTED_SIDECARS = 5
 JPEG_SUFFIXES = (".jpg", ".jpeg")  # never deep, so they need not be opened to tell
+TIME_ROUNDING = 1e-6  # seconds by which a frame may precede a time, and still count as shown at it
 TIME_TOLERANCE = 0.5  # seconds by which a trimmed video may differ from its annotation, at most
 LENGTH_TOLERANCE = 0.1  # the same as a share of its length
 
@@ -279,6 +288,9 @@ def open_clip(source: Any, reading: Reading = ALL_FRAMES, *, stream: bool = Fals
         reading = replace(reading, bgr=True)
     elif hasattr(source, "get_avg_fps"):
         timing = decord_timing(source)
+    elif is_torchcodec_decoder(source):
+        source, timing = read_torchcodec_decoder(source, ahead=reading.sample_fps is not None)
+        stream = False  # it has a length, as a list does
     source = _file_content(source)
 
     if isinstance(source, str | os.PathLike):
@@ -373,8 +385,10 @@ def with_shared_scales(sources: Sequence[Source], reading: Reading) -> tuple[Sou
 def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
     """Return the frames between two times, or all of them if the video is trimmed to these times already.
 
+    If fewer than two of a video's selected frames lie between the times, the selection begins anew at the first time.
+
     Raises:
-        ValueError: There are fewer than two frames between them. The clip is then closed.
+        ValueError: There is no frame between them. The clip is then closed.
     """
     if seconds is None:
         return clip
@@ -382,13 +396,15 @@ def cut_segment(clip: Clip, seconds: tuple[float, float] | None) -> Clip:
     duration = clip.time(clip.length if isinstance(clip, VideoClip) else clip.numbers[-1] + 1)
     if _is_trimmed(clip, duration, start, end):
         return clip
-    first, last = np.searchsorted([*map(clip.time, clip.numbers)], np.subtract(seconds, 1e-6)).tolist()
-    if last - first < 2:
+
+    bounds = [each - TIME_ROUNDING for each in seconds]
+    part = clip.part(slice(*(bisect_left(clip.numbers, bound, key=clip.time) for bound in bounds)))
+    if len(part.numbers) < PAIR and isinstance(clip, VideoClip):
+        part = clip.select_within(*(bisect_left(range(clip.length), bound, key=clip.time) for bound in bounds))
+    if not part.numbers:
         clip.close()
-        raise ValueError(
-            f"{clip.files[0]} lasts {duration:.3g} seconds, and has no two frames from {start:g} to {end:g}"
-        )
-    return clip.part(slice(first, last))
+        raise ValueError(f"{clip.files[0]} lasts {duration:.3g} seconds, and has no frame from {start:g} to {end:g}")
+    return part
 
 
 def _is_trimmed(clip: Clip, duration: float, start: float, end: float) -> bool:

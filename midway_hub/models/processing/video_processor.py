@@ -25,6 +25,7 @@ from midway_hub.media.download_cache import cached_download
 from midway_hub.media.finding import kind_of
 from midway_hub.media.series import select_frames
 from midway_hub.media.video.images import FOLDER_FPS
+from midway_hub.media.video.timing import is_torchcodec_decoder, read_torchcodec_decoder
 from midway_hub.models.processing.clip_sampling import NUM_FRAMES, sample_positions, section_slices, square_processor
 from midway_hub.models.processing.frames import load_clips, nesting
 from midway_hub.models.processing.normalisation import Normalisation
@@ -143,14 +144,15 @@ class MidwayVideoProcessor(SavedLocally, BaseVideoProcessor):
         """Turn a video, or a list of videos, into one batch of model input. Calling the processor does the same.
 
         Args:
-            videos: Each is a path, an http(s) URL, a folder of frames, a list of frames, an array (T, H, W, C) or a
-                tensor (T, C, H, W). An array or a tensor with five axes is a batch.
+            videos: Each is a path, an http(s) URL, a folder of frames, a `VideoDecoder` of torchcodec, a list of
+                frames, an array (T, H, W, C) or a tensor (T, C, H, W). An array or a tensor with five axes is a batch.
             num_frames: Overrides the processor's.
             do_sample_frames: Overrides the processor's.
             fps: The frame rate of videos that are given as frames. It is not a rate to sample at, so it is refused for
-                a video file, which has its own.
+                a video file or a decoder, which has its own.
             video_metadata: In place of `fps`, a `VideoMetadata` or a dict for each video, or one for all. Its `fps` is
-                read, and its `frames_indices` if the frames are a selection. A video file ignores it.
+                read, and its `frames_indices` if the frames are a selection. Of torchcodec's metadata, `average_fps` is
+                read. A video file or a decoder ignores it.
             return_tensors: Only "pt".
 
         Returns:
@@ -179,7 +181,7 @@ class MidwayVideoProcessor(SavedLocally, BaseVideoProcessor):
         clips = []
         lengths = []
         for video, about in zip(videos, metadata, strict=True):
-            sampled = _sections(video, num_frames if is_sampled else None, fps, about or {})
+            sampled = _sections(video, num_frames if is_sampled else None, fps, _as_mapping(about))
             sections = [resize(each)["pixel_values"] for each in sampled]
             clips.append(torch.cat(sections))
             lengths.append(torch.tensor([len(section) for section in sections]))
@@ -195,8 +197,20 @@ def _is_batch(videos: Any) -> bool:
         return True
     first = videos[0] if isinstance(videos, list | tuple) else None
     if not isinstance(first, str | os.PathLike):
-        return False
+        return is_torchcodec_decoder(first)
     return kind_of(Path(os.fspath(first).partition("?")[0] if is_url(first) else first)) != "image"
+
+
+def _as_mapping(metadata: Any) -> Mapping[str, Any]:
+    return {"fps": metadata.average_fps} if hasattr(metadata, "average_fps") else metadata or {}
+
+
+def _refuse_rate(fps: float | None, name: object) -> None:
+    if fps is not None:
+        raise ValueError(
+            f"fps={fps!r} states the rate of frames, but {name} has its own. To sample more or fewer frames, "
+            "pass num_frames"
+        )
 
 
 def _sections(video: Any, num_frames: int | None, fps: float | None, metadata: Mapping[str, Any]) -> Iterator[Tensor]:
@@ -204,21 +218,24 @@ def _sections(video: Any, num_frames: int | None, fps: float | None, metadata: M
     if isinstance(video, str | os.PathLike):
         path = cached_download(video) if isinstance(video, str) and is_url(video) else Path(video).expanduser()
         if not path.is_dir():
-            if fps is not None:
-                raise ValueError(
-                    f"fps={fps!r} states the rate of frames, but {path} has its own. To sample more or fewer frames, "
-                    "pass num_frames"
-                )
+            _refuse_rate(fps, path)
             with VideoClip.open(path) as clip:
                 for positions in _positions(clip.times, num_frames, str(path)):
                     yield load_clips(clip.read(positions), name=str(path))[0]
             return
         video = select_frames(path)
 
-    if nesting(video, "the video") != 1:
+    if is_torchcodec_decoder(video):
+        _refuse_rate(fps, "the decoder")
+        frames, timing = read_torchcodec_decoder(video)
+        count = sum(1 for _ in frames)  # only decoding tells their times
+        times = np.array([timing.time(number) for number in range(count + 1)])
+    elif nesting(video, "the video") == 1:
+        times = _times(len(video), fps, metadata)
+    else:
         given = getattr(video, "shape", type(video).__name__)
         raise ValueError(f"expected a video as a path, a list of frames or a stack of frames, got {given}")
-    for positions in _positions(_times(len(video), fps, metadata), num_frames, "the video"):
+    for positions in _positions(times, num_frames, "the video"):
         yield load_clips([video[position] for position in positions], name="the video")[0]
 
 
