@@ -53,6 +53,10 @@ def test_times_within_a_frame(tmp_path, suffix, seed):
     codec = random.choice(CODECS[suffix]).item()
     path = tmp_path / f"clip.{suffix}"
     write_timed(path, slots.tolist(), rate=rate, codec=codec, b_frames=b_frames, repeated=repeated, sound=can_repeat)
+
+    # The reference is what the file stores
+    for number in sorted(repeated):
+        slots[number] = slots[number - 1]
     period = 1 / float(rate)
     tolerance = 1e-3 + (period if repeated else 0)
     start_time = check_times(path, (slots - slots[0]) * period, tolerance)
