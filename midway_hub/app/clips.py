@@ -1,6 +1,8 @@
 """The clips of the demo and the web app: a video or two images, and the uploads that they come from."""
 
+import math
 import re
+import shlex
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -38,6 +40,24 @@ PLAYED = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": 
 SAMPLE_START = 30
 SAMPLE_TARGET_GAP = 4  # frames
 SAMPLE_QUERIES = ((0.455, 0.16), (0.48, 0.42), (0.36, 0.75), (0.15, 0.6))  # face, shoulder, jacket and a car
+
+UNREADABLE_ADVICE = (
+    "If the file is damaged, get a new copy from the camera or program that made it. An MP4 or MOV file whose "
+    "recording was interrupted lacks its index, which a tool such as untrunc can rebuild."
+)
+
+
+class DamagedVideoError(VideoError):
+    """A video opens, but one of its frames cannot be decoded.
+
+    Attributes:
+        repair: A command line that writes a copy of the file `name`, in which FFmpeg has concealed the damage.
+    """
+
+    def __init__(self, message: str, name: str) -> None:
+        super().__init__(message)
+        # Without "./", FFmpeg could take a name for an option or a protocol.
+        self.repair = shlex.join(["ffmpeg", "-i", f"./{name}", f"./{Path(name).stem}_repaired.mp4"])
 
 
 class Clip:
@@ -121,8 +141,13 @@ class VideoClip(Clip):
                 batches = (some for _, some in video.iterate(numbers.start, numbers.stop, numbers.step, batch=4))
             else:
                 batches = (video.get_frames([number]) for number in numbers)
-            for frames in batches:
-                yield from map(Image.fromarray, frames)
+            try:
+                for frames in batches:
+                    yield from map(Image.fromarray, frames)
+            except VideoError as error:
+                if isinstance(video, ImageReader):  # FFmpeg does not read a stack of images
+                    raise
+                raise DamagedVideoError(str(error), self.name) from error
 
     def sound(self, numbers: range) -> Sound | None:
         if self._start_time is None:
@@ -178,8 +203,23 @@ class FramePair(Clip):
 class Limits:
     """Maximum size of uploads: megabytes of all files together, and seconds of a video."""
 
-    megabytes: float = 100
-    seconds: float = 60
+    megabytes: float = math.inf
+    seconds: float = math.inf
+
+    def __str__(self) -> str:
+        limits = {"MB": self.megabytes, "s": self.seconds}
+        return ", ".join(f"{limit:g} {unit}" for unit, limit in limits.items() if math.isfinite(limit))
+
+    @property
+    def max_bytes(self) -> int | None:
+        return round(self.megabytes * 1e6) if math.isfinite(self.megabytes) else None
+
+    def size_message(self, names: Sequence[str], size: float) -> str:
+        """Return the reason for refusing files of `size` bytes in all."""
+        return (
+            f"{', '.join(names)}: {size / 1e6:.1f} MB is over the limit of {self.megabytes:g} MB. "
+            "Upload a smaller file, or start the web app with a higher --max-mb."
+        )
 
 
 class Uploads:
@@ -209,6 +249,11 @@ class Uploads:
         except BaseException:
             delete_tree(kept, own_root=self.folder)
             raise
+
+    def discard(self, clip: Clip) -> None:
+        """Delete the files of a clip that `take` returned."""
+        if isinstance(clip, VideoClip):
+            delete_tree(clip.path.parent, own_root=self.folder)
 
     def with_names(self, message: str) -> str:
         """Call the uploaded files in a message by the names that their user knows."""
@@ -240,12 +285,9 @@ class Uploads:
             delete_tree(self.folder, own_root=self.folder)
 
     def _clip(self, paths: list[Path], names: list[str], progress: Progress) -> tuple[Clip, Path | None]:
-        size = sum(path.stat().st_size for path in paths) / 1e6
-        if size > self.limits.megabytes:
-            raise ValueError(
-                f"{', '.join(names)}: {size:.1f} MB is over the limit of {self.limits.megabytes:g} MB. "
-                "Upload a shorter or smaller video."
-            )
+        size = sum(path.stat().st_size for path in paths)
+        if size / 1e6 > self.limits.megabytes:
+            raise ValueError(self.limits.size_message(names, size))
         pictures = [
             kind_of(name) == "image" and not is_tiff_stack(path) for name, path in zip(names, paths, strict=True)
         ]
@@ -256,11 +298,11 @@ class Uploads:
         try:
             clip = VideoClip(paths[0], names[0])
         except VideoError as error:
-            raise VideoError(self.with_names(str(error))) from None
+            raise VideoError(f"{self.with_names(str(error))}. {UNREADABLE_ADVICE}") from None
         if clip.times[-1] > self.limits.seconds:
             raise ValueError(
                 f"{clip.name} is {clip.times[-1]:.1f} s long, and the limit is {self.limits.seconds:g} s. "
-                "Upload a shorter video."
+                "Upload a shorter video, or start the web app with a higher --max-seconds."
             )
         return _checked(clip), playable(clip, progress)
 

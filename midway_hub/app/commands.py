@@ -66,6 +66,15 @@ class Settings:
         """The step of the commands. It is that of the page's two frames if `step` would leave only one."""
         return self.step if self.start % self.step + self.step < len(self.clip) else self.numbers(2).step
 
+    @property
+    def purpose(self) -> str:
+        """The heading of the commands, which says what frames they cover."""
+        if not isinstance(self.clip, VideoClip):
+            return "For these two images"
+        if self.every == 1:
+            return "For the whole clip"
+        return f"For one in {self.every} frames of the clip (a “Frame step” of 1 gives all)"
+
     def command(self, name: str, *, cutout: bool = False, **options: Any) -> list[str]:
         """Return the line of a command with these settings; no line if it does not take this kind of clip.
 

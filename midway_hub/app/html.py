@@ -14,6 +14,11 @@ from midway_hub.media.video import open_video
 FAILURES = (OSError, ValueError, TypeError, RuntimeError, IndexError, ImportError)  # errors that are shown to users
 
 
+def script(name: str) -> str:
+    """Return the JavaScript of a file in this folder."""
+    return Path(__file__).with_name(name).read_text(encoding="utf-8")
+
+
 def image(picture: Image.Image, alt: str) -> str:
     """Return an `<img>` with an embedded JPEG."""
     size = f'width="{picture.width}" height="{picture.height}"'
@@ -32,7 +37,7 @@ def video(path: Path, label: str, *, plays: bool = False, seconds: float = 0) ->
     It starts at the time `seconds`.
     """
     start = "autoplay " * plays
-    url = _url(path) + (f"#t={seconds:.3f}" if seconds else "")
+    url = _url(path) + (f"#t={seconds:.4f}" if seconds else "")
     with open_video(path) as file:
         # The style sheet adds room for the controls, which would hide legends
         aspect = file.height / float(file.width * file.index.pixel_aspect)
@@ -42,13 +47,15 @@ def video(path: Path, label: str, *, plays: bool = False, seconds: float = 0) ->
     )
 
 
-def commands(lines: Sequence[str], step: int = 1) -> str:
-    """Return command lines that compute a result for the whole clip, at a frame step; empty if there are none."""
+def commands(lines: Sequence[str], purpose: str = "For the whole clip") -> str:
+    """Return command lines under a heading, with a button that `copy.js` serves; empty if there are none."""
     if not lines:
         return ""
     text = escape("\n".join(lines))
-    frames = "the whole clip" if step == 1 else f"one in {step} frames of the clip (a “Frame step” of 1 gives all)"
-    return f'<p class="mw-soft">For {frames}, run:</p><pre class="mw-command"><code>{text}</code></pre>'
+    return (
+        f'<p class="mw-soft">{escape(purpose)}, run:</p><div class="mw-command"><pre><code>{text}</code></pre>'
+        '<button type="button" class="mw-copy" aria-live="polite">Copy</button></div>'
+    )
 
 
 def downloads(files: Mapping[str, Path]) -> str:

@@ -14,6 +14,7 @@ from midway_hub.app.clips import VideoClip, open_sample
 from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
 from midway_hub.app.tabs import Context, clamped, steps
 from midway_hub.media.samples import sample_clip
+from midway_hub.media.video import open_video
 from midway_hub.registry import best_first, get_entry, list_models
 
 TITLE = "Midway Network"
@@ -23,6 +24,10 @@ INTRO = (
 )
 MAX_LENGTH = 240  # frames of one result
 TRANSFERS_LIVE = 600  # seconds after which Gradio deletes its copies of transferred files
+TAKE_LAST_UPLOAD = (
+    "() => { const name = sessionStorage.getItem('mw-upload'); sessionStorage.removeItem('mw-upload'); return name; }"
+)
+"""Returns the name of the upload that `player.js` saw last in this tab of the browser, and forgets it."""
 
 
 class Controls:
@@ -40,29 +45,32 @@ class Controls:
     ) -> None:
         self.context, self.models, self.options = context, models, options
         self.names = list(dict.fromkeys([start.model.name, *best_first(list_models())]))
-        limits = options.limits
+        limits = str(options.limits)
         last = len(start.clip) - 1
 
         with above:
             with gr.Row():
                 with gr.Column(min_width=280):
                     self.files = gr.File(
-                        label=f"A video (up to {limits.megabytes:g} MB, {limits.seconds:g} s) or two images",
+                        label=f"A video (up to {limits}) or two images" if limits else "A video or two images",
                         file_count="multiple",
                         height=130,
                         elem_id="mw-upload",
                     )
                     bundled = gr.Button("Use the sample clip", size="sm", elem_id="mw-bundled")
                 with gr.Column(min_width=260):
-                    self.film = gr.HTML(_film(start), elem_id="mw-film")
+                    self.film = gr.HTML(**self._player(start), elem_id="mw-film", js_on_load=html.script("player.js"))
                 with gr.Column(min_width=260):
                     slider: dict[str, Any] = {"step": 1, "buttons": []}
                     self.source = gr.Slider(
-                        0, last - 1, start.source, label="Start frame", elem_id="mw-source", **slider
+                        0, last - 1, start.source, label=_start_label(start), elem_id="mw-source", **slider
                     )
                     self.gap = gr.Slider(1, last, start.gap, label="Frame step", elem_id="mw-gap", **slider)
                     length.render()
-            self.trouble = gr.HTML(elem_id="mw-trouble")
+            self.trouble = gr.HTML(
+                elem_id="mw-trouble", js_on_load=html.script("upload.js"), max_bytes=options.limits.max_bytes
+            )
+            last_upload = gr.Textbox(visible=False, elem_id="mw-last-upload")
             self.warning = gr.HTML(_warnings(start), elem_id="mw-warning")
 
         with below, gr.Row():
@@ -93,13 +101,16 @@ class Controls:
         ]
         upload: dict[str, Any] = {"concurrency_id": UPLOAD, "concurrency_limit": 4, "show_progress_on": self.film}
         self.files.upload(self.upload, self.files, [self.files, *self.shown], **upload)
+        self.trouble.submit(self.refuse_size, None, self.trouble, show_progress="hidden")
+        context.loaded.then(_upload_gone, last_upload, self.trouble, js=TAKE_LAST_UPLOAD, show_progress="hidden")
         bundled.click(self.go_back, None, self.shown, show_progress="hidden")
         about: dict[str, Any] = {"outputs": self.shown, "show_progress_on": self.about, "concurrency_limit": 2}
         self.model.input(self.choose, self.model, **about)
         gr.on([load.click, other.submit], self.choose, other, **about)
         sliders = [self.source, self.gap]
         quiet: dict[str, Any] = {"show_progress": "hidden", "trigger_mode": "always_last"}
-        gr.on([slider.input for slider in sliders], self.scrub, sliders, context.changed, preprocess=False, **quiet)
+        scrubbed = [self.source, self.film, context.changed]
+        gr.on([slider.input for slider in sliders], self.scrub, sliders, scrubbed, preprocess=False, **quiet)
 
     def upload(
         self,
@@ -117,6 +128,10 @@ class Controls:
         except html.FAILURES as error:
             return None, session.error(error), *(gr.skip() for _ in self.shown[1:])
         return None, *self._all(session)
+
+    def refuse_size(self, event: gr.EventData) -> str:
+        """Explain why `upload.js` did not send some files."""
+        return html.note(self.options.limits.size_message(event._data["names"], event._data["size"]), "wrong")
 
     def go_back(self, request: gr.Request) -> tuple[Any, ...]:
         session = self.context.session(request)
@@ -146,19 +161,28 @@ class Controls:
             return tuple(changed.get(component, gr.skip()) for component in self.shown)
         return self._all(session)
 
-    def scrub(self, source: float | None, gap: float | None, request: gr.Request) -> str:
-        self.context.session(request).choose_frames(source or 0, gap or 1)  # None while a field is empty
-        return uuid4().hex
+    def scrub(self, source: float | None, gap: float | None, request: gr.Request) -> tuple[Any, ...]:
+        """Choose the frames, show the time of the start frame, and move the player there."""
+        session = self.context.session(request)
+        session.choose_frames(source or 0, gap or 1)  # None while a field is empty
+        return gr.update(label=_start_label(session)), gr.update(seconds=_player_time(session)), uuid4().hex
+
+    def _player(self, session: Session) -> dict[str, Any]:
+        """Return the player's HTML, and the properties that `player.js` watches."""
+        upload = "" if session.clip is self.context.sessions.bundled else " and ".join(session.clip.files)
+        return {"value": _film(session), "seconds": _player_time(session), "upload_name": upload}
 
     def _all(self, session: Session) -> tuple[Any, ...]:
         last = len(session.clip) - 1
         return (
             "",
             _warnings(session),
-            _film(session),
+            gr.update(**self._player(session)),
             html.facts(session.model.facts),
             self._model_list(session),
-            gr.Slider(maximum=max(1, last - 1), value=session.source, interactive=last > 1),
+            gr.Slider(
+                maximum=max(1, last - 1), value=session.source, label=_start_label(session), interactive=last > 1
+            ),
             gr.Slider(maximum=max(2, last), value=session.gap, interactive=last > 1),
             uuid4().hex,
         )
@@ -174,7 +198,35 @@ class Controls:
 
 
 def _warnings(session: Session) -> str:
-    return "".join(html.note(text, "warn") for text in (session.clip.note, session.model.warning) if text)
+    cut = session.clip.note and f"{session.clip.note} For the other frames, copy or download the file again."
+    return "".join(html.note(text, "warn") for text in (cut, session.model.warning) if text)
+
+
+def _upload_gone(name: str | None) -> Any:
+    """Return a note on the upload that was open before the page was reloaded, if there was one."""
+    if not name:
+        return gr.skip()
+    text = f"Your upload {name} is gone, because uploads are deleted when you reload or leave the page."
+    return html.note(f"{text} This is the sample clip. Upload yours again to continue.", "warn")
+
+
+def _start_label(session: Session) -> str:
+    """Return the label of the start frame's slider, with that frame's time in minutes and seconds, as in players."""
+    if session.film is None:
+        return "Start frame"
+    minutes, seconds = divmod(round(session.clip.times[session.source], 2), 60)
+    return f"Start frame (at {minutes:.0f}:{seconds:05.2f})"
+
+
+def _player_time(session: Session) -> float:
+    """Return the position in seconds at which the player shows the start frame."""
+    if session.film is None:
+        return 0.0
+    start, end = session.clip.times_of(range(session.source, session.source + 1))
+    with open_video(session.film) as film:
+        first = float(int(film.index.pts[0]) * film.index.time_base)  # browsers keep a file's late start
+    # At the frame's exact time, rounding could show the frame before it.
+    return first + start + min(0.002, (end - start) / 2)
 
 
 def _film(session: Session) -> str:
@@ -182,7 +234,7 @@ def _film(session: Session) -> str:
     if session.film is None:
         return html.grid([(f"{clip.name}: two images of {width}×{height}{clip.remark}", next(clip.frames([0])))])
     facts = f"{clip.name}: {len(clip)} frames of {width}×{height}, {clip.times[-1]:.2f} s{clip.remark}"
-    player = html.video(session.film, f"The clip, {facts}", seconds=clip.times[clip.source])
+    player = html.video(session.film, f"The clip, {facts}", seconds=_player_time(session))
     caption = f'<span class="mw-caption">{html.escape(facts)}</span>'
     if isinstance(clip, VideoClip) and clip.is_sample and clip.files == [clip.name]:
         caption += html.downloads({"the clip that the commands name": clip.path})

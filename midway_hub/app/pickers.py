@@ -1,6 +1,7 @@
 """The start frame as each tab shows it for clicks, with what has been selected in it."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import wraps
 
 import numpy as np
 from PIL import Image
@@ -9,17 +10,33 @@ from midway_hub.app import figures, html
 from midway_hub.app.selection import ADD_PART
 from midway_hub.app.session import Session
 from midway_hub.inference.points.drawing import DEFAULT_LOOK
+from midway_hub.media.video import VideoError
 from midway_hub.tracking.points.tracks import TrackedFrame
 
 MAX_POINTS = 12
 CLICK_AGAIN = f"If a mask covers only a part of its object, choose “{ADD_PART}” and click on the rest."
 
 
+def _or_error(draw: Callable[[Session], str]) -> Callable[[Session], str]:
+    """Show the error in place of a start frame that cannot be decoded."""
+
+    @wraps(draw)
+    def checked(session: Session) -> str:
+        try:
+            return draw(session)
+        except VideoError as error:
+            return session.error(error)
+
+    return checked
+
+
+@_or_error
 def draw_query(session: Session) -> str:
     """Mark the query of the correspondence."""
     return html.picker(_marked_frame(session, [session.place]), f"Frame {session.source}: click to move the query")
 
 
+@_or_error
 def draw_points(session: Session) -> str:
     """Mark the points to track."""
     count = len(session.points)
@@ -36,6 +53,7 @@ def add_point(session: Session, point: figures.Place) -> None:
     session.points.append(point)
 
 
+@_or_error
 def draw_objects(session: Session) -> str:
     """Show the masks of the objects to follow."""
     selection = session.selection

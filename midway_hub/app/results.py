@@ -17,7 +17,7 @@ from midway_hub.app.clips import SHORT_SIDE, Clip, VideoClip
 from midway_hub.app.commands import classes_text, clicks_text, points_text
 from midway_hub.app.overview import describe, has_overview, predict, write_overview
 from midway_hub.app.selection import ADD_PART
-from midway_hub.app.session import Session
+from midway_hub.app.session import Model, Session
 from midway_hub.inference.core.latent_drawing import draw_latent_grids, plot_latent_path
 from midway_hub.inference.correspondence.queries import query_panels
 from midway_hub.inference.masks.boxes import ObjectFile
@@ -68,7 +68,9 @@ def overview(session: Session, progress: Progress, length: float = LENGTH) -> st
         lines += settings.command("flow")
     if predictions.tracks is not None:
         lines += settings.command("track")
-    return _result(model.name, describe(predictions), player, {"Video": video, "Animation": gif}, lines, settings.every)
+    return _result(
+        model.name, describe(predictions), player, {"Video": video, "Animation": gif}, lines, settings.purpose
+    )
 
 
 def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, length: float = LENGTH) -> str:
@@ -100,9 +102,11 @@ def flow(session: Session, progress: Progress, estimator: str, occlusion: bool, 
             files = {"Video": video}
         files[f"Flow array {result.flow.shape}"] = result.save(folder / "flow.npy")
     if estimator == COARSE:
-        return _result(model.name, f"{words} No command computes this for a whole clip.", body, files, [])
+        return _result(
+            model.name, f"{words} No command computes this for a whole clip.", body, files, [], settings.purpose
+        )
     lines = replace(settings, model="dis" if estimator == DIS else model.name).command("flow", bidirectional=occlusion)
-    return _result(DIS if estimator == DIS else model.name, words, body, files, lines, settings.every)
+    return _result(DIS if estimator == DIS else model.name, words, body, files, lines, settings.purpose)
 
 
 def tracks(session: Session, progress: Progress, method: str | None, length: float) -> str:
@@ -133,7 +137,7 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
     words += f"{_reduction(clip, frames.size)}The coordinates are in pixels of the clip."
     lines = settings.command("track", points=points_text(clip, points) or None, method=chosen)
     files = {"Video": video, "Coordinates": table}
-    return _result(model.name, words, html.video(video, words, plays=True), files, lines, settings.every)
+    return _result(model.name, words, html.video(video, words, plays=True), files, lines, settings.purpose)
 
 
 def objects(session: Session, progress: Progress, length: float) -> str:
@@ -184,7 +188,7 @@ def objects(session: Session, progress: Progress, length: float) -> str:
     lines = settings.command("propagate", points=[*map(clicks_text, prompts)], cutout=True)
     files = {"Video": video, "Cut-out": cutout, **files}
     body = _lost_note(lost) + html.video(video, words, plays=True)
-    return _result(model.name, words, body, files, lines, settings.every)
+    return _result(model.name, words, body, files, lines, settings.purpose)
 
 
 def _lost_note(lost: dict[int, int]) -> str:
@@ -230,20 +234,21 @@ def motion(session: Session, progress: Progress, length: float) -> str:
     body = html.side_by_side(parts or [html.note("A plot of these latents needs at least three frames.")])
     words = f"{figures.describe_frames(numbers)} {figures.synthetic_note(model.name)}"
     lines = [line for name in ("motion", "trajectories") for line in settings.command(name, size=figures.INPUT_SIDE)]
-    return _result(model.name, words, body, files, lines, settings.every)
+    return _result(model.name, words, body, files, lines, settings.purpose)
 
 
 def correspondence(session: Session, progress: Progress) -> str:
-    """Show where the selected patch is in a later frame, in pixels of the original clip."""
+    """Show where the selected patch is in a later frame, at one level and in pixels of the original clip."""
     with session.lock:
         settings, model = session.snapshot()
         place = session.place
         target = session.target
+        level = session.level
 
     with session.uploads.result_folder("correspondence") as folder:
         frames = figures.excerpt(settings.clip, [settings.start, target], reduce=False)
         point = figures.to_pixels([place], settings.clip.own_size).round()
-        options: dict[str, Any] = {"size": figures.INPUT_SIDE, "level": "all", "draws": figures.DRAWS}
+        options: dict[str, Any] = {"size": figures.INPUT_SIDE, "level": level, "draws": figures.DRAWS}
         result = mh.perturb(
             frames, pair=(settings.start, target), at=point, model=model.net, progress=progress, **options
         )
@@ -253,18 +258,17 @@ def correspondence(session: Session, progress: Progress) -> str:
         query = replace(result._queries[0], at=(x, y))
         files = {"Image": replace(result, _queries=(query,)).save(folder / "correspondence.png", heatmaps=True)}
 
-    captions = []
-    for answer in query.answers:
-        right, down = map(round, answer.displacement)
-        captions.append(
-            f"Frame {target}, level {answer.level}: it moved {right:+d}, {down:+d} px, to {x + right}, {y + down} "
-            f"(ring); confidence {answer.confidence:.2f}"
-        )
+    (answer,) = query.answers
+    right, down = map(round, answer.displacement)
+    caption = (
+        f"Frame {target}, level {level}: it moved {right:+d}, {down:+d} px, to {x + right}, {y + down} (ring); "
+        f"confidence {answer.confidence:.2f}"
+    )
 
-    # The page has the plot's panels as separate images, so that they can wrap. It shows the start frame elsewhere.
-    top = max(answer.score for answer in query.answers)
-    _, *drawn = query_panels([Image.fromarray(frame.rgb) for frame in frames], query, source="", top=top)
-    panels = [(caption, figures.reduced(image)) for caption, (_, image) in zip(captions, drawn, strict=True)]
+    # The plot's first panel is the start frame, which the page shows elsewhere.
+    images = [Image.fromarray(frame.rgb) for frame in frames]
+    _, (_, heatmap) = query_panels(images, query, source="", top=answer.score)
+    body = html.grid([(caption, figures.reduced(heatmap, SHORT_SIDE))])
 
     quantity = result._method[0] or result._method[1]
     words = f"The query at {x}, {y} is the centre of the patch at the mark. "
@@ -272,14 +276,13 @@ def correspondence(session: Session, progress: Progress) -> str:
     words += f"From frame {settings.start} to frame {target}{last}, "
     words += f"the response has its peak at {x + right}, {y + down}. "
     words += "Coordinates are x and y in the clip's {}×{} pixels, from the top left. ".format(*settings.clip.own_size)
-    words += f"The colour shows the response ({quantity}), from grey for 0 to the brightest for {top:.2f}. "
+    words += f"The colour shows the response ({quantity}), from grey for 0 to the brightest for {answer.score:.2f}. "
     words += "The confidence is 1 if the peak leads back to your patch. "
-    if len(model.net.config.levels) > 1:
-        words += "The levels go from coarse to fine. "
     words += figures.synthetic_note(model.name)
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None
-    lines = settings.command("perturb", pair=numbers, at=f"{x},{y}", size=figures.INPUT_SIDE)
-    return _result(model.name, words, html.grid(panels), files, lines)
+    lines = settings.command("perturb", pair=numbers, at=f"{x},{y}", level=level, size=figures.INPUT_SIDE)
+    purpose = f"For this point in frames {settings.start} and {target}"
+    return _result(model.name, words, body, files, lines, purpose)
 
 
 def features(session: Session, progress: Progress, count: float, length: float = LENGTH) -> str:
@@ -292,7 +295,7 @@ def features(session: Session, progress: Progress, count: float, length: float =
     panels = [panel for row in rows for panel in row]
     lines = settings.command("pca", size=figures.INPUT_SIDE)
     words = figures.synthetic_note(model.name)
-    return _result(model.name, words, html.grid(panels), {"Image": image}, lines, settings.every)
+    return _result(model.name, words, html.grid(panels), {"Image": image}, lines, settings.purpose)
 
 
 def segmentation(
@@ -324,18 +327,35 @@ def segmentation(
             "Label map": _save(label_map(labels, result.palette), folder / "labels.png"),
             "Labels and class names": result.save(folder / "labels.npz"),
         }
-        if names:
+        present = [name for label, name in result.names.items() if name in names and (labels == label).any()]
+        if present:
             files["Cut-out"] = result.save(folder / "cutout.png", cutout=True)
-    colours = {f"{result.names[label]} {_percent((labels == label).mean())}": result.palette[label] for label in shown}
-    panels = [("Input", frame), ("Segmentation", overlay)]
-    panels = [(caption, figures.reduced(image, SHORT_SIDE)) for caption, image in panels]
+
+    body = _absent_note(model, names, present, settings.start)
+    panels = [("Input", figures.reduced(frame, SHORT_SIDE))]
+    if names and not present:
+        body += html.grid(panels)
+    else:
+        shares = {
+            f"{result.names[label]} {_percent((labels == label).mean())}": result.palette[label] for label in shown
+        }
+        body += html.grid([*panels, ("Segmentation", figures.reduced(overlay, SHORT_SIDE))]) + html.legend(shares)
     lines = settings.command("segment", classes=classes_text(classes), opacity=opacity, size=size)
     words = f"Frame {settings.start}. The files have the clip's size, {frame.width}×{frame.height}."
-    return _result(model.name, words, html.grid(panels) + html.legend(colours), files, lines, settings.every)
+    return _result(model.name, words, body, files, lines, settings.purpose)
 
 
-def _result(model: str, words: str, body: str, files: dict[str, Path], lines: Sequence[str], step: int = 1) -> str:
-    return body + html.status(f"Model: {model}. {words}".strip()) + html.downloads(files) + html.commands(lines, step)
+def _absent_note(model: Model, names: Sequence[str], present: Sequence[str], number: int) -> str:
+    """Return a note on the chosen classes and groups that a frame does not contain, if there are any."""
+    # A class that is chosen beside its group takes its pixels from that group, which is in the frame nevertheless.
+    groups = {model.group_of(name) for name in present}
+    absent = [name for name in names if name not in present and name not in groups]
+    return html.note(f"No {' or '.join(absent)} in frame {number}.") if absent else ""
+
+
+def _result(model: str, words: str, body: str, files: dict[str, Path], lines: Sequence[str], purpose: str) -> str:
+    status = html.status(f"Model: {model}. {words}".strip())
+    return body + status + html.downloads(files) + html.commands(lines, purpose)
 
 
 def _reduction(clip: Clip, size: tuple[int, int]) -> str:

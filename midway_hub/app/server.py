@@ -15,6 +15,7 @@ from midway_hub._utils.console import stop_signals
 from midway_hub._utils.plugins import how_to_install
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app.clips import Limits
+from midway_hub.app.html import script
 from midway_hub.app.session import Models, PageOptions
 
 if TYPE_CHECKING:
@@ -110,13 +111,14 @@ def launch(
         inbrowser=False,
         theme=gr.themes.Default(font=SYSTEM_FONTS, font_mono=SYSTEM_MONO),
         css=Path(__file__).with_name("page.css").read_text(encoding="utf-8"),
+        js=script("copy.js"),
         footer_links=["settings"],
         run_history=False,
         enable_monitoring=False,
         mcp_server=False,
         ssr_mode=False,
         pwa=False,
-        max_file_size=int(limits.megabytes * 2**20),  # the unit of Gradio's message; `Uploads` has the exact limit
+        max_file_size=limits.max_bytes,
         allowed_paths=[str(folder)],
         app_kwargs={"middleware": access.middleware() if access else []},
     )

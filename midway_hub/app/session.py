@@ -16,10 +16,10 @@ from torch import nn
 
 from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import Progress
-from midway_hub.app.clips import Clip, Limits, Uploads, VideoClip
+from midway_hub.app.clips import Clip, DamagedVideoError, Limits, Uploads, VideoClip
 from midway_hub.app.commands import Settings
 from midway_hub.app.figures import Place, choose_moment, finest_classes, has_real_classes, segmentation_config
-from midway_hub.app.html import note
+from midway_hub.app.html import commands, note
 from midway_hub.app.live import FrameSource
 from midway_hub.app.live.scaling import INPUT_SIDE
 from midway_hub.app.live.session import LiveSession
@@ -189,6 +189,13 @@ class Model:
             names.insert(next(containing, len(names)), name)
         return names
 
+    def group_of(self, name: str) -> str | None:
+        """Return the group that a class of its segmentation belongs to, if any."""
+        config = segmentation_config(self.net)
+        if config is None or name not in config.fine_classes:
+            return None
+        return config.classes[config.fine_groups[config.fine_classes.index(name)]]
+
     @property
     def facts(self) -> dict[str, str]:
         count = sum(parameter.numel() for parameter in self.net.parameters()) / 1e6
@@ -280,6 +287,7 @@ class Session:
     def __init__(self, clip: VideoClip, model: Model, uploads: Uploads) -> None:
         self.lock, self.works, self.model, self.uploads = threading.RLock(), Works(), model, uploads
         self.live, self.shown, self._opening = LiveSession(), dict[str, Any](), threading.Lock()
+        self._level: int | None = None
         self._open(clip, clip.path)
 
     @contextmanager
@@ -295,7 +303,10 @@ class Session:
 
     def error(self, trouble: BaseException) -> str:
         """Return the HTML of an error, which calls uploaded files by their original names."""
-        return note(self.uploads.with_names(str(trouble) or type(trouble).__name__), "wrong")
+        message = note(self.uploads.with_names(str(trouble) or type(trouble).__name__), "wrong")
+        if isinstance(trouble, DamagedVideoError):
+            return message + commands([trouble.repair], "To repair the file, and get a copy that you can upload")
+        return message
 
     def warning_texts(self, messages: Sequence[str]) -> list[str]:
         """Call uploaded files by their original names, and leave out the clip's note, which the page shows anyway."""
@@ -322,7 +333,11 @@ class Session:
         """Open uploaded files and delete earlier ones; on an error, see `Uploads.take`, nothing changes."""
         with self._opening:
             clip, film = self.uploads.take(files, progress)
-            choose_moment(self.model.net, clip)
+            try:
+                choose_moment(self.model.net, clip)
+            except BaseException:
+                self.uploads.discard(clip)
+                raise
             with self.lock:
                 progress("clip", 1, 1)  # the last check for cancellation
                 self._open(clip, film)
@@ -347,6 +362,15 @@ class Session:
     def choose_distance(self, frames: float) -> None:
         """Choose how many frames after the source frame the correspondence looks, within the clip."""
         self.far = min(max(1, int(frames)), len(self.clip) - 1)
+
+    def choose_level(self, level: int | None) -> None:
+        self._level = level
+
+    @property
+    def level(self) -> int | None:
+        """The level of the correspondence: the chosen one if the model has it, or else its finest, if any."""
+        levels = self.model.net.config.levels
+        return self._level if self._level in levels else min(levels, default=None)
 
     def snapshot(self) -> tuple[Settings, Model]:
         """Return the current settings, and their model."""

@@ -5,7 +5,6 @@ import importlib.util
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import gradio as gr
@@ -32,8 +31,8 @@ LIVE = "live"
 OBJECTS = "objects"
 CORRESPONDENCE = "correspondence"
 AUTOMATIC = "automatic"
-PICKER, SCRIPT = (Path(__file__).with_name(name).read_text(encoding="utf-8") for name in ("picker.js", "live.js"))
-
+PICKER = html.script("picker.js")
+SCRIPT = html.script("live.js")
 
 CANCELLED = "Cancelled."
 EXPIRED = "The server no longer has this page's video and settings, as after a restart. Reload the page."
@@ -275,21 +274,36 @@ def _correspondence(context: Context, tab: gr.Tab, start: Session) -> None:
         session.choose_distance(frames or 1)  # None while the field is empty
         session.shown.pop(CORRESPONDENCE, None)
 
+    def level_choice(session: Session) -> dict[str, Any]:
+        levels = session.model.net.config.levels
+        return {"choices": [*levels], "value": session.level, "visible": len(levels) > 1}
+
+    def adapt_levels(request: gr.Request) -> gr.Radio:
+        """Offer the levels of the user's model."""
+        return gr.Radio(**level_choice(context.session(request)))
+
+    def choose_level(level: int | None, request: gr.Request) -> None:
+        session = context.session(request)
+        session.choose_level(level)
+        session.shown.pop(CORRESPONDENCE, None)
+
     gr.Markdown(
         "**Click a point of the start frame** to find its patch in a later frame. The heatmap is bright where the "
         "network's prediction of that frame depends on your patch."
     )
     with gr.Row():
-        with gr.Column():
+        with gr.Column(scale=2):
             _, clicked = _picker(context, start, CORRESPONDENCE, draw_query, Session.put_place)
             label = "Frames to the later frame"
             distance = gr.Slider(1, step=1, buttons=[], label=label, elem_id="mw-distance", **distance_slider(start))
-        moved = distance.input(
-            choose_distance, distance, None, preprocess=False, show_progress="hidden", trigger_mode="always_last"
-        )
+            level = gr.Radio(label="Level, from coarse to fine", elem_id="mw-level", **level_choice(start))
+        quiet: dict[str, Any] = {"preprocess": False, "show_progress": "hidden", "trigger_mode": "always_last"}
+        moved = distance.input(choose_distance, distance, None, **quiet)
+        chosen = level.input(choose_level, level, None, **quiet)
         context.changed.change(adapt, None, distance, show_progress="hidden")
-        with gr.Column():
-            context.result(tab, CORRESPONDENCE, results.correspondence, after=[clicked, moved])
+        context.changed.change(adapt_levels, None, level, show_progress="hidden")
+        with gr.Column(scale=3):
+            context.result(tab, CORRESPONDENCE, results.correspondence, after=[clicked, moved, chosen])
 
 
 # -- objects -----------------------------------------------------------------------------------------------------------

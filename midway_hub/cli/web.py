@@ -1,5 +1,6 @@
 """The commands whose results are shown in a browser: `demo` and `app`."""
 
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -13,6 +14,10 @@ if TYPE_CHECKING:
     from midway_hub.app.session import PageOptions
 
 MAX_PORT = 65535
+# The default limits of uploads, where others than the user of this machine can reach the web app.
+PUBLIC_MAX_MB = 100
+PUBLIC_MAX_SECONDS = 60
+LIMIT_DEFAULT = "no limit; {} with --share, --no-token or a --host that other machines reach"
 Port = Annotated[int, Option(max=MAX_PORT, help="Port to listen on.")]
 OpenBrowser = Annotated[bool, Option("--open/--no-open", help="Open the web app in the browser.")]
 
@@ -63,8 +68,14 @@ def app(
     token: Annotated[
         bool, Option("--token/--no-token", help="Admit only those who have the token in the printed address.")
     ] = True,
-    max_mb: Annotated[float, Option(help="Maximum size of an upload in megabytes.")] = 100,
-    max_seconds: Annotated[float, Option(help="Maximum length of a video in seconds.")] = 60,
+    max_mb: Annotated[
+        float | None,
+        Option(help="Maximum size of an upload in megabytes.", show_default=LIMIT_DEFAULT.format(PUBLIC_MAX_MB)),
+    ] = None,
+    max_seconds: Annotated[
+        float | None,
+        Option(help="Maximum length of a video in seconds.", show_default=LIMIT_DEFAULT.format(PUBLIC_MAX_SECONDS)),
+    ] = None,
     open_: OpenBrowser = True,
     *,
     runtime: opt.Runtime,
@@ -78,7 +89,7 @@ def app(
       midway-hub app --port 8000 --no-open
     """
     for name, value in (("--max-mb", max_mb), ("--max-seconds", max_seconds)):
-        if value <= 0:
+        if value is not None and not value > 0:
             raise ValueError(f"{name} must be above 0, got {value:g}")
     console.say("starting the web app: loading the model, and computing a first result")  # the imports take seconds
 
@@ -87,12 +98,16 @@ def app(
     from midway_hub.app.session import PageOptions
     from midway_hub.models.running.devices import choose_device
 
+    is_local = token and is_private(host, share=share)
     options = PageOptions(
         model=model,
         device=choose_device(runtime.device),
         offline=runtime.offline,
-        any_model=token and is_private(host, share=share),
-        limits=Limits(max_mb, max_seconds),
+        any_model=is_local,
+        limits=Limits(
+            megabytes=max_mb or (math.inf if is_local else PUBLIC_MAX_MB),
+            seconds=max_seconds or (math.inf if is_local else PUBLIC_MAX_SECONDS),
+        ),
     )
     serve_app(options, host=host, port=port, share=share, token=token, open_browser=open_)
 

@@ -1,15 +1,18 @@
-"""Uploads and sessions for the tests of the web app."""
+"""Uploads, sessions and the page for the tests of the web app."""
+
+from types import SimpleNamespace
 
 import pytest
 from app_frames import SIZE, make_frames
 from PIL import Image
+from video_clips import packet_places, write_clip
 
 from midway_hub.app import figures
 from midway_hub.app.clips import Limits, Uploads, VideoClip
-from midway_hub.app.session import Model, Session
+from midway_hub.app.session import Model, Models, PageOptions, Session
 from midway_hub.media.video.writer import write_video
 from midway_hub.models.network import MidwayNetwork
-from midway_hub.registry import TOY_MODEL
+from midway_hub.registry import FLOW_MODEL, TOY_MODEL
 
 
 @pytest.fixture
@@ -21,6 +24,17 @@ def video(tmp_path):
         return (tmp_path / "made.mp4").rename(tmp_path / name)
 
     return make
+
+
+@pytest.fixture
+def damaged_video(tmp_path):
+    """A video of 30 frames that opens, but whose frames 12 to 19 cannot be decoded."""
+    path = write_clip(tmp_path / "damaged.mp4", 30, options={"g": "10", "bf": "0", "sc_threshold": "0"})
+    offset, size, _ = packet_places(path)[12]
+    data = bytearray(path.read_bytes())
+    data[offset : offset + size] = b"\xff" * size
+    path.write_bytes(data)
+    return path
 
 
 @pytest.fixture
@@ -51,3 +65,62 @@ def small_inputs(monkeypatch):
 @pytest.fixture
 def session(video, uploads, pico):
     return Session(VideoClip(video("bundled.mp4"), "bundled"), Model(TOY_MODEL, pico), uploads)
+
+
+@pytest.fixture(scope="module")
+def built_page(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("page")
+    write_video(folder / "sample.mp4", make_frames(10, SIZE), fps=10)
+    (folder / "kept").mkdir()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GRADIO_ANALYTICS_ENABLED", "False")
+        patch.setenv("GRADIO_TEMP_DIR", str(folder / "transfers"))
+        pytest.importorskip("gradio")
+        from midway_hub.app import page
+
+        patch.setattr(page, "sample_clip", lambda: folder / "sample.mp4")
+        patch.setattr(page, "open_sample", lambda path: VideoClip(path, "sample"))
+        models = Models("cpu", offline=True)
+        blocks, sessions = page.build_page(PageOptions(), models, models.load_default(FLOW_MODEL), folder / "kept")
+        yield blocks, sessions
+        sessions.close_all()
+
+
+@pytest.fixture
+def app(built_page, request):
+    """The page as a new user sees it."""
+    import gradio as gr
+
+    blocks, sessions = built_page
+    user = request.node.name
+    sessions.of(user)
+
+    def event_of(element):
+        (event,) = (
+            event
+            for event in blocks.fns.values()
+            if any(getattr(blocks.blocks.get(target), "elem_id", None) == element for target, _ in event.targets)
+        )
+        return event
+
+    def run(kind, user=user):
+        """Press “Run again” in a tab with its default options, and return the result."""
+        event = event_of(f"mw-{kind}-run")
+        values = {component: component.value for component in event.inputs}
+        return [*event.fn(values, gr.Request(session_hash=user), lambda *_, **__: None)][-1]
+
+    def trigger(element, *values):
+        """Call the handler of an element as that user, and return its outputs by element."""
+        event = event_of(element)
+        outputs = event.fn(*values, gr.Request(session_hash=user))
+        outputs = outputs if event.outputs else ()
+        return {component.elem_id: output for component, output in zip(event.outputs, outputs, strict=True)}
+
+    def handler(name):
+        """Return the handler with this name, which several events may share."""
+        return next(event.fn for event in blocks.fns.values() if event.name == name)
+
+    tabs = [block.id for block in blocks.blocks.values() if isinstance(block, gr.Tab)]
+    return SimpleNamespace(
+        blocks=blocks, tabs=tabs, sessions=sessions, user=user, trigger=trigger, run=run, handler=handler
+    )

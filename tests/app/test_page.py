@@ -1,74 +1,17 @@
 """The page's layout and the handlers of its controls, without a browser."""
 
 import logging
-from types import SimpleNamespace
 
 import av
 import numpy as np
 import pytest
-from app_frames import SIZE, make_frames
 
-from midway_hub.app.clips import VideoClip
-from midway_hub.app.session import Models, PageOptions
 from midway_hub.media.video.writer import write_video
 from midway_hub.registry import FLOW_MODEL, TOY_MODEL
 
 pytestmark = pytest.mark.whole
 
 RESULTS = ["overview", "segmentation", "flow", "tracks", "objects", "latents", "correspondence", "features"]
-
-
-@pytest.fixture(scope="module")
-def built_page(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("page")
-    write_video(folder / "sample.mp4", make_frames(10, SIZE), fps=10)
-    (folder / "kept").mkdir()
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("GRADIO_ANALYTICS_ENABLED", "False")
-        patch.setenv("GRADIO_TEMP_DIR", str(folder / "transfers"))
-        pytest.importorskip("gradio")
-        from midway_hub.app import page
-
-        patch.setattr(page, "sample_clip", lambda: folder / "sample.mp4")
-        patch.setattr(page, "open_sample", lambda path: VideoClip(path, "sample"))
-        models = Models("cpu", offline=True)
-        blocks, sessions = page.build_page(PageOptions(), models, models.load_default(FLOW_MODEL), folder / "kept")
-        yield blocks, sessions
-        sessions.close_all()
-
-
-@pytest.fixture
-def app(built_page, request):
-    """The page as a new user sees it."""
-    import gradio as gr
-
-    blocks, sessions = built_page
-    user = request.node.name
-    sessions.of(user)
-
-    def event_of(element):
-        (event,) = (
-            event
-            for event in blocks.fns.values()
-            if any(getattr(blocks.blocks.get(target), "elem_id", None) == element for target, _ in event.targets)
-        )
-        return event
-
-    def run(kind, user=user):
-        """Press “Run again” in a tab with its default options, and return the result."""
-        event = event_of(f"mw-{kind}-run")
-        values = {component: component.value for component in event.inputs}
-        return [*event.fn(values, gr.Request(session_hash=user), lambda *_, **__: None)][-1]
-
-    def trigger(element, *values):
-        """Call the handler of an element as that user, and return its outputs by element."""
-        event = event_of(element)
-        outputs = event.fn(*values, gr.Request(session_hash=user))
-        outputs = outputs if event.outputs else ()
-        return {component.elem_id: output for component, output in zip(event.outputs, outputs, strict=True)}
-
-    tabs = [block.id for block in blocks.blocks.values() if isinstance(block, gr.Tab)]
-    return SimpleNamespace(blocks=blocks, tabs=tabs, sessions=sessions, user=user, trigger=trigger, run=run)
 
 
 def test_page_has_every_tab_and_a_ready_overview(app):
@@ -78,7 +21,7 @@ def test_page_has_every_tab_and_a_ready_overview(app):
 
 def test_upload_replaces_only_its_users_clip(app, video):
     shown = app.trigger("mw-upload", [video("mine.mp4", count=6)])
-    assert "mine.mp4" in shown["mw-film"]
+    assert "mine.mp4" in shown["mw-film"]["value"]
     assert [len(app.sessions.of(user).clip) for user in (app.user, "another")] == [6, 10]
 
     app.trigger("mw-bundled")
@@ -137,7 +80,7 @@ def test_camcorder_files_are_opened(app, video, tmp_path, name, container):
             if packet.size:
                 packet.stream = stream
                 target.mux(packet)
-    assert f"{name}: 10 frames" in app.trigger("mw-upload", [tmp_path / name])["mw-film"]
+    assert f"{name}: 10 frames" in app.trigger("mw-upload", [tmp_path / name])["mw-film"]["value"]
 
 
 def test_truncated_upload_says_so(app, video):

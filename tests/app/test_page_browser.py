@@ -233,7 +233,8 @@ def test_an_uploaded_video_is_shown_and_deleted_when_its_user_leaves(page, serve
 def test_an_upload_beyond_the_limit_shows_a_message(page, tmp_path):
     (tmp_path / "large.mp4").write_bytes(os.urandom(2_000_000))
     page.set_input_files("#mw-upload input[type=file]", str(tmp_path / "large.mp4"))
-    page.get_by_text(re.compile(r"maximum.* size of 1\.0 M", re.IGNORECASE)).first.wait_for()
+    says(page, "#mw-trouble", "large.mp4: 2.0 MB is over the limit of 1 MB")
+    says(page, "#mw-trouble", "--max-mb")
 
 
 def test_upload_just_beyond_the_limit(page, tmp_path):

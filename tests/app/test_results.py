@@ -105,13 +105,14 @@ def test_only_classes_of_real_scenes_are_shown(session, with_heads, pico):
 
 
 @pytest.mark.parametrize("levels", [(8, 5, 2), (9, 3), (1,)])
-def test_correspondence_shows_every_level(session, levels):
+def test_correspondence_shows_the_chosen_level(session, levels):
     session.use(Model("/some/folder", make_deep_net(levels=levels)))
-    html = results.correspondence(session, no_progress)
-    captions = re.findall(r"<figcaption[^>]*>([^<]*)", html)
-    assert re.search(r"peak at \d+, \d+", html)
-    assert ("coarse to fine" in html) == (len(levels) > 1)
-    assert [caption.partition(":")[0] for caption in captions] == [f"Frame 1, level {level}" for level in levels]
+    for chosen, shown in [(None, levels[-1]), *zip(levels[:-1], levels, strict=False), (7, levels[-1])]:
+        session.choose_level(chosen)
+        html = results.correspondence(session, no_progress)
+        assert re.findall(r"<figcaption[^>]*>([^:]*)", html) == [f"Frame 1, level {shown}"]
+        assert re.search(r"peak at \d+, \d+", html)
+        assert f"--level {shown} " in html
 
 
 def test_correspondence_uses_the_clips_pixels(session, monkeypatch):
