@@ -47,7 +47,7 @@ def as_saved_result(stored: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndar
             arrays |= {"layers": np.stack(maps[-len(blocks) :], axis=1)} if blocks else {}
             origin = FeatureOrigin.of_file(metadata)
             main = origin.blocks[0 if "last" in stored else 1]
-            header["origin"] = asdict(replace(origin, blocks=(main, *origin.blocks[1:])))
+            header["origin"] = replace(origin, blocks=(main, *origin.blocks[1:])).to_dict()
             size = processor["size"]
             header["fit"] = processor["fit"], (size, size) if isinstance(size, int) else size
             header["patch_size"] = processor["multiple"]

@@ -172,7 +172,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         blocks = (self.config.depth - 1, *normalise_layers(layers, self.config.depth))
         if output_format not in ("grid", "tokens"):
             raise ValueError(f"output_format must be 'grid' or 'tokens', got {output_format!r}")
-        origin = FeatureOrigin.of(self, network, blocks)
+        origin = FeatureOrigin(network, blocks)
         if isinstance(images, EncodedFrame):
             by_block = as_frame(self, images, "images").tokens(network, blocks)
             return as_features(
@@ -254,8 +254,8 @@ class MidwayNetwork(MidwayPreTrainedModel):
         Args:
             frame: (B, 3, H, W), of the size that the latents were inferred at; or one frame for all sequences. In its
                 place, pass the `state` of a rollout, or features of the last block and of every level: from `encode`,
-                `midway_hub.features` or `load_features`. A level that was stored as a grid has no CLS token: warping
-                dynamics predict zeros for it, and the others refuse it.
+                `midway_hub.features` or `load_features`. A level that was stored as a grid has
+                no CLS token: warping dynamics predict zeros for it, and the others refuse it.
             latents: B sequences (B, S, M, Dm) of S steps, or one (S, M, Dm). Pass a tensor or an array of the finest
                 level, a tuple or a dict of those of all levels, or a `Motion`. The last two axes may be flat, as in a
                 table's column. Warping dynamics rescale latents that record another grid of the same proportions.
@@ -265,9 +265,9 @@ class MidwayNetwork(MidwayPreTrainedModel):
 
         Raises:
             TypeError: `latents` are not made of numbers.
-            ValueError: The network has no dynamics. The state is another network's. The features are of another
-                checkpoint, or lack a block. The latents have another shape or grid, lack a level, are not finite, or
-                skip between pairs.
+            ValueError: The network has no dynamics. The state or the features lack a block, have another shape, or
+                were loaded from a file that other weights computed. The latents have another shape or grid, lack a
+                level, are not finite, or skip between pairs.
         """
         return roll_out(self, frame, latents)
 

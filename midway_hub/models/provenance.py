@@ -1,13 +1,17 @@
 """What features and latents record of how they were made, so that a rollout can check them."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol, Self, runtime_checkable
 
 from midway_hub._utils.files.json import load_json
+from midway_hub.migrations.feature_origins import checksums_of_file, has_recorded_checksum
+from midway_hub.models.fingerprints import has_short_fingerprint, short_fingerprint
 
 REGISTERED = "registry name "  # begins the `model` in a file's metadata
 UNNAMED = "a network that was built in memory"
+ENCODER_FINGERPRINT = "encoder_fingerprint"  # keys of a file's metadata
+DYNAMICS_FINGERPRINT = "dynamics_fingerprint"
 
 
 def network_name(net: Any) -> str:
@@ -15,51 +19,67 @@ def network_name(net: Any) -> str:
     return net.load_report.name if net.load_report else UNNAMED
 
 
+def other_weights_error(what: str, model: str) -> ValueError:
+    """Return the error for a file whose features, latents or state another network computed."""
+    return ValueError(
+        f"the stored {what} came from {model}, and this network has other weights, as after a finetuning; use the "
+        f"network that computed the {what}, or compute the {what} again"
+    )
+
+
 @dataclass(frozen=True)
 class FeatureOrigin:
-    """The encoder that computed some features.
+    """Which features of a network these are.
 
     Attributes:
-        model: The name of its network.
-        checksums: Those of its published weights, and of the files that the network was loaded from. Two encoders are
-            the same if they share one.
-        network: `"student"` or `"teacher"`.
+        network: `"student"` or `"teacher"`; None if that is unknown.
         blocks: The block of the main features, and then those of the further layers; -1 is the last.
+        encoder: What a file records of the encoder: the name of its `model`, and its `fingerprint`.
+        is_loaded: Whether the features were read from a file. Only then is `encoder` compared with a network.
     """
 
-    model: str
-    checksums: tuple[str, ...]
-    network: str
+    network: str | None
     blocks: tuple[int, ...]
+    encoder: Mapping[str, Any] = field(default_factory=dict)
+    is_loaded: bool = False
 
     @classmethod
-    def of(cls, net: Any, network: str, blocks: Sequence[int]) -> Self:
-        """Describe features that a network computes now. No weights are read."""
-        published = None if net.config.encoder_unfrozen else net.config.encoder
-        files = net.load_report.sha256 if net.load_report else {}
-        checksums = _checksums(published, files, has_adapter=hasattr(net, "peft_config"))
-        return cls(network_name(net), checksums, network, tuple(blocks))
+    def for_saving(cls, net: Any, network: str, blocks: Sequence[int]) -> Self:
+        """Describe features that a network computes now, and that may be saved later."""
+        encoder = {"model": network_name(net), "fingerprint": short_fingerprint(net.encoder(network))}
+        return cls(network, tuple(blocks), encoder)
 
     @classmethod
     def of_file(cls, metadata: Mapping[str, str]) -> Self:
-        """Describe `last` and the layers in a file of the command `features`."""
-        identity = load_json(metadata.get("request", "{}")).get("identity", {}).get("network", {})
-        published = identity.get("config", {}).get("encoder")
-        files = load_json(metadata.get("weights_sha256", "{}"))
-        checksums = _checksums(published, files, has_adapter=bool(identity.get("adapters")))
-        model = metadata["model"].removeprefix(REGISTERED)
-        return cls(model, checksums, metadata["network"], (-1, *load_json(metadata["layers"])))
+        """Describe `last` and the layers in a file of the command `features`, or the encoder behind `motion`."""
+        encoder: dict[str, Any] = {"model": metadata["model"].removeprefix(REGISTERED)}
+        if ENCODER_FINGERPRINT in metadata:
+            encoder["fingerprint"] = metadata[ENCODER_FINGERPRINT]
+        else:
+            encoder["checksums"] = checksums_of_file(metadata)
+        blocks = (-1, *load_json(metadata.get("layers", "[]")))
+        return cls(metadata.get("network", "student"), blocks, encoder, is_loaded=True)
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> Self:
-        """Restore one from its fields as JSON has them."""
-        return cls(values["model"], tuple(values["checksums"]), values["network"], tuple(values["blocks"]))
+        """Restore one from what `to_dict` wrote into a file."""
+        encoder = {key: value for key, value in values.items() if key not in ("network", "blocks")}
+        return cls(values["network"], tuple(values["blocks"]), encoder, is_loaded=True)
 
+    def to_dict(self) -> dict[str, Any]:
+        """Return what the header of a saved result records."""
+        return {"network": self.network, "blocks": self.blocks, **self.encoder}
 
-def _checksums(published: Mapping[str, Any] | None, files: Mapping[str, str], *, has_adapter: bool) -> tuple[str, ...]:
-    weights = " ".join(sorted(checksum for name, checksum in files.items() if " head" not in name))
-    known = [each for each in (published["sha256"] if published else "", weights) if each] or ["unknown"]
-    return tuple(f"{each} with an adapter" if has_adapter else each for each in known)
+    def check_encoder(self, net: Any) -> None:
+        """Raise a ValueError if the features are from a file that another encoder than this network's wrote."""
+        if not self.is_loaded:
+            return
+        if "fingerprint" in self.encoder:
+            is_same = has_short_fingerprint(net.encoder(self.network), self.encoder["fingerprint"])
+        else:
+            is_same = has_recorded_checksum(net, self.encoder["checksums"])
+        if not is_same:
+            raise other_weights_error("features", self.encoder["model"])
 
 
 @dataclass(frozen=True)

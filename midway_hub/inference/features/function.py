@@ -226,7 +226,7 @@ def features(
     net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     processor = feature_processor(net, size)
 
-    origin = FeatureOrigin.of(net, "teacher", normalise_layers([layer, *blocks], net.config.depth))
+    origin = FeatureOrigin.for_saving(net, "teacher", normalise_layers([layer, *blocks], net.config.depth))
 
     def result_of(frame: Frame, rows: FrameRows) -> FeatureResult:
         layout = None if rows.latents is None else _latent_layout(net, processor, frame, stretch, rows.end)

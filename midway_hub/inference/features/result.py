@@ -126,7 +126,7 @@ class FeatureResult(Result):
             "fit": self._fit,
             "has_latents": has_latents,
             "layout": layout and asdict(layout),
-            "origin": self._origin and asdict(self._origin),
+            "origin": self._origin and self._origin.to_dict(),
             "colours": {name: values.tolist() for name, values in basis.items()},
         }
 

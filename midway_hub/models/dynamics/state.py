@@ -27,14 +27,15 @@ class RolloutState(TensorRecord):
     shares the tokens of the F first frames. Gradients pass through a state, until `detach` cuts them.
 
     Attributes:
-        model: The name of the network that it belongs to.
-        weights: A sorted sample of the weights of that network's encoder and dynamics, which identifies them.
+        model: The name of the network that started it.
+        weights: The fingerprint that this network's encoder and dynamics had then; empty if the code was compiled.
         grid: Patch grid (h, w).
         blocks: The encoder blocks of `tokens`, and then those of `predicted`.
         frames: For each sequence, the row of `tokens` that it started from.
         tokens: The first frames' features (F, 1+N, D), of the blocks that are not fed back.
         predicted: What is fed back of the finest levels, each (B, 1+N, D). Warping dynamics have none.
         displacement: With warping dynamics, how far each motion token has moved, (B, M, 2) in patches.
+        is_loaded: Whether it was read from a file. Only then does `rollout` compare `weights` with its network.
     """
 
     model: str
@@ -45,6 +46,7 @@ class RolloutState(TensorRecord):
     tokens: tuple[Tensor, ...] = field(repr=False)
     predicted: tuple[Tensor, ...] = field(default=(), repr=False)
     displacement: Tensor | None = field(default=None, repr=False)
+    is_loaded: bool = field(default=False, repr=False)
 
     def __len__(self) -> int:
         return len(self.frames)
@@ -61,8 +63,20 @@ class RolloutState(TensorRecord):
             displacement=None if self.displacement is None else self.displacement[rows],
         )
 
+    @property
+    def _width(self) -> int:
+        return (*self.tokens, *self.predicted)[0].shape[-1]
+
+    def _without_unused_frames(self) -> Self:
+        """Return the state with only the first frames that its sequences started from."""
+        used, frames = torch.tensor(self.frames).unique(return_inverse=True)
+        return replace(self, frames=tuple(frames.tolist()), tokens=tuple(each[used.tolist()] for each in self.tokens))
+
     def by_block(self) -> dict[int, Tensor]:
-        """Return the tokens of each block: (B, 1+N, D), or (1, 1+N, D) if they serve all sequences."""
+        """Return the tokens of each block: (B, 1+N, D), or (1, 1+N, D) if they serve all sequences.
+
+        With warping dynamics, these are still the first frame's tokens: only `displacement` changes with each step.
+        """
         rows = self.frames[:1] if len(set(self.frames)) == 1 else self.frames
         first = [each if rows == tuple(range(len(each))) else each[list(rows)] for each in self.tokens]
         return dict(zip(self.blocks, (*first, *self.predicted), strict=True))
@@ -84,11 +98,11 @@ class RolloutState(TensorRecord):
         if out.suffix != ".safetensors":
             raise ValueError(f"a rollout's state is saved as .safetensors, got {out.name!r}")
 
-        used, frames = torch.tensor(self.frames).unique(return_inverse=True)
+        state = self._without_unused_frames()
         names = [f"tokens_{block}" for block in self.blocks[: len(self.tokens)]]
         names += [f"predicted_{block}" for block in self.blocks[len(self.tokens) :]]
-        tensors = dict(zip(names, (*(each[used.tolist()] for each in self.tokens), *self.predicted), strict=True))
-        tensors |= {"frames": frames, "weights": torch.tensor(self.weights, dtype=torch.float32)}
+        tensors = dict(zip(names, (*state.tokens, *state.predicted), strict=True))
+        tensors |= {"frames": torch.tensor(state.frames), "weights": torch.tensor(self.weights, dtype=torch.float32)}
         if self.displacement is not None:
             tensors["displacement"] = self.displacement
 
@@ -137,6 +151,7 @@ class RolloutState(TensorRecord):
             tokens=tuple(tensors[f"tokens_{block}"] for block in blocks[:count]),
             predicted=tuple(tensors[f"predicted_{block}"] for block in blocks[count:]),
             displacement=tensors.get("displacement"),
+            is_loaded=True,
         )
 
 

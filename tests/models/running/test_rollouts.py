@@ -180,29 +180,35 @@ def test_state_follows_the_precision(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_state_of_other_weights_is_refused(kind):
+def test_only_a_loaded_state_is_compared(kind, tmp_path):
     net = make_net(kind)
     latents = random_latents(net, 1, 1)
     state = net.rollout(FRAMES[:1], latents).state
+    loaded = RolloutState.load(state.save(tmp_path / "state.safetensors"))
+    continued = net.rollout(loaded, latents).state
     for parameter in net.dynamics.parameters():
         parameter += 0.01
-    with pytest.raises(ValueError, match="built in memory"):
-        net.rollout(state, latents)
-    assert len(net.train().rollout(state, latents).state) == 1
+
+    assert len(net.rollout(state, latents).state) == len(net.rollout(continued, latents).state) == 1
+    for start in (loaded, loaded[0].detach()):
+        with pytest.raises(ValueError, match="built in memory"):
+            net.train().rollout(start, latents)
 
 
-@pytest.mark.filterwarnings("ignore:.*synthetic")
-def test_other_networks_are_named(warping, video, tmp_path):
-    pico = MidwayNetwork.from_pretrained("midway_pico")
-    starts = [
-        pico.rollout(FRAMES, random_latents(pico, 3, 1)).state,
-        start_features(pico, FRAMES),
-        mh.features(video, model=pico, size=32, layers=pico.config.levels, progress=False),
-        extract(pico, video, tmp_path),
-    ]
-    for start in starts:
-        with pytest.raises(ValueError, match="midway_pico"):
-            warping.rollout(start, random_latents(warping, 3, 1))
+def test_steps_read_no_weights(warping, monkeypatch):
+    latents = random_latents(warping, 3, 1)
+    state = warping.rollout(FRAMES, latents).state
+    monkeypatch.setattr("midway_hub.models.fingerprints.sample_weights", None)
+    assert warping.rollout(state, latents).state.weights == state.weights
+    assert start_features(warping, FRAMES).grid == state.grid
+
+
+def test_state_of_other_dynamics_is_refused(warping):
+    attention = make_net("attention", depth=3, levels=(1, 0), embed_dim=64)
+    for first, second in [(warping, attention), (attention, warping)]:
+        state = first.rollout(FRAMES, random_latents(first, 3, 1)).state
+        with pytest.raises(ValueError, match="built in memory"):
+            second.rollout(state, random_latents(second, 3, 1))
 
 
 @pytest.mark.parametrize(("kind", "levels"), [("attention", (3, 1)), ("warping", (2, 0))])
