@@ -2,6 +2,7 @@
 
 `flow`, `segment`, `track`, `propagate`, `segment_motion`, `embed`, `features`, `motion` and `perturb` each do one task
 in one call, on files, images or arrays. `ObjectTracker` and `PointTracker` take frames one by one.
+`FeatureDataset` reads stored features and latents for training.
 
 Names are loaded on first use: `import midway_hub` imports neither torch nor transformers nor timm. It registers
 `model_type: "midway"` with transformers' Auto classes.
@@ -19,14 +20,14 @@ if TYPE_CHECKING:
     from midway_hub.checkpoints.optimizer_states import migrate_optimizer_state
     from midway_hub.inference.actions.functions import classify, embed_clip
     from midway_hub.inference.actions.result import ClassificationResult
-    from midway_hub.inference.core.array_files import load_features
     from midway_hub.inference.core.array_result import ArrayResult
     from midway_hub.inference.correspondence.function import perturb
     from midway_hub.inference.correspondence.result import CorrespondenceResult
+    from midway_hub.inference.features.dataset import FeatureDataset
     from midway_hub.inference.features.function import embed, features, motion
-    from midway_hub.inference.features.motion_files import load_motion
     from midway_hub.inference.features.result import FeatureResult
     from midway_hub.inference.features.stream import MotionStream
+    from midway_hub.inference.features.tables import load_features, load_motion
     from midway_hub.inference.flow.function import flow
     from midway_hub.inference.flow.result import FlowResult
     from midway_hub.inference.masks.result import SegmentationResult
@@ -56,14 +57,14 @@ _NAMES = {
     "checkpoints.optimizer_states": "migrate_optimizer_state",
     "inference.actions.functions": "classify embed_clip",
     "inference.actions.result": "ClassificationResult",
-    "inference.core.array_files": "load_features",
     "inference.core.array_result": "ArrayResult",
     "inference.correspondence.function": "perturb",
     "inference.correspondence.result": "CorrespondenceResult",
+    "inference.features.dataset": "FeatureDataset",
     "inference.features.function": "embed features motion",
-    "inference.features.motion_files": "load_motion",
     "inference.features.result": "FeatureResult",
     "inference.features.stream": "MotionStream",
+    "inference.features.tables": "load_features load_motion",
     "inference.flow.function": "flow",
     "inference.flow.result": "FlowResult",
     "inference.masks.result": "SegmentationResult",
@@ -95,6 +96,7 @@ __all__ = [
     "ClassificationResult",
     "ClipOutput",
     "CorrespondenceResult",
+    "FeatureDataset",
     "FeatureResult",
     "Features",
     "FlowOutput",

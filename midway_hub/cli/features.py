@@ -1,9 +1,9 @@
 """The `embed`, `features` and `motion` commands."""
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
-from typer import Argument, Option
+from typer import Argument, BadParameter, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
@@ -11,8 +11,36 @@ from midway_hub.cli.results import UNFINISHED, counted, describe_speed, exit_aft
 from midway_hub.media.sources import CLIPS, FILES
 from midway_hub.registry import DEFAULT_SIDE
 
+
+def _size_value(text: str | None) -> int | Literal["original"] | tuple[int, int] | None:
+    """Parse the --size of `features` and `motion`."""
+    if text is None or "x" not in text.lower():
+        return opt.size_value(text)
+    return opt.size_of(text, "--size must be a short side or HEIGHTxWIDTH in pixels, such as 224 or 224x224")
+
+
+def _checked_size(text: str | None) -> str | None:
+    """Report an invalid --size as a usage error."""
+    try:
+        _size_value(text)
+    except ValueError as error:
+        raise BadParameter(str(error).removeprefix("--size ")) from None
+    return text
+
+
 Output = Annotated[str, opt.file_or_folder_option("Output folder. For a single input, also a .npy or .npz file.")]
 Size = Annotated[str | None, opt.size_option(str(DEFAULT_SIDE))]
+SizeOrCrop = Annotated[
+    str | None,
+    Option(
+        help=f"Resize frames to this short side in pixels, or '{opt.ORIGINAL}' for no resizing. HEIGHTxWIDTH, such as "
+        "224x224, resizes them and crops their centre, so that all videos have one patch grid.",
+        metavar="PIXELS",
+        callback=_checked_size,
+        show_default=str(DEFAULT_SIDE),
+        rich_help_panel=opt.INPUT_PANEL,
+    ),
+]
 Gap = Annotated[
     int | None,
     Option(
@@ -60,8 +88,8 @@ def embed(
       midway-hub embed photos/ -o photos.csv --skip-broken
       midway-hub embed videos/ -o embeddings.parquet
     """
-    from midway_hub.inference.core.array_files import check_own_columns
     from midway_hub.inference.core.array_result import ArrayResult
+    from midway_hub.inference.core.feature_table import check_own_columns
     from midway_hub.inference.features import function as feature_functions
     from midway_hub.jobs.embeddings import TABLE_SUFFIX, check_table, extract_embeddings, model_of_table
     from midway_hub.media.outputs import check_places
@@ -208,7 +236,7 @@ def features(
         ),
     ] = None,
     overwrite: opt.Overwrite = False,
-    size: Size = None,
+    size: SizeOrCrop = None,
     batch: opt.Batch = None,
     shard: opt.Shard = None,
     *,
@@ -218,18 +246,20 @@ def features(
 ) -> None:
     """Extract encoder features from images and videos.
 
-    Writes one file per input, such as features/clip.mp4.safetensors; midway_hub.load_features(FOLDER) reads them as one
-    table. Run the command again to resume: finished files are skipped. Under torchrun or srun, the inputs are split
-    between the processes.
+    Writes one file per input, such as features/clip.mp4.safetensors; midway_hub.FeatureDataset(FOLDER) reads them for
+    training, and midway_hub.load_features(FOLDER) as one table. Run the command again to resume: finished files are
+    skipped. Under torchrun or srun, the inputs are split between the processes.
 
     Examples:
       midway-hub features clip.mp4
       midway-hub features videos/ --motion --every 10 --gap 2
+      midway-hub features videos/ --motion --sample-fps 5 --size 224x224
       midway-hub features photos/ --table photos.csv
     """
-    from midway_hub.inference.core.array_files import check_own_columns, save_table, table_path
+    from midway_hub.inference.core.feature_table import check_own_columns, table_path
     from midway_hub.inference.core.stored_models import model_of_files
     from midway_hub.inference.features.stages import feature_processor
+    from midway_hub.inference.features.tables import save_table
     from midway_hub.jobs.features import extract_features
     from midway_hub.jobs.file_job import model_of_folder
     from midway_hub.jobs.lerobot import extract_lerobot
@@ -266,7 +296,7 @@ def features(
         else:
             stored = model_of_folder(path, find_clips(inputs, CLIPS if motion else FILES, parts=True), format)
     name, net = runtime.model_for(model, stored)
-    processor = feature_processor(net, opt.size_value(size), stored)
+    processor = feature_processor(net, _size_value(size), stored)
 
     with console.job_bars() as progress:
         common: dict[str, Any] = {"processor": processor, "batch": batch, "overwrite": overwrite, "progress": progress}
@@ -302,7 +332,7 @@ def motion(
         str, Option(help="File format: safetensors, npz or parquet.", rich_help_panel=opt.OUTPUT_PANEL)
     ] = "safetensors",
     overwrite: opt.Overwrite = False,
-    size: Size = None,
+    size: SizeOrCrop = None,
     batch: opt.Batch = None,
     shard: opt.Shard = None,
     *,
@@ -312,8 +342,9 @@ def motion(
 ) -> None:
     """Extract motion latents from videos or image pairs.
 
-    Writes one file per input, with the latents of each pair of consecutive frames; midway_hub.load_motion(FOLDER) reads
-    them as one table. Run the command again to resume: finished files are skipped.
+    Writes one file per input, with the latents of each pair of consecutive frames; midway_hub.FeatureDataset(FOLDER)
+    reads them for training, and midway_hub.load_motion(FOLDER) as one table. Run the command again to resume: finished
+    files are skipped.
 
     Examples:
       midway-hub motion clip.mp4
@@ -336,7 +367,7 @@ def motion(
             inputs,
             out,
             gap=gap,
-            processor=feature_processor(net, opt.size_value(size), stored),
+            processor=feature_processor(net, _size_value(size), stored),
             format=format,  # type: ignore[arg-type]  # checked by extract_motion
             batch=batch,
             overwrite=overwrite,

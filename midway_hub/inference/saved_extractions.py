@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.files.json import load_json
-from midway_hub.inference.core.patch_table import as_grid
-from midway_hub.inference.features.motion_files import LATENTS, layout_of_file
+from midway_hub.inference.features.folders import LATENTS, latent_layout_of, levels_of
+from midway_hub.inference.features.patch_table import as_grid
 from midway_hub.media.checksums import INPUT_CHECKSUM
 from midway_hub.media.finding import kind_of
 from midway_hub.models.provenance import REGISTERED, FeatureOrigin
@@ -32,9 +32,9 @@ def as_saved_result(stored: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndar
         header["reading"] |= {name: load_json(metadata[name]) for name in ("sample_fps", "start") if name in metadata}
 
     arrays = {}
-    if levels := [int(name.removeprefix(LATENTS)) for name in stored if name.startswith(LATENTS)]:
-        arrays["latents"] = stored[f"{LATENTS}{min(levels)}"]
-        header["layout"] = asdict(layout_of_file(metadata, stored["pairs"], min(levels)))
+    if levels := levels_of(stored):
+        arrays["latents"] = stored[f"{LATENTS}{levels[-1]}"]
+        header["layout"] = asdict(latent_layout_of(metadata, stored["pairs"], levels[-1]))
 
     if metadata["kind"] == "motion":
         frames, times = stored["pairs"][:, 0], stored["timestamps"][:, 0]

@@ -14,8 +14,10 @@ from midway_hub._utils.files.reuse import describe_mismatch
 from midway_hub._utils.files.shared_paths import stored_path
 from midway_hub._utils.messages import some_of
 from midway_hub.inference.core.array_files import ROW_GROUP_BYTES, read_arrays, read_metadata
+from midway_hub.inference.core.feature_table import PART_COLUMNS
 from midway_hub.inference.core.sizes import Size
 from midway_hub.inference.core.stored_models import StoredModel, model_of_files
+from midway_hub.inference.features.folders import WHOLE_VIDEO
 from midway_hub.inference.features.stages import FeatureOptions, feature_processor
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Extractor, Settings
@@ -58,7 +60,8 @@ def extract_embeddings(
     """Write the embedding of every image and frame, as `midway_hub.embed` computes it, to one Parquet table.
 
     The columns are `file` (its name below the input folder or list), `frame`, `time` in seconds, `vector` (D,)
-    float32, and `path` (relative to the table's folder).
+    float32, and `path` (relative to the table's folder). If the inputs are parts of videos, `part_start` and `part_end`
+    have their seconds.
 
     Rows are in the order of the inputs. Each source is first written to the folder `NAME.parts` beside the
     table, so runs resume and share work as in `extract_features`, which describes the other arguments and errors. The
@@ -268,11 +271,16 @@ def _write_table(
     """Write the Parquet file of a table in a folder, as a `WriteTable` does. Only one row group is in memory."""
     from pyarrow import parquet
 
+    has_parts = any(source.seconds for source in sources)
+
     def read(position: int, source: Source) -> Rows:
         arrays = read_arrays(outputs[source.name], lambda _: True)
         if frames is not None:
             arrays["frame_indices"] = np.array([frames[position]], dtype=np.int64)
             arrays["timestamps"] = np.array([IMAGE_TIMING.time(frames[position])]).round(9)  # as in `origins`
+        if has_parts:
+            for name, seconds in zip(PART_COLUMNS, source.seconds or WHOLE_VIDEO, strict=True):
+                arrays[name] = np.full(len(arrays[VECTORS]), seconds, np.float64)
         return _names_of(source, folder), arrays
 
     groups = _row_groups(read(position, source) for position, source in enumerate(sources) if source.name in outputs)
@@ -316,5 +324,6 @@ def _as_arrow(group: Sequence[Rows]) -> Any:
             "time": column("timestamps"),
             "vector": pa.FixedSizeListArray.from_arrays(vectors.reshape(-1), vectors.shape[1]),
             "path": pa.array(paths).take(positions),
+            **{name: column(name) for name in PART_COLUMNS if name in group[0][1]},
         }
     )

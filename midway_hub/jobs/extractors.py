@@ -6,7 +6,6 @@ from functools import cached_property
 from typing import Any, Protocol
 
 import numpy as np
-import torch
 
 from midway_hub._utils.files.reuse import IDENTITY
 from midway_hub.inference.core.array_files import FORMATS, Format
@@ -63,7 +62,7 @@ class Settings:
 
     @property
     def stored_dtype(self) -> type[np.floating]:
-        return np.float32 if self.net.dtype == torch.float32 else np.float16
+        return np.float32 if self.request["dtype"] in ("float32", "int8") else np.float16
 
     def batcher(self) -> Batcher:
         """Return a batcher that decodes ahead."""

@@ -10,7 +10,7 @@ import numpy as np
 
 from midway_hub.inference.core.array_files import Format
 from midway_hub.inference.core.inputs import open_source
-from midway_hub.inference.features.motion_files import PAIR_TIMES
+from midway_hub.inference.features.folders import LATENTS, PAIR_TIMES
 from midway_hub.inference.features.stages import (
     FeatureOptions,
     FrameRows,
@@ -20,9 +20,9 @@ from midway_hub.inference.features.stages import (
     features_of_frames,
     motion_of_frames,
 )
-from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.disk_forecast import SAMPLE_FPS
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
+from midway_hub.jobs.feature_folders import FeatureJob
 from midway_hub.jobs.file_job import names_a_file
 from midway_hub.jobs.pair_spans import PairSpans
 from midway_hub.jobs.runner import JobResult, RunOptions
@@ -68,6 +68,9 @@ def extract_features(
     Finished outputs are skipped, so the same call resumes an interrupted run. Several processes share the
     sources. A batch may span several of them. Only a few batches are in memory, however long a video is.
 
+    A source fails if the folder already has its frames in an output that belongs to none of the inputs, as after a
+    video was moved or renamed. Otherwise a dataset would have that video twice.
+
     Args:
         net: The network, in eval mode, in the precision and on the device to compute with.
         inputs: Images, videos, folders and `.txt` lists, as for `find_clips`.
@@ -78,7 +81,8 @@ def extract_features(
         network: `"teacher"` (plain features) or `"student"`.
         output_format: `"grid"` or `"tokens"`.
         motion: Also store the arrays of `extract_motion`, from the same pass of the encoder. The inputs are then found
-            as there, and the times of the pairs are called `pair_timestamps`.
+            as there, and the times of the pairs are called `pair_timestamps`. For a clip that is too short for a pair,
+            these arrays have no rows.
         gap: With `motion`, as for `extract_motion`.
         every: Keep every k-th frame of a clip.
         sample_fps: Instead of `every`, keep the frames that are nearest to so many regular times per second.
@@ -98,7 +102,7 @@ def extract_features(
 
     Raises:
         ValueError: An option is out of range, or as `find_clips`.
-        OutputExistsError: Outputs exist that were made with other settings; raised before any work.
+        OutputExistsError: The folder has outputs that were made with other settings; raised before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
     wanted = tuple(dict.fromkeys(normalise_layers(layers, net.config.depth)))
@@ -122,7 +126,7 @@ def extract_features(
     options = FeatureOptions(tuple(name for name in KEEPABLE if name in keep), wanted, network, output_format)
     job = _Motion(settings, gap, options) if motion else FeatureExtractor(settings, options)
     sources = find_clips(inputs, CLIPS if motion else FILES, parts=True)
-    return ArrayJob(job, settings, sources, output, overwrite=overwrite).run(**running)
+    return FeatureJob(job, settings, sources, output, overwrite=overwrite).run(**running)
 
 
 def extract_motion(
@@ -174,14 +178,14 @@ def extract_motion(
 
     Raises:
         ValueError: An option is out of range, the network has no dynamics, or as `find_clips`.
-        OutputExistsError: Outputs exist that were made with other settings; raised before any work.
+        OutputExistsError: The folder has outputs that were made with other settings; raised before any work.
         StorageError: An output cannot be written, as on a full disk.
     """
     reading = Reading(every, start, end, reader, stretch, sample_fps=sample_fps)
     settings = Settings(net, reading, batch, processor or feature_processor(net, None), format)
     job = _Motion(settings, gap)
     sources = find_clips(inputs, CLIPS, parts=True)
-    return ArrayJob(job, settings, sources, output, overwrite=overwrite).run(**running)
+    return FeatureJob(job, settings, sources, output, overwrite=overwrite).run(**running)
 
 
 @dataclass(frozen=True)
@@ -240,11 +244,13 @@ class _Motion(Extractor):
         return open_source(source, self.reading)
 
     def count(self, frames: Frames) -> int:
+        if self.features is not None:
+            return len(range(0, len(frames), self.pairing.stride))
         pairs = len(self.pairing.sources(frames.clip).numbers)
         if not pairs:
             advice = "a higher --sample-fps or a smaller" if self.reading.sample_fps else "a smaller --every or"
             raise ValueError(f"motion needs two frames that are {self.gap} apart; use a longer clip, or {advice} --gap")
-        return pairs if self.features is None else len(range(0, len(frames), self.pairing.stride))
+        return pairs
 
     def read(self, frames: Frames) -> Iterable[Frame]:
         return frames.read(self.pairing)
@@ -270,8 +276,17 @@ class _Motion(Extractor):
                     times: frames.timestamps[pair],
                     "pairs": frames.numbers[pair],
                 }
+            elif index == 0:
+                rows |= self._no_pairs()
             if rows:
                 yield rows
+
+    def _no_pairs(self) -> Rows:
+        """Return the arrays of pairs without any rows, for a clip that is too short for a pair."""
+        config = self.settings.net.config
+        latents = np.empty((0, config.num_motion_tokens, config.motion_dim), self.settings.stored_dtype)
+        rows = {f"{LATENTS}{level}": latents for level in config.levels}
+        return rows | {PAIR_TIMES: np.empty((0, 2), np.float64), "pairs": np.empty((0, 2), np.int64)}
 
 
 def _smaller_with(settings: Settings, features: FeatureOptions | None) -> list[str]:

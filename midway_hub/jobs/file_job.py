@@ -16,7 +16,7 @@ from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.files.names import fitting
 from midway_hub._utils.files.reuse import describe_mismatch
 from midway_hub._utils.files.scratch import remove_leftovers
-from midway_hub.inference.core.array_files import FORMATS, read_arrays, read_metadata
+from midway_hub.inference.core.array_files import FORMATS, read_arrays
 from midway_hub.inference.core.inputs import ImageClip, open_source, with_shared_scales
 from midway_hub.inference.core.stored_models import StoredModel, model_of_files
 from midway_hub.jobs.extractors import Settings
@@ -42,6 +42,7 @@ from midway_hub.media.outputs import output_suffix
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.migrations.result_folders import is_input_of_arrays, upgrade_array_request
 from midway_hub.migrations.revisions import revision_of_arrays, was_misread
+from midway_hub.models.running.precision import avoid_emulated_precision
 
 FOREIGN = "it was not written by this command, or an edit has removed its metadata"
 FILE_FORMATS = (*FORMATS, "npy")  # of an output that is named as a file
@@ -103,7 +104,8 @@ class FileJob(Job[FileTask]):
         """Do as `run_job`."""
         if self._file and may_be_alone(running.get("rank"), running.get("world_size")):
             running["world_size"] = 1  # one file is nothing to share
-        return replace(run_job(self, **running), left_out=self._left_out)
+        with avoid_emulated_precision(self.net):
+            return replace(run_job(self, **running), left_out=self._left_out)
 
     def output_of(self, source: Source) -> Path:
         """Return the path of a source's file."""
@@ -163,8 +165,6 @@ class FileJob(Job[FileTask]):
         tasks = [self._task(source) for source in self.sources[share]]
         if not self.overwrite:
             refuse_conflicts({task.output: task.conflict for task in tasks})
-        if self._file is None:
-            self._check_other_outputs(tasks)
         remove_leftovers(self.folder, warn=len(tasks) == len(self.sources))
         return tasks
 
@@ -186,36 +186,6 @@ class FileJob(Job[FileTask]):
             return clip.time(clip.numbers[0]) <= first + EPSILON
         return False
 
-    def _check_other_outputs(self, tasks: Sequence[FileTask]) -> None:
-        """Refuse to mix int8 with other precisions, or two gaps or rates of latents, in a folder. One file tells."""
-        if all(task.output.exists() and not task.conflict for task in tasks):
-            return
-        precision = self._settings.net.precision
-        replaced = set(map(self.output_of, self.sources))
-        for file in _outputs_below(self.folder):
-            if file in replaced:
-                continue
-            try:
-                metadata = read_metadata(file)
-                dtype = metadata["dtype"]
-            except OSError, ValueError, KeyError:  # not one of our outputs
-                continue
-            if (dtype == "int8") != (precision == "int8"):
-                raise OutputExistsError(
-                    f"{file} was computed in {dtype}, not {precision}; use that dtype, or another folder"
-                )
-            stored = stored_request(metadata) or {}
-            gaps = {_gap_of(stored), _gap_of(self.request)} - {None}
-            rate = stored.get("sample_fps")
-            if _gap_of(stored) and _gap_of(self.request) and rate != self.request.get("sample_fps"):
-                used = f"with --sample-fps {rate}" if rate else "without --sample-fps"
-                raise OutputExistsError(f"{file} was computed {used}; do the same, or use another folder")
-            if len(gaps) > 1 and "gap" in {*stored, *self.request}:  # `every` alone may follow each video's frame rate
-                raise OutputExistsError(
-                    f"{file} was computed with --gap {_gap_of(stored)}; use that, or another folder"
-                )
-            return
-
     def outputs(self, task: FileTask) -> Outputs:
         return Outputs({task.output: ""})
 
@@ -232,12 +202,6 @@ class FileJob(Job[FileTask]):
             yield
         if task.receipt:
             task.receipt.finish([task.output])
-
-
-def _gap_of(request: Mapping[str, Any]) -> int | None:
-    """Return the frames between those of a pair; None for a request without motion latents."""
-    has_latents = request.get("kind") == "motion" or request.get("motion")
-    return request.get("gap", request.get("every")) if has_latents else None
 
 
 def _outputs_below(folder: Path) -> Iterator[Path]:

@@ -29,10 +29,19 @@ class InputFiles:
     @cached_property
     def checksum(self) -> str | None:
         """A hash of their names and contents; None if they cannot be read, or have changed since the `stamp`."""
+        return None if self._checksums is None else hashed_name(repr(self._checksums))
+
+    @property
+    def content_checksum(self) -> str | None:
+        """As `checksum`, but without the names, so that it recognises a renamed file."""
+        return None if self._checksums is None else hashed_name(repr([(size, crc) for _, size, crc in self._checksums]))
+
+    @cached_property
+    def _checksums(self) -> list[tuple[str, int, int]] | None:
         with suppress(OSError):
             checksums = [(file.name, file.stat().st_size, file_crc(file)) for file in self.files]
             if _stamp(self.files) == self.stamp:
-                return hashed_name(repr(checksums))
+                return checksums
         return None
 
 

@@ -5,6 +5,7 @@ the job then gives the source a receipt, with a checksum of its input. Outputs t
 they are readable, which misses some damage.
 """
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -115,6 +116,14 @@ def is_input_of_arrays(request: Record, paths: Sequence[Path], files: Sequence[P
     with suppress(KeyError, TypeError):
         sample = request["identity"]["files"][""]
     return _is_same(files, sample, has_same_times=request.get("source") == described)
+
+
+def seconds_in_name(path: Path, metadata: Mapping[str, str]) -> tuple[float, float] | None:
+    """Return the seconds of a part from its output's name, `clip.mp4@2.0-4.0.npz`, which alone had them up to 0.7."""
+    match = re.fullmatch(r"(.*)@([\d.]+(?:e[-+]\d+)?)-([\d.]+(?:e[-+]\d+)?|inf)", path.stem)
+    if match is None or [match[1]] != load_json(metadata["source_name"]):
+        return None
+    return float(match[2]), float(match[3])
 
 
 def predates_checksums(metadata: Mapping[str, str]) -> bool:

@@ -254,7 +254,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
         Args:
             frame: (B, 3, H, W), of the size that the latents were inferred at; or one frame for all sequences. In its
                 place, pass the `state` of a rollout, or features of the last block and of every level: from `encode`,
-                `midway_hub.features` or `load_features`. A level that was stored as a grid has
+                `Features.from_batch`, `midway_hub.features` or `load_features`. A level that was stored as a grid has
                 no CLS token: warping dynamics predict zeros for it, and the others refuse it.
             latents: B sequences (B, S, M, Dm) of S steps, or one (S, M, Dm). Pass a tensor or an array of the finest
                 level, a tuple or a dict of those of all levels, or a `Motion`. The last two axes may be flat, as in a

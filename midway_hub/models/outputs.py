@@ -4,9 +4,10 @@ Letters in the shapes: B batch, T frames, D encoder width, N = h·w patches of a
 width, H×W pixels, K classes. `[,T]` is an axis that exists only if the input was a clip.
 """
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
-from typing import Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor
@@ -50,11 +51,48 @@ class Features(NetworkOutput):
     _layer_cls: tuple[Tensor, ...] = field(default=(), repr=False, compare=False)  # the CLS tokens of `layers`
     _origin: FeatureOrigin | None = field(default=None, repr=False, compare=False)
 
+    @classmethod
+    def from_batch(cls, batch: Mapping[str, Any], frame: int = 0) -> Self:
+        """Select one frame of each window in a batch of a `FeatureDataset`, so that a rollout can start from it.
+
+        Args:
+            batch: Has `last` and any `layer_N` as maps (B, T, D, h, w), or as tokens (B, T, 1+N, D) with their `grid`.
+            frame: The position in each window.
+
+        Returns:
+            The features of B frames. `cls` is None if the batch has maps and no `cls`.
+
+        Raises:
+            ValueError: The batch lacks `last`, or is a single item without a batch axis.
+        """
+        if "last" not in batch:
+            raise ValueError(f"the batch has no patch features, only {', '.join(batch)}; add 'last' to its keys")
+        if isinstance(batch.get("source"), str):
+            raise ValueError("this is one item, not a batch; call torch.utils.data.default_collate([item]) first")
+
+        blocks = sorted(int(match[1]) for key in batch if (match := re.fullmatch(r"layer_(\d+)", key)))
+        last, *layers = (batch[key][:, frame] for key in ["last", *(f"layer_{block}" for block in blocks)])
+        origin = FeatureOrigin(network=None, blocks=(-1, *blocks))
+        if last.ndim == 4:
+            cls_token = batch["cls"][:, frame] if "cls" in batch else None
+            return cls(last=last, cls=cls_token, layers=tuple(layers), grid=tuple(last.shape[2:]), _origin=origin)
+        return cls(
+            last=last,
+            cls=last[:, 0],
+            layers=tuple(layers),
+            grid=tuple(batch["grid"][0].tolist()),
+            _layer_cls=tuple(layer[:, 0] for layer in layers),
+            _origin=origin,
+        )
+
     def _block_features(self) -> BlockFeatures:
         maps = [self.last, *self.layers]
-        if self.last.ndim == self.cls.ndim + 1:  # tokens
+        if self.cls is not None and self.last.ndim == self.cls.ndim + 1:  # tokens
             maps = [each[..., 1:, :].mT.unflatten(-1, self.grid) for each in maps]
-        remedy = "compute them with net.encode(frame, layers=[{layers}], network={network!r})"
+        remedy = (
+            "compute them with net.encode(frame, layers=[{layers}], network={network!r}). For the batches of a "
+            "dataset, its check(net) says what to extract"
+        )
         return BlockFeatures(maps, (self.cls, *self._layer_cls), self._origin, remedy)
 
 

@@ -64,10 +64,10 @@ def test_batch_size_changes_nothing(tiny_net, clip, tmp_path, batch):
 
 
 def test_safetensors_and_npz_hold_the_same(deep_net, clip, tmp_path):
-    one = extract(deep_net, clip, tmp_path, format="safetensors", layers=[5])
-    other = extract(deep_net, clip, tmp_path, format="npz", layers=[5])
+    one = extract(deep_net, clip, tmp_path / "safetensors", format="safetensors", layers=[5])
+    other = extract(deep_net, clip, tmp_path / "npz", format="npz", layers=[5])
     assert_same(other, one)
-    held = [read_metadata(tmp_path / f"clip.mp4.{format}") for format in ("safetensors", "npz")]
+    held = [read_metadata(tmp_path / format / f"clip.mp4.{format}") for format in ("safetensors", "npz")]
     assert held[0] == held[1]
 
 

@@ -13,7 +13,7 @@ from tiny_networks import make_deep_net, make_tiny_net
 
 from midway_hub import MidwayImageProcessor
 from midway_hub.inference import read_metadata
-from midway_hub.inference.features.motion_files import load_motion
+from midway_hub.inference.features.tables import load_motion
 from midway_hub.jobs.features import extract_motion
 from midway_hub.jobs.records import OutputExistsError
 
@@ -115,7 +115,7 @@ def test_motion_of_real_clips_is_the_same_whatever_the_reader_and_batch(tiny_net
 @pytest.fixture
 def videos(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    return [make_video(Path(name), frames=4) for name in ("a.mp4", "b.mp4")]
+    return [make_video(Path(name), frames=4, seed=seed) for seed, name in enumerate(("a.mp4", "b.mp4"))]
 
 
 def test_folder_has_one_gap(tiny_net, videos):

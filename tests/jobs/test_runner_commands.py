@@ -22,8 +22,7 @@ from video_clips import numbered_frame, write_clip
 from midway_hub import open_video
 from midway_hub._utils.files.hashes import fingerprint_files
 from midway_hub.inference import read_metadata
-from midway_hub.inference.core.array_files import load_features
-from midway_hub.inference.features.motion_files import load_motion
+from midway_hub.inference.features.tables import load_features, load_motion
 from midway_hub.inference.flow.function import FlowOptions
 from midway_hub.inference.flow.writer import Tally
 from midway_hub.jobs.features import extract_features, extract_motion

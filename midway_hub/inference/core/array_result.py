@@ -12,11 +12,11 @@ from typing import Any, Self
 
 import numpy as np
 import torch
-from PIL import Image
+from PIL import Image, ImageOps
 
 from midway_hub._utils.files.arrays import save_npy, save_npz
 from midway_hub._utils.files.atomic import need_folder
-from midway_hub.inference.core.array_files import TABLES, FeatureTable
+from midway_hub.inference.core.feature_table import TABLES, FeatureTable
 from midway_hub.inference.core.inputs import SingleImage, open_clip
 from midway_hub.inference.core.saved_frames import header_array, relative_names
 from midway_hub.media.clip import FrameOrigin, Reading
@@ -45,6 +45,7 @@ class LatentLayout:
         stretch: Whether their frames were read with `stretch`.
         grid: The patch grid (h, w) of their frames, if all have the same.
         ends: If the rows are pairs of clips, the number of each one's second frame.
+        is_cropped: Whether only the centre of their frames was used, in the proportions of `grid`.
     """
 
     level: int
@@ -52,6 +53,7 @@ class LatentLayout:
     stretch: bool
     grid: tuple[int, int] | None = None
     ends: tuple[int, ...] | None = None
+    is_cropped: bool = False
 
 
 def shared_layout(layouts: Sequence[LatentLayout | None]) -> LatentLayout | None:
@@ -70,7 +72,7 @@ def shared_layout(layouts: Sequence[LatentLayout | None]) -> LatentLayout | None
 class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
     """Embeddings or motion latents: a NumPy array that knows its frames.
 
-    Copies, pickles and selections of frames keep the attributes. Arithmetic returns plain arrays.
+    Copies, pickles, `astype` and selections of frames keep the attributes. Arithmetic returns plain arrays.
 
     Attributes:
         origins: The `file`, `frame` number and `time` of every row; for motion, of the first frame of every pair.
@@ -95,7 +97,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         return result
 
     def plot(self, frame: int = 0, *, image: Any = None) -> Image.Image:
-        """Draw motion latents: those on a grid as arrows over a frame, and others as their path over time.
+        """Draw motion latents: those on a grid as arrows over the frame or its crop, and others as a path over time.
 
         Args:
             frame: For latents on a grid, the index along the time axis.
@@ -114,7 +116,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         )
 
         layout = self._layout
-        if layout is None:
+        if layout is None or not self.origins:
             raise ValueError("only the result of midway_hub.motion can be plotted; midway_hub.features shows features")
         latents = np.asarray(self).reshape(-1, *self.shape[-2:])
         if layout.patch_share is None:
@@ -127,6 +129,10 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
             )
         with open_clip(origin.file if image is None else image, Reading(stretch=layout.stretch)) as clip:
             source = Image.fromarray(clip.frame(0 if isinstance(clip, SingleImage) else origin.frame).rgb)
+        if layout.is_cropped and layout.grid is not None:
+            rows, columns = layout.grid
+            scale = min(source.height / rows, source.width / columns)
+            source = ImageOps.fit(source, (round(columns * scale), round(rows * scale)))
         return draw_latent_grids([source], torch.tensor(latents[[frame]]), layout.patch_share)[0]
 
     def save(self, path: str | os.PathLike[str]) -> Path:
@@ -153,7 +159,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         )
         if out.suffix == ".csv":
             return table.save(out)
-        arrays = {**vars(table), "sources": np.array(table.sources)}
+        arrays = table.arrays()
         if not is_table:
             del arrays["features"]
             arrays["latents"] = np.asarray(self)
@@ -201,7 +207,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         has_time_axis = self.ndim > 1 and len(self) == len(self.origins)
         keeps_other_axes = all(isinstance(each, slice | EllipsisType) for each in others)
         if self._layout:  # an axis of sequences or of steps, for `rollout`
-            if index is None:
+            if index is None or (not self.origins and np.shape(selected)[-2:] == self.shape[-2:]):
                 return self.of(selected, self.origins, self.model, self._layout)
             if has_time_axis and isinstance(rows, slice) and len(others) == 1 and others[0] is None:
                 return self.of(selected, self.origins[rows], self.model, replace(self._layout, ends=None))
@@ -215,6 +221,17 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
 
     def copy(self, order: Any = "C") -> Self:
         return self.of(np.asarray(self).copy(order), self.origins, self.model, self._layout)
+
+    def astype(self, *args: Any, **kwargs: Any) -> Any:
+        converted = super().astype(*args, **kwargs)
+        if not isinstance(converted, ArrayResult):  # with subok=False
+            return converted
+        return self.of(converted, self.origins, self.model, self._layout)
+
+    def __array_finalize__(self, parent: Any) -> None:
+        """Keep the grid of latents in what NumPy derives from them, as by `reshape`. Its rows may be any others."""
+        if isinstance(parent, ArrayResult) and parent._layout is not None:
+            self._layout = replace(parent._layout, ends=None)
 
     def __copy__(self) -> Self:
         return self.copy("K")

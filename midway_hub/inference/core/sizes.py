@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from numbers import Integral
-from typing import Literal
+from typing import Literal, TypeGuard
 
 from midway_hub.media.clip import Frame, size_of
 from midway_hub.registry import DEFAULT_SIDE
@@ -10,6 +10,8 @@ from midway_hub.tracking.points.options import MAX_SIZE
 
 Size = int | Literal["original"] | None
 """The short side in pixels; `"original"`: no resizing; None: the task's default."""
+FeatureSize = Size | tuple[int, int]
+"""For features and latents, also the height and width of a centre crop."""
 
 
 def short_side(size: object, default: int | None = DEFAULT_SIDE) -> int | None:
@@ -18,9 +20,22 @@ def short_side(size: object, default: int | None = DEFAULT_SIDE) -> int | None:
         return default
     if isinstance(size, str) and size == "original":
         return None
-    if not isinstance(size, Integral) or isinstance(size, bool) or not 1 <= int(size) <= MAX_SIZE:
+    if not _is_side(size):
         raise ValueError(f"size must be the short side in pixels, from 1 to {MAX_SIZE}, or 'original'; got {size!r}")
     return int(size)
+
+
+def feature_size(size: object, default: int | None = DEFAULT_SIDE) -> int | tuple[int, int] | None:
+    """Do as `short_side` for a `FeatureSize`."""
+    if not isinstance(size, tuple | list):
+        return short_side(size, default)
+    if len(size) != 2 or not all(map(_is_side, size)):
+        raise ValueError(f"size must be a short side or (height, width) in pixels, from 1 to {MAX_SIZE}; got {size!r}")
+    return int(size[0]), int(size[1])
+
+
+def _is_side(size: object) -> TypeGuard[int]:
+    return isinstance(size, Integral) and not isinstance(size, bool) and 1 <= int(size) <= MAX_SIZE
 
 
 def check_size(number: int, size: Sequence[int], first: Sequence[int]) -> None:

@@ -14,7 +14,7 @@ from midway_hub.inference.core.array_result import ArrayResult, LatentLayout
 from midway_hub.inference.core.collecting import MemoryBudget, collect_results, collect_rows, reported, streams
 from midway_hub.inference.core.inputs import SingleImage, first_frames, is_one_pair, open_clip, open_pairs
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for
-from midway_hub.inference.core.sizes import Size, of_one_clip, short_side
+from midway_hub.inference.core.sizes import FeatureSize, Size, feature_size, of_one_clip
 from midway_hub.inference.features.result import FeatureResult, with_first_colours
 from midway_hub.inference.features.stages import (
     FeatureOptions,
@@ -88,7 +88,7 @@ def motion(
     target: Any = None,
     *,
     model: Model = None,
-    size: Size = None,
+    size: FeatureSize = None,
     gap: int | None = None,
     batch: int | None = None,
     device: Device = None,
@@ -113,7 +113,8 @@ def motion(
         source: The first image, a batch of first images, a clip, or a folder of videos.
         target: The second image; for a batch, a list or stack of as many.
         model: A checkpoint with dynamics, or a loaded `MidwayNetwork`; default: as for `segment`.
-        size: Short side of the network's input in pixels, or `"original"`; default: 224.
+        size: Short side of the network's input in pixels, or `"original"`; default: 224. With `(height, width)`, each
+            frame is resized until it covers that size in whole patches, and its centre is cropped.
         gap: Frames from the first of a pair to its second, while `every` selects the first ones; default: `every`.
             With `sample_fps`, it counts the sampled frames.
 
@@ -161,7 +162,7 @@ def features(
     source: Any,
     *,
     model: Model = None,
-    size: Size = None,
+    size: FeatureSize = None,
     layer: int = -1,
     layers: int | Sequence[int] = (),
     motion: bool = False,
@@ -187,7 +188,8 @@ def features(
         source: An image, several images or a clip, as for `segment`; or a folder of videos.
         model: A checkpoint, an encoder such as `"dinov2_base"`, or a loaded `MidwayNetwork`; default: as for `segment`.
         size: Short side of the network's input in pixels, or `"original"`; default: 224. Both sides are then resized to
-            whole patches.
+            whole patches. With `(height, width)`, each frame is resized until it covers that size in whole patches, and
+            its centre is cropped.
         layer: The encoder block of `features`, from 0; negatives count from the last.
         layers: Also return these blocks, as the command's `--layers` does.
         motion: Also return the `latents` of `midway_hub.motion`, from the same pass of the encoder.
@@ -202,7 +204,7 @@ def features(
 
     Note:
         The last frames of a video start no pair, so there can be fewer latents than frames. `latents.origins` has the
-        first frame of each pair.
+        first frame of each pair. If the clip is too short for any pair, `latents` is None.
 
     Examples:
         >>> mh.features("street.jpg").features.shape
@@ -215,13 +217,15 @@ def features(
         raise ValueError(f"layers must be block indices, such as [2, 5, 8], got {layers!r}")
     if gap is not None and not motion:
         raise ValueError(f"gap={gap!r} applies to motion latents; add motion=True")
-    short_side(size)  # refuses a wrong size before the model is loaded
+    feature_size(size)  # refuses a wrong size before the model is loaded
     pairing, reading = Pairing.of(Reading(every, start, end, reader, stretch, bgr, skip_broken, sample_fps), gap)
     if is_video_folder(source):
         clips = open_videos(source, reading)
     else:
         clips = [open_clip(source, reading, stream=stream, collection=not motion)]
-    firsts = _joined([first_frames(each, "motion", pairing) for each in clips]) if motion else None
+    if motion and isinstance(clips[0], SingleImage):
+        raise ValueError("motion=True needs a clip of at least two frames, got one image")
+    firsts = _joined([pairing.sources(each) for each in clips]) if motion else None
     clip = _joined([pairing.selected(each) for each in clips])
     net, name = model_for(model, device=device, dtype=dtype, offline=offline)
     processor = feature_processor(net, size)
@@ -265,7 +269,8 @@ def _latent_layout(
     patch_share = net.patch_size / side if net.config.has_warp_dynamics else None
     _, (height, width) = place(size_of(frame.pixels), processor.fit, processor.target, processor.multiple)
     grid = (height // net.patch_size, width // net.patch_size)
-    return LatentLayout(net.config.levels[-1], patch_share, stretch, grid, None if end is None else (end,))
+    ends = None if end is None else (end,)
+    return LatentLayout(net.config.levels[-1], patch_share, stretch, grid, ends, is_cropped=processor.fit == "crop")
 
 
 def _collected_with_latents(results: Iterable[FeatureResult], clip: Clip, firsts: Clip) -> FeatureResult:
@@ -281,6 +286,8 @@ def _collected_with_latents(results: Iterable[FeatureResult], clip: Clip, firsts
             yield result
 
     collected = collect_results(noting_latents(), clip, budget=budget)
+    if all(row is None for row in latents):
+        return collected
     stacked = collect_rows((row for row in latents if row is not None), firsts, single=False)
     return replace(collected, latents=stacked, _has_latents=np.array([row is not None for row in latents]))
 

@@ -14,13 +14,13 @@ from PIL import Image
 from midway_hub._utils.files.arrays import save_npy
 from midway_hub.analysis.pca import PcaBasis
 from midway_hub.inference.core.array_result import ArrayResult
-from midway_hub.inference.core.patch_table import EXTRACTION
 from midway_hub.inference.core.result import Result
+from midway_hub.inference.features.patch_table import EXTRACTION
 from midway_hub.media.clip import Clip, Frame, as_pixels, size_of
 from midway_hub.media.edits import Opening, without_blank
 from midway_hub.media.video import VideoError
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.models.processing.geometry import Size, nearest_from_model, place
+from midway_hub.models.processing.geometry import Size, from_model, place
 from midway_hub.models.provenance import BlockFeatures, FeatureOrigin
 
 SAMPLES = 12  # frames of a clip that the colours are fitted on
@@ -67,8 +67,8 @@ class FeatureResult(Result):
     .npz, or beside a frame's file as NAME_layers.npy and NAME_latents.npy.
 
     `plot` shows the first three principal components of the features as red, green and blue, with one basis for all
-    frames and slices; a stream has that of its first frame that is not blank. The drawing option is `side_by_side`
-    (show the frame too).
+    frames and slices; a stream has that of its first frame that is not blank. What `size` has cropped away is black.
+    The drawing option is `side_by_side` (show the frame too).
 
     Attributes:
         features: (D, h, w) or (T, D, h, w) float32, after the encoder's final norm; a list if the grids differ.
@@ -163,7 +163,7 @@ class FeatureResult(Result):
         frame = row.frame
         placement, model_size = place(size_of(frame), *self._fit, self._patch_size)
         colours = self._shared_colours.basis.colours(torch.tensor(row.features)).movedim(-1, 0)
-        image = as_pixels(nearest_from_model(colours, placement, model_size))
+        image = as_pixels(from_model(colours, placement, model_size, "nearest", fill=0))
         return np.hstack([frame, image]) if side_by_side else image
 
 

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
-from midway_hub.inference.core.sizes import DEFAULT_SIDE, Size, of_one_clip, short_side
+from midway_hub.inference.core.sizes import DEFAULT_SIDE, FeatureSize, feature_size, of_one_clip
 from midway_hub.inference.core.stored_models import StoredModel
-from midway_hub.inference.features.motion_files import LATENTS
+from midway_hub.inference.features.folders import LATENTS
 from midway_hub.inference.features.stream import MotionEncoder, MotionFrames
 from midway_hub.media.clip import Clip, Frame, size_of
 from midway_hub.models.batching import CONSECUTIVE, Batcher, HostRows, Marked, Pairing, Row
@@ -50,23 +50,30 @@ class FrameRows(NamedTuple):
 
 
 def feature_processor(
-    net: MidwayNetwork, size: Size, stored: StoredModel | None = None, default: int = DEFAULT_SIDE
+    net: MidwayNetwork, size: FeatureSize, stored: StoredModel | None = None, default: int = DEFAULT_SIDE
 ) -> MidwayImageProcessor:
     """Return the processor of features, embeddings and motion latents.
 
     Args:
-        size: The short side that the user asked for. Without one, a checkpoint that resizes frames keeps its processor.
+        size: The short side that the user asked for, or the height and width of a centre crop, which are rounded up to
+            whole patches. Without a size, a checkpoint that resizes frames keeps its processor.
         stored: What made the outputs that are being continued. Its processor stays, unless the network or size differs.
         default: The short side in pixels if nothing else sets one.
     """
+    own = net.image_processor
+    target = feature_size(size, default)
+    if isinstance(target, tuple):
+        height, width = (side + -side % own.multiple for side in target)
+        return MidwayImageProcessor.from_dict(own.to_dict() | {"fit": "crop", "size": (height, width)})
+
     if stored is not None and stored.processor is not None and stored.matches is not None and stored.matches(net):
         recorded = MidwayImageProcessor.from_dict(dict(stored.processor))
-        is_same_size = size is None or short_side(size) == recorded.size
-        if is_same_size and recorded.normalisation == net.image_processor.normalisation:
+        is_same_size = size is None or target == recorded.size
+        if is_same_size and recorded.normalisation == own.normalisation:
             return recorded
-    if size is None and net.image_processor.fit != "pad":
-        return net.image_processor
-    return net.image_processor.with_short_side(short_side(size, default), pad=net.image_processor.fit == "shortest")
+    if size is None and own.fit != "pad":
+        return own
+    return own.with_short_side(target, pad=own.fit == "shortest")
 
 
 def model_inputs(

@@ -14,7 +14,7 @@ from midway_hub.inference.core.collecting import with_progress
 from midway_hub.inference.core.latent_drawing import MOST_MOMENTS, plot_trajectories, similar_moments
 from midway_hub.inference.core.sizes import Size, of_one_clip
 from midway_hub.inference.core.writer import joined_notes
-from midway_hub.inference.features.motion_files import LATENTS
+from midway_hub.inference.features.folders import LATENTS
 from midway_hub.inference.features.stages import feature_processor, motion_of_frames
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places, checked_picture, save_picture

@@ -2,6 +2,7 @@
 
 import json
 import os
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Self
@@ -14,6 +15,7 @@ from torch import Tensor
 from midway_hub._utils.files.atomic import refuse_irregular, whole_file
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.records import TensorRecord
+from midway_hub.models.fingerprints import is_same_fingerprint
 
 KIND = "rollout_state"  # the key of a file's metadata
 FORMAT = 1  # goes up when the contents of a file change their meaning
@@ -24,7 +26,8 @@ class RolloutState(TensorRecord):
     """Where B sequences stand after their last step. Pass it to `MidwayNetwork.rollout` to continue them.
 
     `state[i]` selects sequences by an integer, a slice, indices or a mask, and keeps the batch axis. The selection
-    shares the tokens of the F first frames. Gradients pass through a state, until `detach` cuts them.
+    shares the tokens of the F first frames. `RolloutState.cat` joins states. Gradients pass through a state, until
+    `detach` cuts them.
 
     Attributes:
         model: The name of the network that started it.
@@ -63,9 +66,51 @@ class RolloutState(TensorRecord):
             displacement=None if self.displacement is None else self.displacement[rows],
         )
 
+    @classmethod
+    def cat(cls, states: Iterable[Self]) -> Self:
+        """Join states along their batch axis, as for a batch from a replay buffer.
+
+        Args:
+            states: States of one network, on one device. They may be of different videos, and of different lengths.
+
+        Returns:
+            A state with all their sequences, in order.
+
+        Raises:
+            ValueError: There are no states, they differ in their grid, blocks or levels, or they were loaded from the
+                files of different networks.
+        """
+        parts = [state._without_unused_frames() for state in states]
+        if len(layouts := dict.fromkeys(part._layout() for part in parts)) != 1:
+            raise ValueError(f"states are joined only if they share one layout, got {' and '.join(layouts) or 'none'}")
+
+        # The joined state is compared with a network in place of all the loaded ones.
+        loaded = [part for part in parts if part.is_loaded and part.weights]
+        first = (loaded or parts)[0]
+        for part in loaded[1:]:
+            if not is_same_fingerprint(torch.tensor(part.weights), torch.tensor(first.weights)):
+                raise ValueError(f"the stored states came from different weights, of {first.model} and {part.model}")
+
+        frames: list[int] = []
+        offset = 0
+        for part in parts:
+            frames += [offset + frame for frame in part.frames]
+            offset += max(part.frames) + 1
+        return replace(
+            first,
+            frames=tuple(frames),
+            tokens=tuple(map(torch.cat, zip(*(part.tokens for part in parts), strict=True))),
+            predicted=tuple(map(torch.cat, zip(*(part.predicted for part in parts), strict=True))),
+            displacement=None if first.displacement is None else torch.cat([part.displacement for part in parts]),
+        )
+
     @property
     def _width(self) -> int:
         return (*self.tokens, *self.predicted)[0].shape[-1]
+
+    def _layout(self) -> str:
+        """Describe what states must share to be joined."""
+        return f"(grid {self.grid}, blocks {self.blocks}, width {self._width}, {len(self.predicted)} levels fed back)"
 
     def _without_unused_frames(self) -> Self:
         """Return the state with only the first frames that its sequences started from."""

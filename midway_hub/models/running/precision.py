@@ -1,11 +1,15 @@
 """The precision that networks run in."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import torch
 
 CPU_FACTS = Path("/proc/cpuinfo")
 CPU_BFLOAT16 = {"avx512_bf16", "amx_bf16", "bf16"}  # x86's and Arm's bfloat16 instructions, as Linux lists them
+CPU_FLOAT16 = {"avx512_fp16", "amx_fp16", "asimdhp"}  # likewise
 RUN_IN = ("float32", "bfloat16", "float16", "int8", "best")
 """Precisions that commands and evaluations run networks in; `best` is `best_precision`."""
 
@@ -15,11 +19,33 @@ def native_bfloat16(device: torch.device | str = "cpu") -> bool:
     device = torch.device(device)
     if device.type == "cuda":
         return torch.cuda.is_bf16_supported(including_emulation=False)
+    return device.type == "cpu" and _has_cpu_flag(CPU_BFLOAT16)
+
+
+def _has_cpu_flag(flags: set[str]) -> bool:
     try:
-        flags = CPU_FACTS.read_text(encoding="utf-8", errors="replace").split() if device.type == "cpu" else []
+        return not flags.isdisjoint(CPU_FACTS.read_text(encoding="utf-8", errors="replace").split())
     except OSError:
         return False
-    return not CPU_BFLOAT16.isdisjoint(flags)
+
+
+@contextmanager
+def avoid_emulated_precision(net: Any) -> Iterator[None]:
+    """Let a network in half precision compute in float32 within the block, if its CPU has no instructions for that.
+
+    Emulated half precision is several times slower. The weights keep their rounded values.
+    """
+    flags = {torch.float16: CPU_FLOAT16, torch.bfloat16: CPU_BFLOAT16}.get(net.dtype)
+    is_emulated = net.device.type == "cpu" and flags is not None and not _has_cpu_flag(flags)
+    tensors = [each for each in (*net.parameters(), *net.buffers()) if is_emulated and each.dtype == net.dtype]
+    dtype = net.dtype
+    for tensor in tensors:
+        tensor.data = tensor.data.float()
+    try:
+        yield
+    finally:
+        for tensor in tensors:
+            tensor.data = tensor.data.to(dtype)
 
 
 def checked_precision(name: str, called: str = "dtype") -> str:

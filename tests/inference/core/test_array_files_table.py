@@ -70,7 +70,7 @@ def test_a_table_survives_being_written(net, sources, tmp_path):
 def test_features_of_two_networks_are_no_table(net, sources, tmp_path):
     extract_features(net, sources / "still_0.png", tmp_path / "out", **SMALL)
     other = make_tiny_net(depth=3, levels=(1,))
-    extract_features(other, sources / "still_1.png", tmp_path / "out", **SMALL)
+    extract_features(other, sources / "still_1.png", tmp_path / "out" / "still_1.png.safetensors", **SMALL)
     with pytest.raises(ValueError, match=r"still_1.*still_0.*network_sha256"):
         load_features(tmp_path / "out")
 

@@ -15,6 +15,7 @@ from video_clips import write_clip
 
 import midway_hub as mh
 from midway_hub import MidwayConfig, MidwayNetwork, RolloutState
+from midway_hub.inference import read_metadata
 from midway_hub.jobs.features import extract_features
 
 FRAMES = torch.randn(3, 3, 32, 48, generator=torch.Generator().manual_seed(0))
@@ -190,7 +191,7 @@ def test_only_a_loaded_state_is_compared(kind, tmp_path):
         parameter += 0.01
 
     assert len(net.rollout(state, latents).state) == len(net.rollout(continued, latents).state) == 1
-    for start in (loaded, loaded[0].detach()):
+    for start in (loaded, loaded[0].detach(), RolloutState.cat([state, loaded])):
         with pytest.raises(ValueError, match="built in memory"):
             net.train().rollout(start, latents)
 
@@ -203,12 +204,121 @@ def test_steps_read_no_weights(warping, monkeypatch):
     assert start_features(warping, FRAMES).grid == state.grid
 
 
+@pytest.mark.filterwarnings("ignore:.*synthetic")
+def test_other_networks_are_named(warping, video, tmp_path):
+    pico = MidwayNetwork.from_pretrained("midway_pico_flow")
+    result = mh.features(video, model=pico, size=32, layers=[0, 1], progress=False)
+    other = make_net("warping")
+    for parameter in other.student.blocks[0].parameters():
+        parameter += 0.01
+    starts = [
+        pico.rollout(FRAMES, random_latents(pico, 3, 1)).state,
+        mh.load_result(result.save(tmp_path / "result.npz")),
+        extract(pico, video, tmp_path / "features"),
+    ]
+    for start in starts:
+        with pytest.raises(ValueError, match="midway_pico_flow"):
+            other.rollout(start, random_latents(warping, 3, 1))
+
+
 def test_state_of_other_dynamics_is_refused(warping):
     attention = make_net("attention", depth=3, levels=(1, 0), embed_dim=64)
     for first, second in [(warping, attention), (attention, warping)]:
         state = first.rollout(FRAMES, random_latents(first, 3, 1)).state
         with pytest.raises(ValueError, match="built in memory"):
             second.rollout(state, random_latents(second, 3, 1))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
+@pytest.mark.parametrize("kind", ["attention", "warping"])
+def test_files_suit_a_saved_copy(kind, dtype, video, tmp_path):
+    net = make_net(kind)
+    latents = random_latents(net, 3, 1)
+    table = extract(net, video, tmp_path / "features", output_format="tokens")
+    expected = net.rollout(table, latents)
+    state = RolloutState.load(expected.state.save(tmp_path / "state.safetensors"))
+    make_net(kind).to(dtype).save_pretrained(tmp_path / "saved")
+
+    copy = MidwayNetwork.from_pretrained((tmp_path / "saved").rename(tmp_path / "renamed"), dtype=torch.float32)
+    cosine = torch.cosine_similarity(copy.rollout(table, latents).predicted[-1], expected.predicted[-1], dim=-1)
+    assert cosine.min() > 0.99
+    assert len(copy.rollout(state, latents).state) == 3
+
+
+def test_features_in_half_precision_suit_the_full_network(video, tmp_path):
+    table = extract(make_net("warping").half(), video, tmp_path)
+    for net in (make_net("warping"), make_net("warping").bfloat16()):
+        assert len(net.rollout(table, random_latents(net, 3, 1)).state) == 3
+
+
+def test_files_from_before_a_finetuning_are_refused(video, tmp_path):
+    net = make_net("warping")
+    latents = random_latents(net, 3, 1)
+    result = mh.features(video, model=net, size=32, layers=[0, 1], progress=False)
+    loaded = mh.load_result(result.save(tmp_path / "result.npz"))
+    files = [loaded, mh.load_result(loaded.save(tmp_path / "again.npz")), extract(net, video, tmp_path / "features")]
+    in_memory = [result, start_features(net, FRAMES)]
+
+    net.unfreeze_encoder(blocks=1)
+    optimizer = torch.optim.AdamW(net.encoder().parameters(), lr=1e-5)
+    net.encoder()(FRAMES).square().sum().backward()
+    optimizer.step()
+    for start in in_memory:
+        assert len(net.rollout(start, latents).state) == 3
+    for start in files:
+        with pytest.raises(ValueError, match="built in memory"):
+            net.rollout(start, latents)
+
+
+@pytest.mark.filterwarnings("ignore:.*synthetic")
+def test_files_without_a_fingerprint_are_compared_by_checksum(warping, video, tmp_path):
+    pico = MidwayNetwork.from_pretrained("midway_pico")
+    extract(pico, video, tmp_path, output_format="tokens")
+    file = tmp_path / "clip.mp4.safetensors"
+    metadata = {key: text for key, text in read_metadata(file).items() if "fingerprint" not in key}
+    save_file(load_file(file), tmp_path / "earlier.safetensors", metadata)
+
+    table = mh.load_features(tmp_path / "earlier.safetensors", kind="patches")
+    assert len(pico.rollout(table, random_latents(pico, 3, 1)).state) == 3
+    with pytest.raises(ValueError, match="midway_pico"):
+        make_net("attention").rollout(table, random_latents(warping, 3, 1))
+
+
+def test_joined_states_continue_as_their_parts(net):
+    frames = FRAMES.clone().requires_grad_()
+    states = [
+        net.rollout(frames[:2], random_latents(net, 2, 1)).state[[1, 1, 0]],
+        net.rollout(frames, random_latents(net, 3, 2, seed=1)).state[2],
+    ]
+    latents = random_latents(net, 4, 2, seed=2)
+    joined = outputs(net.rollout(RolloutState.cat(states), latents))
+    rows = [slice(0, 3), slice(3, 4)]
+    parts = [
+        outputs(net.rollout(state, tuple(x[each] for x in latents))) for state, each in zip(states, rows, strict=True)
+    ]
+    expected = [torch.cat(each) for each in zip(*parts, strict=True)]
+
+    assert_close(joined, expected, atol=1e-4, rtol=1e-4)
+    weights = torch.randn_like(joined[0])
+    gradients = [torch.autograd.grad(each[0], frames, weights, retain_graph=True)[0] for each in (joined, expected)]
+    assert gradients[1].any()
+    assert_close(*gradients, atol=1e-3, rtol=1e-3)
+
+
+def test_unlike_states_are_not_joined(tmp_path):
+    net = make_net("warping")
+    latents = random_latents(net, 3, 1)
+    state, narrow = (net.rollout(frames, latents).state for frames in (FRAMES, FRAMES[..., :32]))
+    with pytest.raises(ValueError, match=r"\(4, 6\).*\(4, 4\)"):
+        RolloutState.cat([state, narrow])
+    with pytest.raises(ValueError, match="none"):
+        RolloutState.cat([])
+
+    next(net.dynamics.parameters()).add_(0.01)
+    later = net.rollout(FRAMES, latents).state
+    assert len(RolloutState.cat([state, later])) == 6
+    with pytest.raises(ValueError, match="built in memory"):
+        RolloutState.cat(RolloutState.load(each.save(tmp_path / "state.safetensors")) for each in (state, later))
 
 
 @pytest.mark.parametrize(("kind", "levels"), [("attention", (3, 1)), ("warping", (2, 0))])

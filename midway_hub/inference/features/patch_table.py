@@ -6,7 +6,8 @@ from typing import Any, Self
 
 import numpy as np
 
-from midway_hub._utils.files.json import load_json
+from midway_hub.inference.core.array_files import read_rows
+from midway_hub.inference.features.folders import ExtractedFile, grid_of
 from midway_hub.models.provenance import BlockFeatures, FeatureOrigin
 
 EXTRACTION = "`midway-hub features --layers {layers} --keep last --output-format tokens --network {network}`"
@@ -31,19 +32,29 @@ class PatchTable:
     _origin: FeatureOrigin = field(repr=False)
 
     @classmethod
-    def of(cls, arrays: Mapping[str, np.ndarray], metadata: Mapping[str, str]) -> Self:
-        """Arrange the contents of a file that has `last`."""
-        origin = FeatureOrigin.of_file(metadata)
-        layers = {block: arrays[f"layer_{block}"] for block in origin.blocks[1:]}
-        if metadata["output_format"] == "tokens":
+    def read(cls, file: ExtractedFile, rows: slice) -> Self:
+        """Read some frames of a file.
+
+        Raises:
+            ValueError: It has no patch features of the last block.
+        """
+        if "last" not in file.shapes:
+            raise ValueError(f"{file.path} was written without 'last'; extract with keep=last (--keep last)")
+        origin = FeatureOrigin.of_file(file.settings)
+        layer_names = {block: f"layer_{block}" for block in origin.blocks[1:]}
+        names = ["frame_indices", "timestamps", "last", "cls", *layer_names.values()]
+        arrays = read_rows(file.path, {name: rows for name in names if name in file.shapes})
+
+        layers = {block: arrays[name] for block, name in layer_names.items()}
+        if file.settings["output_format"] == "tokens":
             cls_tokens: list[np.ndarray | None] = [each[:, 0] for each in (arrays["last"], *layers.values())]
         else:
             cls_tokens = [arrays.get("cls"), *[None] * len(layers)]
         return cls(
             frames=arrays["frame_indices"],
             timestamps=arrays["timestamps"],
-            features=as_grid(arrays["last"], metadata),
-            layers={block: as_grid(each, metadata) for block, each in layers.items()},
+            features=as_grid(arrays["last"], file.settings),
+            layers={block: as_grid(each, file.settings) for block, each in layers.items()},
             _cls=tuple(cls_tokens),
             _origin=origin,
         )
@@ -71,6 +82,4 @@ def as_grid(features: np.ndarray, metadata: Mapping[str, str]) -> np.ndarray:
     """Return a file's features as (T, D, h, w), also those that were stored as tokens (T, 1+N, D)."""
     if metadata["output_format"] == "grid":
         return features
-    height, width = load_json(metadata["input_size"])
-    rows = round(((features.shape[1] - 1) * height / width) ** 0.5)
-    return features[:, 1:].swapaxes(1, 2).reshape(len(features), features.shape[2], rows, -1)
+    return features[:, 1:].swapaxes(1, 2).reshape(len(features), features.shape[2], *grid_of(metadata))

@@ -1,0 +1,174 @@
+"""The index of a folder that the commands `features` and `motion` wrote: its files, and what they must share.
+
+`load_features`, `load_motion` and `FeatureDataset` find and check their files here, and the commands use the same rule
+before they add a file.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from midway_hub._utils.files.json import load_json
+from midway_hub._utils.files.listing import files_below
+from midway_hub.inference.core.array_files import FORMATS, read_layout
+from midway_hub.inference.core.array_result import LatentLayout
+from midway_hub.migrations.result_folders import seconds_in_name
+from midway_hub.models.config import WARP_PREDICTORS
+from midway_hub.models.provenance import DYNAMICS_FINGERPRINT, ENCODER_FINGERPRINT
+
+LATENTS = "latents_level_"  # begins the name of each level's array
+PAIR_TIMES = "pair_timestamps"  # in a file that also has features, whose `timestamps` are those of single frames
+KINDS = ("features", "motion")  # the commands that write such folders
+WHOLE_VIDEO = (0.0, math.inf)  # seconds, in place of those of a part
+
+SHARED_SETTINGS = ("kind", "network_sha256", "network", "dtype", "processor", "stretch")
+"""The metadata that all files of a folder must share, so that their rows can be compared."""
+_SETTINGS = (
+    *SHARED_SETTINGS,
+    *("model", "request", "weights_sha256", ENCODER_FINGERPRINT, DYNAMICS_FINGERPRINT),
+    *("every", "gap", "motion", "layers", "output_format", "frame_size", "input_size"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ExtractedFile:
+    """A feature or motion file. Equal settings and shapes are one object, so that a large index stays small.
+
+    Attributes:
+        path: Where it is.
+        source: The name of its image or video, below the input folder.
+        part: The start and the end in seconds of the part of that video; None if it is the whole video.
+        settings: The metadata that says how it was computed.
+        shapes: Those of its arrays, by name.
+    """
+
+    path: Path
+    source: str
+    part: tuple[float, float] | None
+    settings: Mapping[str, str]
+    shapes: Mapping[str, tuple[int, ...]]
+
+    def __len__(self) -> int:
+        """Return the number of its frames, or for a file of `motion` that of its pairs."""
+        return self.shapes["timestamps"][0]
+
+
+def index_folder(place: Path, kind: str | None = None) -> list[ExtractedFile]:
+    """Read the headers of the files in a folder, and check that their rows can be compared.
+
+    Args:
+        place: The folder, or one of its files.
+        kind: What the files must contain, `"features"` or `"motion"`; default: either.
+
+    Returns:
+        The files in the order of their names. The parts of one video are in the order of time.
+
+    Raises:
+        FileNotFoundError: There is no such folder.
+        ValueError: It has no such files, a file is damaged or of another kind, or two differ in `SHARED_SETTINGS`.
+    """
+    command = f"`midway-hub {kind or 'features'}`"
+    if not place.exists():
+        raise FileNotFoundError(f"there is no folder {place}; {command} creates it")
+    depth = len((place if place.is_dir() else place.parent).parts)
+
+    files: list[ExtractedFile] = []
+    mappings: dict[tuple[Any, ...], Mapping[str, Any]] = {}
+
+    def shared(mapping: Mapping[str, Any]) -> Mapping[str, Any]:
+        return mappings.setdefault(tuple(mapping.items()), mapping)
+
+    for path in array_files(place):
+        try:
+            metadata, shapes = read_layout(path)
+        except ValueError as error:
+            raise ValueError(f"{str(error).rstrip('.')}. Delete it, and run {command} again") from error
+        _check_kind(path, metadata, kind)
+        if files and (differing := differing_settings(metadata, files[0].settings)):
+            raise ValueError(
+                f"{path} and {files[0].path} were made with different models or settings ({', '.join(differing)}); "
+                "move one of them to another folder, or extract both with one command and --overwrite"
+            )
+        if "source_name" not in metadata:
+            raise ValueError(f"{path} is a table of many inputs; pass it alone, or move it out of {place}")
+
+        source = "/".join([*path.parts[depth:-1], "--".join(load_json(metadata["source_name"]))])
+        settings = {key: metadata[key] for key in _SETTINGS if key in metadata}
+        files.append(ExtractedFile(path, source, part_of(path, metadata), shared(settings), shared(shapes)))
+
+    if not files:
+        raise ValueError(
+            f"{place} contains no {kind or 'features'}; expected files that {command} wrote as {', '.join(FORMATS)}"
+        )
+    return sorted(files, key=_order)
+
+
+def array_files(place: Path) -> list[Path]:
+    """Return the files of arrays in a folder and below it, or the one file that `place` is."""
+    files = [place] if place.is_file() else files_below(place)
+    return sorted((path for path in files if path.suffix[1:] in FORMATS), key=lambda path: path.parts)
+
+
+def differing_settings(first: Mapping[str, str], second: Mapping[str, str]) -> list[str]:
+    """Return the `SHARED_SETTINGS` in which the metadata of two files differ."""
+    return [key for key in SHARED_SETTINGS if first.get(key) != second.get(key)]
+
+
+def part_of(path: Path, metadata: Mapping[str, str]) -> tuple[float, float] | None:
+    """Return the seconds of the part of a video that a file has; None if it has the whole video."""
+    seconds = load_json(metadata["seconds"]) if "seconds" in metadata else seconds_in_name(path, metadata)
+    return None if seconds is None else (float(seconds[0]), float(seconds[1]))
+
+
+def levels_of(arrays: Mapping[str, Any]) -> list[int]:
+    """Return the levels whose latents are among the arrays of a file, coarse to fine."""
+    return sorted((int(name.removeprefix(LATENTS)) for name in arrays if name.startswith(LATENTS)), reverse=True)
+
+
+def grid_of(metadata: Mapping[str, str]) -> tuple[int, int]:
+    """Return the patch grid (h, w) of a file's frames."""
+    height, width = load_json(metadata["input_size"])
+    patch_size = _config_of(metadata).get("patch_size") or load_json(metadata["processor"])["multiple"]
+    return height // patch_size, width // patch_size
+
+
+def latent_layout_of(metadata: Mapping[str, str], pairs: np.ndarray, level: int) -> LatentLayout:
+    """Return the layout of one level's latents in a file, given its `pairs` (P, 2)."""
+    processor = load_json(metadata["processor"])
+    config = _config_of(metadata)
+    patch_share = None
+    if config.get("predictor") in WARP_PREDICTORS:
+        patch_share = float(config["patch_size"] / np.min(processor["size"] or load_json(metadata["frame_size"])))
+    return LatentLayout(
+        level=level,
+        patch_share=patch_share,
+        stretch=metadata.get("stretch") == "true",
+        grid=grid_of(metadata),
+        ends=tuple(pairs[:, 1].tolist()),
+        is_cropped=processor["fit"] == "crop",
+    )
+
+
+def _config_of(metadata: Mapping[str, str]) -> Mapping[str, Any]:
+    return load_json(metadata.get("request", "{}")).get("identity", {}).get("network", {}).get("config", {})
+
+
+def _check_kind(path: Path, metadata: Mapping[str, str], kind: str | None) -> None:
+    contents = {metadata.get("kind"), "motion" if metadata.get("motion") == "true" else None}
+    if contents.isdisjoint([kind] if kind else KINDS):
+        raise ValueError(
+            f"{path} contains {metadata.get('kind', 'other data')}, not {kind or ' or '.join(KINDS)}; move it "
+            "elsewhere, or pass another folder"
+        )
+
+
+def _order(file: ExtractedFile) -> tuple[Any, ...]:
+    """Sort by path, with each part in the place of its whole video."""
+    *folders, name = file.path.parts
+    if file.part is not None:
+        name = file.source.rpartition("/")[2] + file.path.suffix
+    return [*folders, name], file.part or (-math.inf,)

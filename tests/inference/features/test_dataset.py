@@ -1,0 +1,281 @@
+"""A folder of features as a dataset."""
+
+import os
+import pickle
+import random
+import shutil
+from pathlib import Path
+
+import numpy as np
+import psutil
+import pytest
+import torch
+from extraction import make_video
+from tiny_networks import WARPING, make_minimal_net, make_tiny_net
+from torch.testing import assert_close
+from torch.utils.data import DataLoader, DistributedSampler, default_collate
+
+import midway_hub as mh
+from midway_hub.inference.core.array_files import read_arrays
+from midway_hub.jobs.features import extract_features, extract_motion
+
+SMALL = {"processor": mh.MidwayImageProcessor(fit="resize", size=(32, 48))}
+LENGTHS = {"a.mp4": 12, "day/b.mp4": 7, "day/c.mp4": 1}  # frames, at 10 a second
+PARTS = {("a.mp4", (0.0, 0.5)), ("a.mp4", (0.3, 1.1)), ("day/b.mp4", (0.2, 0.6))}
+
+
+@pytest.fixture(scope="module")
+def net():
+    return make_minimal_net()
+
+
+@pytest.fixture(scope="module")
+def videos(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("videos")
+    for seed, (name, length) in enumerate(LENGTHS.items()):
+        make_video(folder / name, length, seed=seed)
+    rows = [f"{name},{start},{end}" for name, (start, end) in sorted(PARTS, reverse=True)]
+    (folder / "parts.csv").write_text("\n".join(["path,time_start,time_end", *rows]))
+    return folder
+
+
+@pytest.fixture(scope="module")
+def folder(net, videos, tmp_path_factory):
+    out = tmp_path_factory.mktemp("features")
+    assert len(extract_features(net, videos, out, motion=True, layers=[0], **SMALL).done) == 3
+    return out
+
+
+def assert_same_item(item, expected):
+    assert item.keys() == expected.keys()
+    assert item["source"] == expected["source"]
+    for key in expected.keys() - {"source"}:
+        assert_close(item[key], torch.as_tensor(np.array(expected[key])), atol=0, rtol=0)
+
+
+@pytest.mark.filterwarnings("ignore:left out")
+@pytest.mark.parametrize("seed", range(24))
+def test_windows_equal_rows_of_whole_files(videos, tmp_path, seed):
+    draw = random.Random(seed)
+    is_motion, has_parts = seed % 2 == 1, draw.random() < 0.4
+    format = ("safetensors", "npz", "parquet")[seed // 2 % 3]
+    has_latents = is_motion or format != "parquet"
+    options = draw.choice([{}, {"every": 2}, {"sample_fps": 5}, {"sample_fps": 8}])
+    if is_motion:
+        options |= {"gap": draw.choice([None, 1, 2])}
+    net = make_minimal_net().to(draw.choice([torch.float32, torch.float16]))
+    extract = extract_motion if is_motion else extract_features
+    options |= {} if is_motion else {"motion": has_latents, "output_format": draw.choice(["grid", "tokens"])}
+    written = extract(
+        net, videos / "parts.csv" if has_parts else videos, tmp_path, format=format, **options, **SMALL
+    ).done
+    length, stride = draw.choice([None, 1, 2, 3]), draw.randint(1, 3)
+
+    expected = []
+    for each in sorted(written, key=lambda each: (each.source.file_name, each.source.seconds)):
+        arrays = read_arrays(each.output, lambda name: name not in ("metadata", "pair_timestamps"))
+        count = len(arrays["timestamps"])
+        for start in range(0, count - length + 1, stride) if length else [0]:
+            stop = start + (length or count)
+            item = {"source": each.source.file_name} | {name: array[start:stop] for name, array in arrays.items()}
+            if has_latents:
+                item["latents"] = item.pop("latents_level_0")[: stop - start - (not is_motion)]
+            if has_latents and not is_motion:  # latent i runs from frame i to frame i + 1
+                frames = item["frame_indices"]
+                assert (
+                    item.pop("pairs")[: len(frames) - 1].tolist() == np.column_stack([frames[:-1], frames[1:]]).tolist()
+                )
+            expected.append(
+                item | ({} if is_motion else {"grid": (2, 3)}) | ({"part": each.source.seconds} if has_parts else {})
+            )
+
+    data = mh.FeatureDataset(tmp_path, length, stride=stride)
+    assert len(data) == len(expected) > 0
+    assert data.sources == tuple(item["source"] for item in expected)
+    assert data.parts == tuple(item.get("part", (0, np.inf)) for item in expected)
+    for item, reference in zip(data, expected, strict=True):
+        assert_same_item(item, reference)
+    assert_same_item(data[np.int64(-1)], expected[-1])
+
+
+@pytest.mark.filterwarnings("ignore:left out")
+@pytest.mark.parametrize("method", ["fork", pytest.param("spawn", marks=pytest.mark.whole)])
+def test_workers_give_the_same_batches(folder, method):
+    data = mh.FeatureDataset(folder, 4)
+    loader = DataLoader(data, batch_size=5, num_workers=2 if method == "fork" else 1, multiprocessing_context=method)
+    for batch, expected in zip(loader, DataLoader(data, batch_size=5), strict=True):
+        assert_same_item(batch, expected)
+    assert batch["latents"].shape == (3, 3, 10, 24)
+
+
+def test_samplers_share_the_items(folder, tmp_path, monkeypatch):
+    monkeypatch.chdir(folder)
+    data = pickle.loads(pickle.dumps(mh.FeatureDataset(".", 1, keys=["cls"])))
+    monkeypatch.chdir(tmp_path)
+    shares = [DataLoader(data, None, sampler=DistributedSampler(data, 2, rank)) for rank in range(2)]
+    frames = [(item["source"], item["frame_indices"].item()) for share in shares for item in share]
+    assert sorted(frames) == [(name, frame) for name, length in LENGTHS.items() for frame in range(length)]
+
+
+def test_reading_changes_nothing(folder):
+    def state():
+        return {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in folder.rglob("*")}
+
+    before = state()
+    data = mh.FeatureDataset(folder)
+    first = data[0]["cls"].clone()
+    data[0]["cls"].zero_()
+    assert torch.equal(data[0]["cls"], first)
+    assert state() == before
+    assert not [file for file in psutil.Process().open_files() if Path(file.path).is_relative_to(folder)]
+
+
+def test_short_videos_are_counted(folder):
+    with pytest.warns(UserWarning, match=r"2 of 3.*day/b\.mp4"):
+        assert len(mh.FeatureDataset(folder, 8)) == 5
+    with pytest.raises(ValueError, match=r"length=13.*12"):
+        mh.FeatureDataset(folder, 13)
+
+
+def test_sources_split_by_video(net, videos, tmp_path):
+    extract_features(net, videos / "parts.csv", tmp_path, **SMALL)
+    data = mh.FeatureDataset(tmp_path, sources=iter(["a.mp4"]))
+    assert data.sources == ("a.mp4", "a.mp4")
+    assert data.parts == ((0, 0.5), (0.3, 1.1))
+    assert {*mh.FeatureDataset(tmp_path).sources} == {*mh.load_features(tmp_path).sources}
+
+
+@pytest.mark.parametrize(
+    ("options", "value"),
+    [
+        ({"length": 0}, "length"),
+        ({"stride": 0}, "stride"),
+        ({"keys": "cls"}, r"keys=\['cls'\]"),
+        ({"keys": ["clss"]}, r"a\.mp4\.safetensors.*'clss'"),
+        ({"keys": ["layer_1"]}, r"a\.mp4\.safetensors.*--layers 1"),
+        ({"sources": ["b.mp4"]}, "'b.mp4'"),
+        ({"sources": []}, "none"),
+    ],
+)
+def test_invalid_arguments_are_refused(folder, options, value):
+    with pytest.raises(ValueError, match=value):
+        mh.FeatureDataset(folder, **options)
+
+
+def test_only_requested_keys_are_checked(net, videos, tmp_path):
+    extract_features(net, videos / "a.mp4", tmp_path, motion=True, gap=2, **SMALL)
+    with pytest.raises(ValueError, match=r"a\.mp4\.safetensors.*--gap 2"):
+        mh.FeatureDataset(tmp_path)
+    extract_features(net, videos / "day/b.mp4", tmp_path, keep=["cls"], every=2, **SMALL)
+    assert [item["cls"].shape for item in mh.FeatureDataset(tmp_path)] == [(12, 48), (4, 48)]
+    with pytest.raises(ValueError, match=r"b\.mp4\.safetensors.*--keep last"):
+        mh.FeatureDataset(tmp_path, keys=["last"])
+    with pytest.raises(ValueError, match="--motion"):
+        mh.FeatureDataset(tmp_path, keys=["latents"], sources=["b.mp4"])
+    assert mh.FeatureDataset(tmp_path, keys=["last"], sources=["a.mp4"])[0]["last"].shape == (12, 48, 2, 3)
+
+
+@pytest.mark.parametrize("output_format", ["grid", "tokens"])
+def test_mixed_grids_name_the_size(net, tmp_path, output_format):
+    inputs = [make_video(tmp_path / "wide.mp4", 2, (32, 64)), make_video(tmp_path / "tall.mp4", 2, (64, 32))]
+    options = {"processor": net.image_processor.with_short_side(32), "output_format": output_format}
+    extract_features(net, inputs, tmp_path / "out", **options)
+    with pytest.raises(ValueError, match=r"tall\.mp4.*\(4, 2\).*wide\.mp4.*\(2, 4\).*--size"):
+        mh.FeatureDataset(tmp_path / "out")
+    assert len(mh.FeatureDataset(tmp_path / "out", keys=["cls"])) == 2
+
+
+def test_mixed_layouts_are_refused(net, videos, tmp_path):
+    extract_features(net, videos / "a.mp4", tmp_path, **SMALL)
+    extract_features(net, videos / "day", tmp_path, output_format="tokens", **SMALL)
+    with pytest.raises(ValueError, match=r"b\.mp4.*a\.mp4.*--output-format"):
+        mh.FeatureDataset(tmp_path)
+
+
+def test_mixed_settings_are_refused(net, videos, folder, tmp_path):
+    shutil.copytree(folder, tmp_path / "first")
+    extract_features(net, videos / "a.mp4", tmp_path / "second", network="student", **SMALL)
+    with pytest.raises(ValueError, match=r"second.*first.*network"):
+        mh.FeatureDataset(tmp_path)
+
+
+@pytest.mark.parametrize("format", ["safetensors", "npz", "parquet"])
+def test_damaged_file_is_named(net, videos, tmp_path, format):
+    (written,) = extract_features(net, videos / "a.mp4", tmp_path, format=format, **SMALL).done
+    data = mh.FeatureDataset(tmp_path, 2)
+    os.truncate(written.output, written.output.stat().st_size // 2)
+    for read in (lambda: data[0], lambda: mh.FeatureDataset(tmp_path)):
+        with pytest.raises(ValueError, match=rf"a\.mp4\.{format}.*again"):
+            read()
+
+
+def make_net(kind):
+    if kind == "attention":
+        return make_tiny_net()
+    torch.manual_seed(0)
+    return mh.MidwayNetwork(mh.MidwayConfig(**WARPING | {"levels": (1, 0)})).eval()
+
+
+@pytest.mark.parametrize(
+    ("kind", "output_format"), [("attention", "tokens"), ("warping", "tokens"), ("warping", "grid")]
+)
+def test_rollout_of_a_batch_equals_those_of_its_videos(videos, tmp_path, kind, output_format):
+    net = make_net(kind)
+    names = ["a.mp4", "day/b.mp4"]
+    options = {"layers": net.config.levels, "network": "student", "output_format": output_format, "motion": True}
+    extract_features(net, videos, tmp_path, processor=net.image_processor.with_short_side(32), **options)
+    data = mh.FeatureDataset(tmp_path, 3, stride=4, sources=names)
+    data.check(net)
+
+    batch = default_collate([data[1], data[4]])  # frames 4 to 6 of both videos
+    latents = batch["latents"].requires_grad_()
+    joined = net.rollout(mh.Features.from_batch(batch), latents).predicted[-1]
+
+    files = [tmp_path / f"{name}.safetensors" for name in names]
+    single = [torch.tensor(mh.load_motion(file).latents[0][4:6], requires_grad=True) for file in files]
+    starts = [mh.load_features(file, kind="patches")[4] for file in files]
+    expected = torch.cat([net.rollout(*each).predicted[-1] for each in zip(starts, single, strict=True)])
+    assert_close(joined, expected, atol=1e-4, rtol=1e-4)
+
+    weights, parameters = torch.randn_like(joined), [each for each in net.dynamics.parameters() if each.requires_grad]
+    of_batch = torch.autograd.grad(joined, [latents, *parameters], weights, materialize_grads=True)
+    first, second, *of_videos = torch.autograd.grad(expected, [*single, *parameters], weights, materialize_grads=True)
+    assert first.any()
+    assert_close(of_batch, (torch.stack([first, second]), *of_videos), atol=1e-3, rtol=1e-3)
+    assert torch.equal(mh.Features.from_batch(batch, frame=2).last, batch["last"][:, 2])
+
+
+@pytest.mark.parametrize(
+    ("options", "keys", "value"),
+    [
+        ({"layers": []}, None, "--layers 0,1,2"),
+        ({"network": "teacher"}, None, "--network student"),
+        ({"output_format": "grid"}, None, "--output-format tokens"),
+        ({"keep": ["cls"]}, None, "--keep last"),
+        ({}, ["last", "layer_1"], r"\['layer_2', 'layer_0'\]"),
+    ],
+)
+def test_check_names_what_a_rollout_lacks(tiny_net, videos, tmp_path, options, keys, value):
+    options = {"layers": [0, 1, 2], "network": "student", "output_format": "tokens"} | options
+    extract_features(tiny_net, videos / "day/c.mp4", tmp_path, **options, **SMALL)
+    with pytest.raises(ValueError, match=value):
+        mh.FeatureDataset(tmp_path, keys=keys).check(tiny_net)
+
+
+@pytest.mark.parametrize(("part", "value"), [("student", "features"), ("dynamics", "latents")])
+def test_check_refuses_other_weights(videos, tmp_path, part, value):
+    net = make_minimal_net()
+    extract_motion(net, videos / "a.mp4", tmp_path, **SMALL)
+    data = mh.FeatureDataset(tmp_path)
+    data.check(net)
+    for parameter in getattr(net, part).parameters():
+        parameter.data += 1e-4
+    with pytest.raises(ValueError, match=value):
+        data.check(net)
+
+
+def test_features_need_a_batch_of_patches(folder):
+    with pytest.raises(ValueError, match="'last'"):
+        mh.Features.from_batch(default_collate([mh.FeatureDataset(folder, keys=["cls"])[0]]))
+    with pytest.raises(ValueError, match="default_collate"):
+        mh.Features.from_batch(mh.FeatureDataset(folder)[0])
