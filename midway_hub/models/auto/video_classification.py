@@ -155,13 +155,20 @@ class MidwayForVideoClassification(MidwayNetwork):
 
         logits = self.classifier(self._embed(frames, sections))
         loss = None if labels is None else _loss(logits.float(), labels, self.config)
-        if self.training:
-            self._frame_size = min(frames.size)
-            self._is_square = frames.size[0] == frames.size[1]
-            lengths = [rows.stop - rows.start for clip in sections for rows in clip]
-            self._longest_section = max(self._longest_section, *lengths)
+        if self.training and logits.requires_grad:
+            (self._replica_of or self)._record_training_input(frames.size, sections)
         output = ImageClassifierOutput(loss=loss, logits=logits, **traced)  # type: ignore[arg-type]
         return self._as_requested(output, return_dict)
+
+    def _record_training_input(self, size: tuple[int, int], sections: list[list[slice]]) -> None:
+        """Keep the size and the length of the clips that it is trained on, as BatchNorm keeps their statistics.
+
+        The caller's processor decides both, and is not passed to `save_pretrained`.
+        """
+        self._frame_size = min(size)
+        self._is_square = size[0] == size[1]
+        lengths = [rows.stop - rows.start for clip in sections for rows in clip]
+        self._longest_section = max(self._longest_section, *lengths)
 
     def _embed(self, frames: EncodedFrame, sections: list[list[slice]]) -> Tensor:
         """Return the embeddings (B, C) of clips, given the rows of `frames` that each of their sections has."""
@@ -196,7 +203,8 @@ class MidwayForVideoClassification(MidwayNetwork):
 
         normalisation: dict[str, Any] = self.image_processor.normalisation.to_dict()
         sampling: dict[str, Any] = {"size": self._frame_size, "num_frames": self.config.num_frames}
-        return MidwayVideoProcessor(multiple=self.patch_size, **sampling, **normalisation)
+        problem_type = self.config.problem_type or "unknown"
+        return MidwayVideoProcessor(multiple=self.patch_size, problem_type=problem_type, **sampling, **normalisation)
 
     @video_processor.setter
     def video_processor(self, processor: MidwayVideoProcessor) -> None:

@@ -46,6 +46,7 @@ class MidwayVideoProcessorKwargs(TypedDict, total=False):
     multiple: int
     image_mean: Sequence[float]
     image_std: Sequence[float]
+    problem_type: str
 
 
 class MidwayVideoProcessor(SavedLocally, BaseVideoProcessor):
@@ -62,6 +63,7 @@ class MidwayVideoProcessor(SavedLocally, BaseVideoProcessor):
         multiple: The patch size.
         image_mean: Mean that is subtracted, per RGB channel.
         image_std: Standard deviation that is divided by, per RGB channel.
+        problem_type: That of the classifier. It is only stored, for a PEFT adapter, which has no `config.json`.
         **kwargs: Only what transformers writes into `video_preprocessor_config.json` beside these.
 
     Raises:
@@ -81,6 +83,7 @@ class MidwayVideoProcessor(SavedLocally, BaseVideoProcessor):
         multiple: int = 16,
         image_mean: Sequence[float] = IMAGENET_MEAN,
         image_std: Sequence[float] = IMAGENET_STD,
+        problem_type: str = "unknown",
         **kwargs: Any,
     ) -> None:
         _refuse_unknown([name for name in kwargs if name not in _WRITTEN_BY_TRANSFORMERS])
@@ -96,6 +99,7 @@ class MidwayVideoProcessor(SavedLocally, BaseVideoProcessor):
         self.multiple = int(multiple)
         self.image_mean = list(checked.mean)
         self.image_std = list(checked.std)
+        self.problem_type = problem_type
 
     @classmethod
     def from_pretrained(cls, pretrained_model_name_or_path: str | os.PathLike[str], **kwargs: Any) -> Any:  # type: ignore[override]

@@ -2,6 +2,7 @@
 
 PEFT saves only weights, and the base's `model_tags` in a card, which say what differs from the base. Other class names
 have to be passed again. Another processor has to be in the adapter's folder, as `Trainer` saves its `processing_class`.
+A video processor also stores the `problem_type`, so that it outlasts the card.
 """
 
 from collections.abc import Mapping
@@ -28,6 +29,7 @@ PROBLEM_TAGS = {
     "single_label_classification": "midway-single-label",
     "multi_label_classification": "midway-multi-label",
     "regression": "midway-regression",
+    None: "midway-no-problem-type",
 }
 TAGS = (OWN_PROCESSOR_TAG, OWN_VIDEO_PROCESSOR_TAG, OWN_CLASSES_TAG, *PROBLEM_TAGS.values())
 
@@ -120,10 +122,6 @@ def load_adapter(model: Any, adapter: str, name: str | None, access: Mapping[str
             "the result of merge_and_unload(), which has all settings"
         )
 
-    for problem_type, tag in PROBLEM_TAGS.items():
-        if has_layer and tag in words:
-            model.config.problem_type = problem_type
-
     if file := find(PREPROCESSOR):
         model.image_processor = stored_processor(file.parent, model.config)
         model._adapter_files = {"image_processor": file}
@@ -134,6 +132,26 @@ def load_adapter(model: Any, adapter: str, name: str | None, access: Mapping[str
         model._adapter_files = {"video_processor": file}
     elif is_video and ((has_layer and is_layer_new) or OWN_VIDEO_PROCESSOR_TAG in words):
         raise _missing_processor(adapter, "video_processor")
+    if is_video and has_layer:
+        _restore_problem_type(model.config, adapter, words, read_object(file) if file else {})
+
+
+def _restore_problem_type(config: Any, adapter: str, words: list[str], processor: Mapping[str, Any]) -> None:
+    """Apply an adapter's `problem_type`. The card's comes first, since the processor may be from before the training.
+
+    Raises:
+        ValueError: Neither has it, because it was inferred from the labels and the card was replaced.
+    """
+    tagged = [problem_type for problem_type, tag in PROBLEM_TAGS.items() if tag in words]
+    problem_type = tagged[0] if tagged else processor.get("problem_type")
+    if problem_type in PROBLEM_TAGS:
+        config.problem_type = problem_type or config.problem_type
+    elif config.problem_type is None:
+        raise ValueError(
+            f"the adapter in {adapter} does not store its problem_type: its {CARD} lacks the tags that were saved, and "
+            f"its video processor has {problem_type!r}. Pass problem_type= as in training, such as "
+            "'single_label_classification' or 'multi_label_classification'"
+        )
 
 
 def _missing_processor(adapter: str, kind: str) -> ValueError:
