@@ -65,6 +65,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
     _base_classes: tuple[str, ...] | None = None  # of the checkpoint's classifier or segmentation head, if it has one
     _adapter_files: Mapping[str, Path] = MappingProxyType({})  # of the processors that came with an adapter
     _download_options: Mapping[str, Any] = MappingProxyType({})  # for default heads, which are loaded on first use
+    _given_tags: tuple[str, ...] = ()  # the caller's part of `model_tags`
     _replica_of: Any = None  # in `nn.DataParallel`, whose replicas have no parameters of their own
 
     # Loading and saving
@@ -227,7 +228,7 @@ class MidwayPreTrainedModel(PreTrainedModel):
             The URL of the commit, or of the pull request.
 
         Raises:
-            OSError: The Hub cannot be reached, or the token has no write access.
+            OSError: The Hub cannot be reached, the token has no write access, or the repository has a PEFT adapter.
             ValueError: `repo_id` is invalid, or the network uses an external encoder that exists only on this machine.
         """
         return push_model(self, repo_id, **kwargs)
@@ -380,13 +381,15 @@ class MidwayPreTrainedModel(PreTrainedModel):
     @property  # type: ignore[override]
     def model_tags(self) -> list[str]:
         """The tags of its card. They are all that PEFT saves of a base, so they include `adapter_tags`."""
-        tags = self.__dict__.setdefault("model_tags", [])
-        tags[:] = [*(tag for tag in tags if tag not in TAGS), *adapter_tags(self)]  # transformers appends to this list
-        return tags
+        return [*self._given_tags, *adapter_tags(self)]
 
     @model_tags.setter
     def model_tags(self, tags: list[str] | None) -> None:
-        self.__dict__["model_tags"] = list(tags or ())
+        self._given_tags = tuple(tag for tag in dict.fromkeys(tags or ()) if tag not in TAGS)
+
+    def add_model_tags(self, tags: list[str] | str) -> None:
+        """Add tags to the card that `push_to_hub` uploads."""
+        self.model_tags = [*self._given_tags, *([tags] if isinstance(tags, str) else tags)]
 
     @classmethod
     def get_init_context(cls, *args: Any, **kwargs: Any) -> list[Any]:
