@@ -21,6 +21,7 @@ from midway_hub.registry import MOTION_SEGMENTER, PICKLE_SUFFIXES, weights_folde
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
 VIDEO_PREPROCESSOR = "video_preprocessor_config.json"
+ADAPTER_CONFIG = "adapter_config.json"
 CONVERSION = "conversion.json"
 CARD = "README.md"
 CREDITS = "credits.json"
@@ -118,6 +119,15 @@ def weight_files(directory: Path, variant: str | None = None) -> list[Path]:
     return []
 
 
+def check_no_adapter(names: Container[str], place: str | Path) -> None:
+    """Raise a FileExistsError if the files of a folder or a repository, where a model is to go, include an adapter."""
+    if ADAPTER_CONFIG in names:
+        raise FileExistsError(
+            f"{place} has a PEFT adapter ({ADAPTER_CONFIG}), which loading would apply on top of this model, even if "
+            "it is already merged. Choose another folder or repository."
+        )
+
+
 def check_replaceable(
     directory: Path, model_type: str, parts: Container[str], *, unread: Container[str] = (), adapter: bool = False
 ) -> None:
@@ -131,8 +141,11 @@ def check_replaceable(
         adapter: Whether only a PEFT adapter is saved.
 
     Raises:
-        FileExistsError: The folder has other weights.
+        FileExistsError: The folder has other weights, or an adapter that would be applied to the saved model.
     """
+    if not adapter:
+        check_no_adapter([path.name for path in directory.glob("*")], directory)
+
     keys: set[str] = set()
     for path in directory.glob("adapter_model.safetensors" if adapter else "model*.safetensors"):
         if adapter or re.fullmatch(r"model(\.[^.]+|-\d+-of-\d+)?\.safetensors", path.name):
@@ -201,7 +214,10 @@ def check_directory(directory: Path, variant: str | None = None) -> None:
     """
     contents = sorted(path.name for path in directory.iterdir())
     advice = f"It contains: {', '.join(contents) or 'nothing'}. Pass the folder that save_pretrained() wrote."
-    if "adapter_config.json" in contents:
+    if "config.yaml" in contents and "run.json" in contents:
+        advice = f"It is a training run, whose network is in {directory / 'export'}"
+        advice += "." if "export" in contents else f" once it has finished. See `midway-hub train export {directory}`."
+    if ADAPTER_CONFIG in contents:
         advice = "It is a PEFT adapter. Load it with PeftModel, and save the result of merge_and_unload()."
     if CONFIG not in contents:
         raise WeightsNotFoundError(f"{directory} has no {CONFIG}, so it is not a saved MidwayNetwork. {advice}")

@@ -35,6 +35,7 @@ from midway_hub.hub.weight_files import (
     INDEX,
     PREPROCESSOR,
     WEIGHTS,
+    check_no_adapter,
     read_object,
     stored_type,
     weight_files,
@@ -156,7 +157,8 @@ class StoredHead:
 
 
 def check_head_folder(directory: Path) -> None:
-    """Raise a FileExistsError if saving a head in a folder would overwrite another model."""
+    """Raise a FileExistsError if saving a head in a folder would overwrite another model, or hide an adapter."""
+    check_no_adapter([path.name for path in directory.glob("*")], directory)
     taken = [name for name in (CONFIG, WEIGHTS, INDEX) if (directory / name).exists()]
     if taken and stored_type(directory) != HEAD_TYPE:
         raise FileExistsError(f"{directory / taken[0]} belongs to another model; save the head in a separate folder.")

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 from safetensors.torch import save_file
 from torch import Tensor, nn
-from transformers.utils import ADAPTER_CONFIG_NAME
 
 from midway_hub.hub.credits import encoder_origin, merged, write_credits
 from midway_hub.hub.weight_files import (
@@ -106,13 +105,6 @@ def check_nothing_is_lost(model: Any, directory: Path) -> None:
     Raises:
         FileExistsError: It has such an adapter, or weights that the model's class does not load or loading skipped.
     """
-    is_adapter = getattr(model, "_hf_peft_config_loaded", False)
-    if not is_adapter and (directory / ADAPTER_CONFIG_NAME).is_file():
-        raise FileExistsError(
-            f"{directory} has a PEFT adapter ({ADAPTER_CONFIG_NAME}), which loading would apply on top of this model, "
-            "even if it is already merged. Save to another folder."
-        )
-
     heads = NETWORK_PARTS if hasattr(model, "set_head") else ()  # a network's may be removed
     report = model.load_report
     is_source = report is not None and report.directory.resolve() == directory.resolve()
@@ -121,7 +113,7 @@ def check_nothing_is_lost(model: Any, directory: Path) -> None:
         model.config.model_type,
         {*model._modules, *model._parameters, *model._buffers, *heads},
         unread=report.unexpected if is_source else (),
-        adapter=is_adapter,
+        adapter=getattr(model, "_hf_peft_config_loaded", False),
     )
 
 

@@ -16,6 +16,7 @@ from midway_hub.hub.credits import merged, read_credits, registered_origin, writ
 from midway_hub.hub.errors import WeightsAccessError, WeightsUnavailableError
 from midway_hub.hub.repository import REFUSALS
 from midway_hub.hub.weight_files import (
+    ADAPTER_CONFIG,
     CARD,
     CONFIG,
     CONVERSION,
@@ -25,6 +26,7 @@ from midway_hub.hub.weight_files import (
     PREPROCESSOR,
     VIDEO_PREPROCESSOR,
     check_directory,
+    check_no_adapter,
     is_weight_file,
     read_object,
     weight_files,
@@ -107,9 +109,10 @@ def push_folder(
         The URL of the commit, or of the pull request.
 
     Raises:
+        FileExistsError: The repository has a PEFT adapter, which loading would apply on top of this model.
         WeightsAccessError: The token has no write access.
         WeightsUnavailableError: The Hub cannot be reached.
-        ValueError: `repo_id` or `base` is invalid, or the network's external encoder exists only on this machine.
+        ValueError: `repo_id` or `base` is invalid, or the folder cannot be shared; see `checkpoint_files`.
     """
     # Check everything that can be checked here before a repository is created.
     directory = Path(directory).expanduser()
@@ -122,6 +125,7 @@ def push_folder(
         if revision is not None and not revision.startswith("refs/pr/") and not create_pr:
             api.create_branch(repo_id, branch=revision, exist_ok=True)
         existing = api.list_repo_files(repo_id, revision=revision)
+        check_no_adapter(existing, repo_id)
 
         # Choose the card.
         folder = Path(temporary)
@@ -155,11 +159,16 @@ def checkpoint_files(directory: Path, variant: str | None = None) -> dict[str, P
 
     Raises:
         OSError: It is no folder, or its checkpoint is incomplete or damaged.
-        ValueError: The network uses an external encoder that exists only on this machine.
+        ValueError: The network uses an adapter, or an external encoder that exists only on this machine.
     """
     if not directory.is_dir():
         raise NotADirectoryError(f"{directory} is not a folder. Save the network first: net.save_pretrained(folder).")
     check_directory(directory, variant)
+    if (directory / ADAPTER_CONFIG).is_file():
+        raise ValueError(
+            f"{directory} has a PEFT adapter beside its model, and only the model would be uploaded. Save the result "
+            "of merge_and_unload() in another folder, or upload this one with `hf upload`"
+        )
     encoder = read_object(directory / CONFIG).get("encoder")
     if encoder and (named := FrozenEncoderConfig.of(encoder)).is_local:
         raise ValueError(
