@@ -23,6 +23,7 @@ from midway_hub.models.storage.parts import IncompatibleHeadError
 from midway_hub.training.engine.checkpoint import BEST, CheckpointError, checkpoint_steps, verify
 from midway_hub.training.engine.protocol import Trainable
 from midway_hub.training.report.card import ChainFacts, LoadRecipe, reproduction_command, write_card
+from midway_hub.training.report.export_check import check_exportable
 from midway_hub.training.report.record import read_run
 
 _log = logging.getLogger("midway_hub")
@@ -81,7 +82,7 @@ def export_run(
         ExportError: There is no complete checkpoint; it does not match the configuration, has non-finite weights, or
             lacks the requested best weights; or the exported network fails verification.
         FileExistsError: `out` is not empty.
-        ValueError: The dtype is unknown, or both `best` and `step` are given.
+        ValueError: The dtype is unknown, both `best` and `step` are given, or a plugin has changed the network.
     """
     out = Path(out)
     if dtype not in DTYPES:
@@ -165,6 +166,7 @@ def _restore_network(trainable: Trainable, weights: Path, run_dir: Path) -> PreT
     except RuntimeError as error:
         raise ExportError(f"the checkpoint of {run_dir} does not match its config.yaml: {error}") from error
 
+    check_exportable(trainable)
     exported = trainable.export()
     non_finite = [key for key, value in exported.state_dict().items() if not torch.isfinite(value).all()]
     if non_finite:

@@ -11,6 +11,7 @@ from midway_hub.training.engine.cluster import devices_and_nodes
 from midway_hub.training.engine.protocol import Plan
 from midway_hub.training.engine.resources import GIB
 from midway_hub.training.recipes.configuration import Configuration
+from midway_hub.training.report.export_check import check_exportable
 from midway_hub.training.runs.finetuning import build_task
 from midway_hub.training.runs.pretraining import make_trainable
 from midway_hub.training.runs.pretraining_config import RunConfig, make_plan
@@ -144,6 +145,7 @@ def rehearse(config: Configuration, plan: Plan, export: Path) -> int | None:
     trained = sum(parameter.nbytes for parameter in network.parameters() if parameter.requires_grad)
     keeps_best = not isinstance(config, RunConfig) and config.evaluation.keep_best is not None
     checkpoint = (1 + keeps_best) * weights + OPTIMIZER_COPIES * trained
+    check_exportable(trainable)
     trainable.export().save_pretrained(export)
 
     # The oldest checkpoint is deleted only after the next one is written

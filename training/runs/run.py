@@ -35,6 +35,7 @@ from midway_hub.training.recipes.configuration import (
 )
 from midway_hub.training.report import write_report
 from midway_hub.training.report.export import checkpoint_steps, export_run, set_export_aside
+from midway_hub.training.report.export_check import check_exportable
 from midway_hub.training.report.record import ORIGIN, read_run
 from midway_hub.training.runs.initial_weights import check_initial_weights, record_initial_weights
 from midway_hub.training.runs.scores import ScoreMonitor
@@ -249,6 +250,7 @@ class TrainingRun[C: Configuration](Run):
             ConfigError: The configuration does not suit the data or the processes.
             OSError: The data or the initial weights could not be loaded. A resumed run does not load the latter.
             RunDirectoryNotSharedError: The run resumes, and its nodes do not have the same checkpoints.
+            ValueError: A plugin has changed the network in a way that its export would lose.
         """
         self.check_resumable()
         with preserved_numerics():
@@ -257,6 +259,7 @@ class TrainingRun[C: Configuration](Run):
                 self.collectives = collectives
                 check_shared(collectives, self.directory, self.resumes)
                 self.open()
+                check_exportable(self.trainable)
                 self.run_length = self.plan.run_length
 
                 # A signal ends a process during start-up, and is deferred afterwards. All processes switch together, so
