@@ -295,7 +295,8 @@ class _Loop:
         for warning in result.warnings:
             if self.steps_done <= detached_steps:
                 warning += (
-                    f". This run ends within the first {detached_steps} steps, which detach a part of the network"
+                    f". This run ends within the first {detached_steps} steps, which detach a part of the network; "
+                    "train for longer, or lower method.shift_only_steps"
                 )
             _log.warning("%s", warning)
             if all(incident.get("warning") != warning for incident in record.facts["incidents"]):

@@ -75,7 +75,9 @@ class InitialSettings(EncoderInitial):
 
     gate: float = GatingUnit.OPEN
     """Initial value of the forward predictor's gates, before the sigmoid. The paper's 4 passes each patch's own
-    features through; at -4 almost nothing passes, so predictions must come from other positions.
+    features through; at -4 almost nothing passes, so predictions must come from other positions. With
+    `local_attention`, the first gate of each level starts 6 lower than this value: at -2 by default, which passes 0.12
+    of a patch's features, where 4 passes 0.98.
     """
 
     local_attention: bool = False
