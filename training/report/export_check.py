@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from midway_hub import MidwayNetwork
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.plugins import loaded_plugins
+from midway_hub.models.encoders.external import ExternalEncoder
 from midway_hub.models.heads.base import Head
 from midway_hub.training.engine.protocol import Trainable
 
@@ -26,7 +27,7 @@ def check_exportable(trainable: Trainable) -> None:
     """
     plugins = {name for name in (*loaded_plugins(), type(trainable).__module__) if not _is_own(name)}
     trained = getattr(trainable, "readable", getattr(trainable.network, "model", None))
-    if not plugins or trained is None:
+    if not plugins or trained is None or not isinstance(trainable, Trainable):  # a stored segmenter is none
         return
 
     if replaced := [*_parts_with_plugin_code(trained, plugins)]:
@@ -50,10 +51,10 @@ def _is_own(module_name: str) -> bool:
 def _parts_with_plugin_code(network: nn.Module, plugins: set[str]) -> Iterator[str]:
     """Name the layers whose `forward` is a plugin's, or whose class it has patched. They may act only after training.
 
-    A plugin's head is registered, so loading builds it again.
+    A plugin's head, or its model in another library, is registered, so loading builds it again.
     """
     for prefix, part in network.named_children():
-        for name, layer in () if isinstance(part, Head) else part.named_modules(prefix=prefix):
+        for name, layer in () if isinstance(part, Head | ExternalEncoder) else part.named_modules(prefix=prefix):
             own_classes = [each for each in type(layer).__mro__ if _is_own(each.__module__)]
             functions = [layer.forward, *(value for each in own_classes for value in vars(each).values())]
             if any(getattr(function, "__globals__", {}).get("__name__") in plugins for function in functions):
