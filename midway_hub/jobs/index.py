@@ -17,6 +17,7 @@ from midway_hub._utils.files.atomic import no_empty_folder
 from midway_hub._utils.files.hashes import hashed_name
 from midway_hub._utils.files.json import read_json
 from midway_hub._utils.files.shared_paths import located, stored_path, with_relative_paths
+from midway_hub.batching import Marked
 from midway_hub.inference.actions.descriptor import DESCRIPTOR, FrameDescriptor, frame_features
 from midway_hub.inference.core.stored_models import name_to_store, object_at
 from midway_hub.inference.features.stages import Rows, model_inputs
@@ -31,7 +32,6 @@ from midway_hub.media.checksums import BLANK, CHECKSUM
 from midway_hub.media.clip import Frame, Reading
 from midway_hub.media.outputs import resumable_folder
 from midway_hub.media.sources import CLIPS, Inputs, LeftOut, Source, Sources, StrPath, find_clips
-from midway_hub.models.batching import Marked
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
 

@@ -24,6 +24,7 @@ from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.json import read_json
 from midway_hub._utils.files.listing import files_below
 from midway_hub._utils.messages import some_of
+from midway_hub.batching import upload
 from midway_hub.inference.core.array_files import read_metadata
 from midway_hub.inference.features.stages import feature_processor
 from midway_hub.inference.features.stream import FramePairs
@@ -38,7 +39,6 @@ from midway_hub.media.identity import files_identity
 from midway_hub.media.sources import Source, Sources, StrPath
 from midway_hub.media.video import FrameReader, open_video
 from midway_hub.migrations.result_folders import started_cameras
-from midway_hub.models.batching import upload
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.processing.validation import need_finite

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from midway_hub.batching import Pairing
 from midway_hub.media.clip import Clip, VideoClip
 from midway_hub.media.video.images import ImageReader
-from midway_hub.models.batching import Pairing
 
 MAX_RATIO = 1.15  # of the longest span to the shortest; 24 and 25 frames per second are alike, 25 and 30 are not
 ROUNDING = 1e-3  # seconds, to which some containers round their timestamps

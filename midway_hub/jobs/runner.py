@@ -19,6 +19,7 @@ from midway_hub._utils.memory import OUT_OF_MEMORY, is_out_of_memory
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.progress import JobProgress
 from midway_hub._utils.threads import OrderedPool, spare_cores
+from midway_hub.batching.timing import Timing, timed
 from midway_hub.inference.core.array_files import StorageError
 from midway_hub.inference.core.models import is_network
 from midway_hub.jobs.disk_forecast import DiskForecast
@@ -28,7 +29,6 @@ from midway_hub.jobs.sharing import Shares, launched_ranks, may_be_alone, one_at
 from midway_hub.media.outputs import output_folder, resumable_folder
 from midway_hub.media.sources import LeftOut, Source
 from midway_hub.media.video import VideoError
-from midway_hub.models.batching.timing import Timing, timed
 
 logger = logging.getLogger("midway_hub")
 

@@ -17,6 +17,7 @@ LAYERS = [  # a package imports only those on earlier lines; `tracking` also its
     "registry migrations",
     "hub media",
     "models",
+    "batching",
     "analysis segmentation tracking checkpoints",
     "inference",
     "jobs experimental export",

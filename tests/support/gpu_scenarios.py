@@ -36,11 +36,11 @@ from midway_hub._utils.transfer import Download, send_batch, to_device
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.pca import PcaBasis, motion_path
 from midway_hub.analysis.perturbation import perturbation_heatmaps
+from midway_hub.batching import Batcher, HostRows
 from midway_hub.cli import app as hub_commands
 from midway_hub.inference.masks.smoothing import smooth_along_flow
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.batching import Batcher, HostRows
 from midway_hub.models.processing.validation import need_finite
 from midway_hub.tracking.moving.background import Background
 from midway_hub.tracking.moving.by_features import Appearance, MotionCues

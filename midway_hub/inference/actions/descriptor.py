@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
+from midway_hub.batching import Batcher, Marked, Row
 from midway_hub.inference.features.stages import input_sizes
 from midway_hub.inference.features.stream import MotionEncoder, MotionFrames
-from midway_hub.models.batching import Batcher, Marked, Row
 from midway_hub.models.layers.clip_pooling import pair_descriptors, pool_frames
 from midway_hub.models.network import MidwayNetwork
 

@@ -26,6 +26,7 @@ from torch import Tensor
 from midway_hub._utils.files.listing import is_hidden
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.urls import is_url, without_secrets
+from midway_hub.batching import CONSECUTIVE, Pairing
 from midway_hub.media.alpha import is_alpha
 from midway_hub.media.arrays import colour_values, is_grey_stack, is_uint16, pixels_from_array
 from midway_hub.media.clip import (
@@ -65,7 +66,6 @@ from midway_hub.media.video.timing import (
     read_opencv_capture,
     read_torchcodec_decoder,
 )
-from midway_hub.models.batching import CONSECUTIVE, Pairing
 from midway_hub.models.processing.frames import decode_frame
 
 STACK_AXES = 4  # of an array of frames: (T, H, W, C) or (T, C, H, W)

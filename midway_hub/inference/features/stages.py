@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
+from midway_hub.batching import CONSECUTIVE, Batcher, HostRows, Marked, Pairing, Row
 from midway_hub.inference.core.sizes import DEFAULT_SIDE, FeatureSize, feature_size, of_one_clip
 from midway_hub.inference.core.stored_models import StoredModel
 from midway_hub.inference.features.folders import LATENTS
 from midway_hub.inference.features.stream import MotionEncoder, MotionFrames
 from midway_hub.media.clip import Clip, Frame, size_of
-from midway_hub.models.batching import CONSECUTIVE, Batcher, HostRows, Marked, Pairing, Row
 from midway_hub.models.network import MidwayNetwork, Network, OutputFormat
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.running.encoded_frame import Frames

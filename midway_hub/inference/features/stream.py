@@ -7,14 +7,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from midway_hub.batching import Row, gather
+from midway_hub.batching.workers import is_observed
 from midway_hub.inference.core.sizes import check_size
 from midway_hub.inference.flow.function import FlowInput, restore_flow
 from midway_hub.inference.masks.drawing import MOVING
 from midway_hub.inference.masks.per_frame import restore_labels
 from midway_hub.media.bars import NO_BARS, Bars, next_bars
 from midway_hub.media.video.depth import StreamScale
-from midway_hub.models.batching import Row, gather
-from midway_hub.models.batching.workers import is_observed
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.outputs import Features, Motion
 from midway_hub.models.processing import Geometry, MidwayImageProcessor

@@ -10,6 +10,7 @@ import torch
 
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.pca import MotionPath, motion_path
+from midway_hub.batching import Batcher
 from midway_hub.inference.core.collecting import with_progress
 from midway_hub.inference.core.latent_drawing import MOST_MOMENTS, plot_trajectories, similar_moments
 from midway_hub.inference.core.sizes import Size, of_one_clip
@@ -18,7 +19,6 @@ from midway_hub.inference.features.folders import LATENTS
 from midway_hub.inference.features.stages import feature_processor, motion_of_frames
 from midway_hub.media.clip import Reading, VideoClip
 from midway_hub.media.outputs import check_places, checked_picture, save_picture
-from midway_hub.models.batching import Batcher
 from midway_hub.models.network import MidwayNetwork
 
 

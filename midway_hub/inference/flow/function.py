@@ -16,6 +16,8 @@ from torch import Tensor
 from midway_hub._utils.memory import TooLargeError
 from midway_hub._utils.progress import Progress
 from midway_hub._utils.validation import check_integer
+from midway_hub.batching import Batcher, HostRows, Marked, Row, check_batch, gather, upload
+from midway_hub.batching.workers import map_with_workers, with_workers
 from midway_hub.inference.core.collecting import (
     GB,
     MEMORY_SHARE,
@@ -42,8 +44,6 @@ from midway_hub.inference.flow.result import FlowResult
 from midway_hub.media.arrays import pixels_from_array
 from midway_hub.media.bars import cropped, find_bars, uncropped, without_bars
 from midway_hub.media.clip import Clip, Frame, Reading, as_pixels, size_of
-from midway_hub.models.batching import Batcher, HostRows, Marked, Row, check_batch, gather, upload
-from midway_hub.models.batching.workers import map_with_workers, with_workers
 from midway_hub.models.heads.flow import Tile
 from midway_hub.models.layers.flow import occluded
 from midway_hub.models.processing import IMAGENET, load_frame

@@ -7,10 +7,10 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
+from midway_hub.batching import Batcher, HostRows, Marked
 from midway_hub.inference.flow.reliability import unreliable_pairs
 from midway_hub.media.arrays import compact_pixels
 from midway_hub.media.clip import Frame, size_of
-from midway_hub.models.batching import Batcher, HostRows, Marked
 from midway_hub.models.processing import IMAGENET
 from midway_hub.models.processing.geometry import place, to_model
 from midway_hub.models.running.flow import FlowEstimator, FlowFrames

@@ -12,11 +12,11 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.scales import rescaled_size
+from midway_hub.batching import HostRows, check_batch
+from midway_hub.batching.workers import interruptible
 from midway_hub.inference.core.sizes import Size, short_side
 from midway_hub.inference.masks.drawing import Classes
 from midway_hub.media.clip import size_of
-from midway_hub.models.batching import HostRows, check_batch
-from midway_hub.models.batching.workers import interruptible
 from midway_hub.models.heads.class_sets import (
     ClassSelection,
     ClassSet,

@@ -6,12 +6,12 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from midway_hub.batching import check_batch
 from midway_hub.inference.core.sizes import Size
 from midway_hub.inference.masks.drawing import MOVING
 from midway_hub.inference.masks.result import SegmentationResult
 from midway_hub.inference.masks.soft_edges import object_uncertainty
 from midway_hub.media.clip import Frame
-from midway_hub.models.batching import check_batch
 from midway_hub.tracking.regions import quantised
 
 

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.progress import Progress
+from midway_hub.batching import Batcher, check_batch
 from midway_hub.inference.core.collecting import collect_results, reported, reporter, streams, with_model_name
 from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for, model_name
@@ -37,7 +38,6 @@ from midway_hub.media.clip import (
 )
 from midway_hub.media.edits import warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
-from midway_hub.models.batching import Batcher, check_batch
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.auxiliary import auxiliary_of
 from midway_hub.registry import FIRST_RELEASE, Release

@@ -11,6 +11,8 @@ from typing import Any
 import numpy as np
 
 from midway_hub._utils.progress import Progress
+from midway_hub.batching import Batcher, check_batch
+from midway_hub.batching.workers import with_workers
 from midway_hub.inference.core.collecting import collect_results, reported, streams, with_model_name
 from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.models import Device, Dtype, Model, get_model, model_for, model_name, prepared_for
@@ -21,8 +23,6 @@ from midway_hub.media.bars import Bars, WithOpening, bars_of, has_bars, uncroppe
 from midway_hub.media.clip import Clip, Frame, FrameSequence, Reading, VideoClip, with_frames
 from midway_hub.media.edits import first_full_frame, warn_if_blank
 from midway_hub.media.transitions import warning_of_transitions
-from midway_hub.models.batching import Batcher, check_batch
-from midway_hub.models.batching.workers import with_workers
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FLOW_MODEL
 from midway_hub.tracking.points.backend import checked_query_frames, track_points

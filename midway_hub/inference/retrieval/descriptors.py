@@ -9,12 +9,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from midway_hub.batching import Batcher, mark_first
 from midway_hub.inference.actions.descriptor import FrameDescriptor, describe, frame_features
 from midway_hub.inference.core.sizes import Size
 from midway_hub.inference.core.stored_models import StoredModel
 from midway_hub.inference.features.stages import feature_processor
 from midway_hub.media.video import open_video
-from midway_hub.models.batching import Batcher, mark_first
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import MidwayImageProcessor
 from midway_hub.models.processing.validation import need_finite

@@ -15,8 +15,8 @@ import torch.nn.functional as F
 from scipy import ndimage
 from torch import Tensor
 
+from midway_hub.batching.workers import map_on_host
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.models.batching.workers import map_on_host
 from midway_hub.tracking.regions import resize_image
 
 SAMPLES = 33  # frames that the median is taken of

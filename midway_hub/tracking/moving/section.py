@@ -16,9 +16,9 @@ from torch import Tensor
 
 from midway_hub._utils.progress import Progress
 from midway_hub._utils.transfer import to_device
+from midway_hub.batching import Batcher
+from midway_hub.batching.workers import interruptible, map_on_host
 from midway_hub.media.video.depth import evenly_spaced
-from midway_hub.models.batching import Batcher
-from midway_hub.models.batching.workers import interruptible, map_on_host
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.moving.background import Background
 from midway_hub.tracking.moving.by_features import CELL, Appearance, MotionCues, MovingObjectModel

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.transfer import to_device
+from midway_hub.batching import Batcher, Row, gather
 from midway_hub.media.clip import Frame, size_of
-from midway_hub.models.batching import Batcher, Row, gather
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.flow import FlowEstimator, FlowFrames
 from midway_hub.tracking.frame_motion import FLOW_CELL, FLOW_CELLS

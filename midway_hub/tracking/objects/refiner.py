@@ -14,8 +14,8 @@ from scipy import ndimage
 from torch import Tensor
 
 from midway_hub._utils.transfer import to_device
-from midway_hub.models.batching import Batcher
-from midway_hub.models.batching.workers import interruptible
+from midway_hub.batching import Batcher
+from midway_hub.batching.workers import interruptible
 from midway_hub.models.encoders.importing import known_source, published_weights
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import ENCODERS

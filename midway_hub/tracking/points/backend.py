@@ -13,8 +13,8 @@ from torch import Tensor
 
 from midway_hub._utils.iterators import with_keys
 from midway_hub._utils.messages import shown
+from midway_hub.batching import Batcher
 from midway_hub.media.clip import FrameSequence, VideoClip, size_of
-from midway_hub.models.batching import Batcher
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.auxiliary import auxiliary_of
 from midway_hub.tracking.points.flow_tracker import FlowTracker, decoded

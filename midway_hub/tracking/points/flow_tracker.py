@@ -15,12 +15,12 @@ import torch.nn.functional as F
 from safetensors.torch import load_file
 from torch import Tensor
 
+from midway_hub.batching import Batcher, Row, gather, mark_first
+from midway_hub.batching.workers import interruptible
 from midway_hub.hub.weight_files import WEIGHTS
 from midway_hub.media.arrays import pixels_from_array
 from midway_hub.media.clip import Frame, FrameOrigin, Pixels, size_of
 from midway_hub.media.transitions import TransitionFinder
-from midway_hub.models.batching import Batcher, Row, gather, mark_first
-from midway_hub.models.batching.workers import interruptible
 from midway_hub.models.heads.base import head_config
 from midway_hub.models.heads.flow import FlowHead
 from midway_hub.models.layers.modes import full_precision

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.transfer import to_device
-from midway_hub.models.batching.workers import parallel_map
+from midway_hub.batching.workers import parallel_map
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import FIRST_RELEASE, Release
 from midway_hub.tracking.frame_motion import ExposureChange, FrameMotion

@@ -10,6 +10,7 @@ from tiny_networks import make_minimal_net
 
 import midway_hub as mh
 from midway_hub import SegmentationOutput
+from midway_hub.batching import Batcher
 from midway_hub.inference.masks import spacing
 from midway_hub.inference.masks.per_frame import SegmentOptions
 from midway_hub.inference.masks.smoothing import smooth_along_flow
@@ -20,7 +21,6 @@ from midway_hub.jobs.segmentation import LabelJob, run_segmentation_job
 from midway_hub.media.clip import Reading
 from midway_hub.media.sources import find_clips
 from midway_hub.media.video.writer import write_video
-from midway_hub.models.batching import Batcher
 
 HEAD = {"classes": ("red", "green", "blue"), "palette": ((255, 0, 0), (0, 255, 0), (0, 0, 255))}
 SHIFT = 3  # pixels per frame

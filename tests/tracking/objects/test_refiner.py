@@ -13,9 +13,9 @@ from scipy import ndimage
 from task_values import walking
 
 import midway_hub as mh
+from midway_hub.batching import Batcher
 from midway_hub.inference.moving import function as moving
 from midway_hub.inference.objects import tracker as trackers
-from midway_hub.models.batching import Batcher
 from midway_hub.tracking.moving.by_features import MotionCues
 from midway_hub.tracking.objects import refiner as mask_refiner
 from midway_hub.tracking.objects.refiner import bundled_refiner, can_refine, refine_moving

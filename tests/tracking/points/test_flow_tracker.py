@@ -11,7 +11,7 @@ from small_heads import ALL_PAIRS
 from tiny_networks import WARPING, make_tiny_net
 
 from midway_hub import MidwayConfig, MidwayNetwork
-from midway_hub.models.batching import Batcher
+from midway_hub.batching import Batcher
 from midway_hub.models.heads.base import MissingHeadError
 from midway_hub.models.heads.flow import FlowHead, FlowSequence
 from midway_hub.models.heads.pyramid import PyramidHeadConfig

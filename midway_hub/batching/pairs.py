@@ -8,8 +8,8 @@ from itertools import count
 from typing import Self
 
 from midway_hub._utils.validation import check_integer
+from midway_hub.batching.clips import Marked
 from midway_hub.media.clip import Clip, Frame, Reading
-from midway_hub.models.batching.clips import Marked
 
 
 @dataclass(frozen=True)

@@ -17,12 +17,12 @@ from midway_hub._utils.iterators import one_behind, with_keys
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub._utils.threads import spare_cores
 from midway_hub._utils.validation import check_integer
+from midway_hub.batching.clips import Marked, results_by_clip
+from midway_hub.batching.pairs import CONSECUTIVE, Pairing
+from midway_hub.batching.rows import Row, gather
+from midway_hub.batching.transfer import upload
+from midway_hub.batching.workers import parallel_map
 from midway_hub.media.clip import Clip, Frame, VideoClip, size_of
-from midway_hub.models.batching.clips import Marked, results_by_clip
-from midway_hub.models.batching.pairs import CONSECUTIVE, Pairing
-from midway_hub.models.batching.rows import Row, gather
-from midway_hub.models.batching.transfer import upload
-from midway_hub.models.batching.workers import parallel_map
 from midway_hub.models.layers.recording import has_hooks
 from midway_hub.models.processing.geometry import Size
 from midway_hub.models.processing.validation import deferred_checks

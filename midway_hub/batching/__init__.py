@@ -6,11 +6,11 @@ A task is a chain of lazy stages. `Batcher.map` runs a stage on batches of frame
 pairs. `Batcher.map_clips` feeds the frames of many clips to such a chain, so that batches span them.
 """
 
-from midway_hub.models.batching.batcher import Batcher, check_batch
-from midway_hub.models.batching.clips import Marked, mark_first
-from midway_hub.models.batching.pairs import CONSECUTIVE, Pairing
-from midway_hub.models.batching.rows import Row, gather
-from midway_hub.models.batching.transfer import HostRows, upload
+from midway_hub.batching.batcher import Batcher, check_batch
+from midway_hub.batching.clips import Marked, mark_first
+from midway_hub.batching.pairs import CONSECUTIVE, Pairing
+from midway_hub.batching.rows import Row, gather
+from midway_hub.batching.transfer import HostRows, upload
 
 __all__ = [
     "CONSECUTIVE",

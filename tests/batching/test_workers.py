@@ -11,8 +11,8 @@ import torch
 from torch.utils.flop_counter import FlopCounterMode
 
 import midway_hub as mh
+from midway_hub.batching.workers import interruptible, map_on_host, parallel_map, with_workers
 from midway_hub.inference.core.inputs import open_clip
-from midway_hub.models.batching.workers import interruptible, map_on_host, parallel_map, with_workers
 from midway_hub.registry import FLOW_MODEL
 
 

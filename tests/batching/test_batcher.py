@@ -10,15 +10,15 @@ import pytest
 import torch
 
 import midway_hub as mh
+from midway_hub.batching import Batcher, HostRows, Row, gather, mark_first, timing, upload
+from midway_hub.batching.batcher import _count_readers
+from midway_hub.batching.readers import read_in_order
 from midway_hub.inference.core.inputs import open_clip
 from midway_hub.inference.core.models import get_estimator, get_model
 from midway_hub.inference.flow import function as flow
 from midway_hub.inference.masks.per_frame import SegmentOptions
 from midway_hub.inference.segmentation import function as segmentation
 from midway_hub.media.clip import Frame, FrameOrigin
-from midway_hub.models.batching import Batcher, HostRows, Row, gather, mark_first, timing, upload
-from midway_hub.models.batching.batcher import _count_readers
-from midway_hub.models.batching.readers import read_in_order
 from midway_hub.models.running.flow import FlowEstimator
 
 CPU = torch.device("cpu")
@@ -121,7 +121,7 @@ def test_one_frame_that_does_not_fit_raises():
 @pytest.fixture(params=[0, 1, 4], ids="{} readers".format)
 def read_ahead(request, monkeypatch):
     """The caller reads, or one thread as beside a CPU, or several as beside a GPU."""
-    monkeypatch.setattr("midway_hub.models.batching.batcher._count_readers", lambda device: request.param)
+    monkeypatch.setattr("midway_hub.batching.batcher._count_readers", lambda device: request.param)
     return bool(request.param)
 
 
@@ -170,7 +170,7 @@ def test_timing_names_the_slow_stage(read_ahead, slow, monkeypatch):
 
     if read_ahead:  # the caller's wait for a thread
         monkeypatch.setattr(
-            "midway_hub.models.batching.clips.read_in_order",
+            "midway_hub.batching.clips.read_in_order",
             lambda *args, **options: spend("reading", read_in_order(*args, **options)),
         )
     sources = [spend("reading", clip_of(*range(5))) for _ in range(2)]

@@ -6,9 +6,9 @@ from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
 from itertools import chain, islice, starmap
 
+from midway_hub.batching.readers import Room, read_in_order
+from midway_hub.batching.timing import current_timing
 from midway_hub.media.clip import Frame
-from midway_hub.models.batching.readers import Room, read_in_order
-from midway_hub.models.batching.timing import current_timing
 
 BYTES_PER_READER = 2**28  # of frames that wait for the device, for each reader but the first
 MIN_FRAME_BYTES = 2**20  # that a frame counts as, since it also keeps its clip's index

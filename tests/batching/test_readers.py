@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from midway_hub.models.batching.readers import Room, read_in_order
+from midway_hub.batching.readers import Room, read_in_order
 
 TIMEOUT = 30  # seconds, only to catch a hang
 
@@ -152,7 +152,7 @@ def test_closing_ends_threads_and_sources():
 @pytest.mark.whole
 def test_program_ends_with_open_readers():
     program = """
-from midway_hub.models.batching.readers import Room, read_in_order
+from midway_hub.batching.readers import Room, read_in_order
 def endless():
     try:
         while True:
