@@ -16,9 +16,9 @@ from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
 from midway_hub.app.clips import Clip, VideoClip
-from midway_hub.inference.core.inputs import ImageClip
 from midway_hub.inference.flow.drawing import ColourScale, common_length
 from midway_hub.media.clip import Reading
+from midway_hub.media.image_clips import ImageClip
 from midway_hub.media.labels import are_of_worlds
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.timing import Timing

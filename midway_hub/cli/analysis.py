@@ -134,10 +134,10 @@ def pca(
       midway-hub pca dog.jpg cat.jpg
       midway-hub pca clip.mp4 --every 5 --attention
     """
-    from midway_hub.inference.core.inputs import SingleImage
     from midway_hub.inference.features.drawing import FeatureSheets
     from midway_hub.media.clip import Reading, VideoClip
     from midway_hub.media.finding import files_in
+    from midway_hub.media.image_clips import SingleImage
     from midway_hub.media.outputs import check_places, checked_picture
     from midway_hub.media.sources import find_clips
     from midway_hub.media.video.writer import VIDEO_ENDINGS

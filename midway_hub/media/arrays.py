@@ -170,3 +170,18 @@ def bounds(tensor: Tensor) -> tuple[float, float]:
     extremes = torch.aminmax(values) if values.is_contiguous() else (values.amin(), values.amax())
     low, high = torch.stack(extremes).tolist()
     return low, high
+
+
+def check_dense_tensor(tensor: Tensor, name: str) -> None:
+    """Refuse tensors that do not store each of their values: nested, sparse or quantised ones, and meta tensors."""
+    if tensor.is_nested:
+        kind, advice = "a nested tensor", "stack frames of one size, or pass them one by one"
+    elif tensor.device.type == "meta":
+        kind, advice = "a meta tensor, which has a shape but no values", "create it on the network's device"
+    elif tensor.is_quantized:
+        kind, advice = f"a quantised tensor of {tensor.dtype}", "pass its dequantize()"
+    elif tensor.layout != torch.strided:
+        kind, advice = f"a tensor with layout {tensor.layout}", "pass its to_dense()"
+    else:
+        return
+    raise ValueError(f"{name} must be a dense tensor, got {kind}; {advice}")

@@ -14,11 +14,11 @@ from midway_hub.inference.flow.function import FlowInput, restore_flow
 from midway_hub.inference.masks.drawing import MOVING
 from midway_hub.inference.masks.per_frame import restore_labels
 from midway_hub.media.bars import NO_BARS, Bars, next_bars
+from midway_hub.media.frames import load_stream_frame
 from midway_hub.media.video.depth import StreamScale
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.outputs import Features, Motion
 from midway_hub.models.processing import Geometry, MidwayImageProcessor
-from midway_hub.models.processing.frames import load_stream_frame
 from midway_hub.models.running.encoded_frame import EncodedFrame, Frames, as_frame
 from midway_hub.models.running.flow_stream import FlowStream
 from midway_hub.models.storage.default_heads import with_default_head

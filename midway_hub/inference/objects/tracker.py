@@ -6,7 +6,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from midway_hub.inference.core.inputs import read_frame
 from midway_hub.inference.core.models import Device, Dtype, Model, get_model, model_for
 from midway_hub.inference.core.sizes import Size, check_size, short_side
 from midway_hub.inference.masks.drawing import Objects
@@ -14,6 +13,7 @@ from midway_hub.inference.masks.result import SegmentationResult
 from midway_hub.inference.masks.soft_edges import object_uncertainty
 from midway_hub.media.bars import NO_BARS, Bars, first_bars
 from midway_hub.media.clip import Pixels, size_of
+from midway_hub.media.image_clips import read_frame
 from midway_hub.media.labels import IGNORE
 from midway_hub.media.transitions import TransitionFinder
 from midway_hub.media.video.depth import StreamScale

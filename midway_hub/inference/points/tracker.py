@@ -10,12 +10,12 @@ from torch import Tensor
 
 from midway_hub._utils.messages import shown
 from midway_hub._utils.validation import check_integer
-from midway_hub.inference.core.inputs import read_frame
 from midway_hub.inference.core.models import Device, Dtype, Model, model_for, prepared_for
 from midway_hub.inference.core.sizes import Size, check_size, short_side
 from midway_hub.inference.points.result import TrackResult
 from midway_hub.media.bars import NO_BARS, Bars, first_bars
 from midway_hub.media.clip import Pixels, size_of
+from midway_hub.media.image_clips import read_frame
 from midway_hub.media.transitions import TransitionWarning
 from midway_hub.media.video.depth import StreamScale
 from midway_hub.models.layers.flow import resize_flow

@@ -17,7 +17,7 @@ texture as near infrared does, is ignored.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from midway_hub.models.processing.frames import load_clips, load_frame, load_frames
+from midway_hub.media.frames import load_clips, load_frame, load_frames
 from midway_hub.models.processing.geometry import Geometry, Placement
 from midway_hub.models.processing.normalisation import IMAGENET, Normalisation
 from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD

@@ -14,10 +14,10 @@ from transformers.image_processing_utils import BaseImageProcessor, BatchFeature
 
 from midway_hub._utils.files.addresses import SavedLocally
 from midway_hub.media.arrays import compact_pixels
+from midway_hub.media.frames import load_clips, load_frames, nesting, stack
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.outputs import FlowOutput
 from midway_hub.models.processing.description import fit_in_words, placement_in_words
-from midway_hub.models.processing.frames import load_clips, load_frames, nesting, stack
 from midway_hub.models.processing.geometry import (
     FITS,
     Geometry,

@@ -6,10 +6,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from midway_hub.media.arrays import FLOATS
+from midway_hub.media.arrays import FLOATS, check_dense_tensor
 from midway_hub.models.outputs import FlowOutput
 from midway_hub.models.processing.geometry import UNDO_MODES, Geometry, by, from_model
-from midway_hub.models.processing.validation import check_dense_tensor
 
 
 def undo_dense(dense: Tensor, geometry: Geometry, mode: str, fill: float) -> Tensor | list[Tensor]:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from midway_hub._utils.transfer import Download
 from midway_hub._utils.warnings import warn_user
-from midway_hub.media.arrays import FLOATS, bounds
+from midway_hub.media.arrays import FLOATS, bounds, check_dense_tensor
 from midway_hub.models.processing.normalisation import Normalisation
 
 USUAL = 8.0
@@ -23,21 +23,6 @@ FUNCTIONS_HINT = (
     "For paths, PIL images and arrays, call midway_hub.flow, segment, track, embed or motion with model=net, such as "
     'midway_hub.flow("a.png", "b.png", model=net); or convert them with net.image_processor, a MidwayImageProcessor'
 )
-
-
-def check_dense_tensor(tensor: Tensor, name: str) -> None:
-    """Refuse tensors that do not hold their values one by one: nested, sparse or quantised ones, and meta tensors."""
-    if tensor.is_nested:
-        seen, advice = "a nested tensor", "stack frames of one size, or pass them one by one"
-    elif tensor.device.type == "meta":
-        seen, advice = "a meta tensor, which has a shape but no values", "create it on the network's device"
-    elif tensor.is_quantized:
-        seen, advice = f"a quantised tensor of {tensor.dtype}", "pass its dequantize()"
-    elif tensor.layout != torch.strided:
-        seen, advice = f"a tensor with layout {tensor.layout}", "pass its to_dense()"
-    else:
-        return
-    raise ValueError(f"{name} must be a dense tensor, got {seen}; {advice}")
 
 
 def lengths(vectors: Tensor) -> Tensor:

@@ -23,11 +23,11 @@ from midway_hub.hub import repository  # noqa: F401  # bounds the timeouts of tr
 from midway_hub.media.clip import VideoClip
 from midway_hub.media.download_cache import cached_download
 from midway_hub.media.finding import kind_of
+from midway_hub.media.frames import load_clips, nesting
 from midway_hub.media.series import select_frames
 from midway_hub.media.video.images import FOLDER_FPS
 from midway_hub.media.video.timing import is_torchcodec_decoder, read_torchcodec_decoder
 from midway_hub.models.processing.clip_sampling import NUM_FRAMES, sample_positions, section_slices, square_processor
-from midway_hub.models.processing.frames import load_clips, nesting
 from midway_hub.models.processing.normalisation import Normalisation
 from midway_hub.models.processing.processor import MidwayImageProcessor, normalisation
 from midway_hub.registry import DEFAULT_SIDE, IMAGENET_MEAN, IMAGENET_STD

@@ -7,8 +7,8 @@ import torch.nn.functional as F
 
 import midway_hub as mh
 from midway_hub import MidwayNetwork
-from midway_hub.inference.core.inputs import ImageClip
 from midway_hub.inference.flow.function import estimate_flow, predict
+from midway_hub.media.image_clips import ImageClip
 from midway_hub.models.layers.candidates import SHARPNESS, soft_peak
 from midway_hub.models.layers.correlation import local_correlation
 from midway_hub.models.running.flow import flow_sequence, predict_flow

@@ -8,10 +8,17 @@ import torch
 from PIL import Image
 from torch import Tensor
 
-from midway_hub.media.arrays import colour_values, compact_pixels, is_uint16, layout, pixels_from_array, unit_pixels
+from midway_hub.media.arrays import (
+    check_dense_tensor,
+    colour_values,
+    compact_pixels,
+    is_uint16,
+    layout,
+    pixels_from_array,
+    unit_pixels,
+)
 from midway_hub.media.picture_files import opened_picture, upright_pixels
 from midway_hub.media.video.depth import StreamScale, default_range
-from midway_hub.models.processing.validation import check_dense_tensor
 
 ACCEPTED = "a path, an http(s) URL, a PIL image, a numpy array (H, W, 3), a torch tensor (3, H, W), or lists of them"
 
