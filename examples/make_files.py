@@ -16,6 +16,10 @@ with open_video(sample_clip()) as video:
     write_video("videos/walk.mp4", video.get_frames(range(187, 242)), fps=video.fps)
     write_video("actions/forward/walk.mp4", video.get_frames(range(187, 242)), fps=video.fps)
     write_video("actions/backward/walk.mp4", video.get_frames(range(187, 242))[::-1], fps=video.fps)
+    for split, frames in {"train": range(137, 187), "test": range(187, 242)}.items():
+        for label, step in {"forward": 1, "backward": -1}.items():
+            Path("clips", split, label).mkdir(parents=True, exist_ok=True)
+            write_video(f"clips/{split}/{label}/clip.mp4", video.get_frames(frames)[::step], fps=20)
     for name, number in {"a.png": 187, "b.png": 189, "street.jpg": 150}.items():
         Image.fromarray(video.get_frames([number])[0]).save(name)
 shutil.copy("videos/walk.mp4", "clip.mp4")

@@ -52,6 +52,7 @@ nav:
       - Installation: docs/installation.md
       - The tasks: docs/guide.md
       - The network: docs/network.md
+      - Training on features: docs/datasets.md
       - Finetuning: docs/finetuning.md
       - Pretraining: docs/training.md
       - Results: docs/numbers.md

@@ -23,7 +23,7 @@ from midway_hub.training.data.flow import FLOW_DATASETS
 from midway_hub.training.data.flow import registry as datasets
 from midway_hub.training.methods import METHODS
 
-WALKTHROUGHS = {"extending.md", "training.md", "finetuning.md", "data.md"}
+WALKTHROUGHS = {"extending.md", "training.md", "finetuning.md", "data.md", "datasets.md"}
 """Pages whose blocks build on each other. On all others, each block must run by itself."""
 SLOW = {"training.md", "finetuning.md", "data.md", "evaluation.md"}
 
@@ -161,6 +161,11 @@ def test_card_calls_its_model(name, folder):
     assert calls
     with torch.no_grad():
         exec(code, {"net": net})
+
+
+def test_page_shows_the_example_of_training_on_features():
+    _, code = (ROOT / "examples/train_on_features.py").read_text(encoding="utf-8").split('"""\n\n', 1)
+    assert code.strip() in [block.code.strip() for block in blocks_of(DOCS / "datasets.md")]
 
 
 def test_every_snippet_of_the_guide_is_run():
