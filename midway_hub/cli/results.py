@@ -10,7 +10,7 @@ import typer
 from midway_hub._utils import console
 
 if TYPE_CHECKING:
-    from midway_hub.jobs.runner import JobResult
+    from midway_hub.jobs.job import JobResult
     from midway_hub.jobs.sharing import Shares
 
 UNFINISHED = "the last shard to finish writes the table"

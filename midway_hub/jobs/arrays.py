@@ -13,8 +13,8 @@ from midway_hub.inference.core.array_files import FileFormat, Spool
 from midway_hub.inference.core.stored_models import name_to_store
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.file_job import FileJob, FileTask
+from midway_hub.jobs.job import Finish, Outcome, Report, Written
 from midway_hub.jobs.pipeline import batched_outcomes
-from midway_hub.jobs.runner import Finish, Outcome, Report, Written
 from midway_hub.media.sources import Sources, StrPath
 from midway_hub.models.processing.validation import need_finite
 

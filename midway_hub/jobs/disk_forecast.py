@@ -7,12 +7,10 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from midway_hub.jobs.job import Job, Task
 from midway_hub.media.video import VideoError
-
-if TYPE_CHECKING:
-    from midway_hub.jobs.runner import Job, Task
 
 MAX_MEASURED = 8  # sources of each kind
 MEASURED_SHARE = 0.1  # of the sources of each kind, so that a job of a few long videos warns early too

@@ -11,10 +11,10 @@ from midway_hub._utils.files.reuse import IDENTITY, without_identity
 from midway_hub._utils.messages import some_of
 from midway_hub.inference.core.stored_models import name_to_store
 from midway_hub.jobs.disk_forecast import SAMPLE_FPS
+from midway_hub.jobs.job import Job, Task
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
 from midway_hub.jobs.records import ARCHIVE, MISREAD, claim_folder, read_record, record_lock, refuse_conflicts
-from midway_hub.jobs.runner import Job, Task
 from midway_hub.media.clip import Reading
 from midway_hub.media.sources import Source
 from midway_hub.migrations.result_folders import EarlierInputs, adaptive_videos, kept_by_overwriting

@@ -16,9 +16,9 @@ from midway_hub._utils.files.atomic import whole_file, write_text
 from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.messages import some_of
 from midway_hub.jobs.arrays import ArrayJob
+from midway_hub.jobs.job import JobResult
 from midway_hub.jobs.receipts import Receipt, describe_edits
 from midway_hub.jobs.records import OutputExistsError
-from midway_hub.jobs.runner import JobResult
 from midway_hub.jobs.truncation import inspect_arrays
 from midway_hub.media.checksums import INPUT_CHECKSUM, fill_checksum, read_checksum, verify_checksum
 from midway_hub.media.identity import InputFiles

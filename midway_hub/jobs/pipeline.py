@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, closing
 from functools import partial
 from typing import Any
 
-from midway_hub.jobs.runner import Finish, Outcome, Report, Task, Written
+from midway_hub.jobs.job import Finish, Outcome, Report, Task, Written
 
 
 def batched_outcomes[TaskT: Task, Opened, Result](

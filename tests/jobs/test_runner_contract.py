@@ -36,10 +36,10 @@ def replace_or_die(source, target, replace=os.replace):
 
 event, _, threads = sys.argv.pop(1).partition(", ")
 if threads:  # as beside a GPU
-    from midway_hub.jobs import runner
+    from midway_hub.jobs.job import Job
     from midway_hub.batching import batcher
     os.process_cpu_count = lambda: 16
-    runner.Job.writers = 4
+    Job.writers = 4
     batcher._count_readers = lambda device: 4
 if event == "kill":  # when an output is complete, but does not have its name yet
     os.replace = replace_or_die

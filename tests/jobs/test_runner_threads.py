@@ -7,9 +7,9 @@ from extraction import make_video
 
 from midway_hub.inference.core.array_files import Spool
 from midway_hub.inference.flow.function import FlowOptions
-from midway_hub.jobs import runner
 from midway_hub.jobs.features import extract_features
 from midway_hub.jobs.flow import run_flow_job
+from midway_hub.jobs.job import Job
 from midway_hub.jobs.receipt_store import RECEIPTS
 from midway_hub.media.clip import Reading
 from midway_hub.media.sources import Source
@@ -21,7 +21,7 @@ NAMES = ["a.mp4", "b.mp4", "c.mp4", "d.mp4"]
 @pytest.fixture(autouse=True)
 def threads(monkeypatch):
     monkeypatch.setattr("os.process_cpu_count", lambda: 16)
-    monkeypatch.setattr(runner.Job, "writers", 4)
+    monkeypatch.setattr(Job, "writers", 4)
 
 
 @pytest.fixture
