@@ -1,16 +1,21 @@
-"""Work that runs behind the calling thread, such as drawing and writing: in order, and within a bound."""
+"""Work that runs beside the calling thread, such as reading, drawing and writing: in order, and within a bound."""
 
+import atexit
 import contextvars
 import math
+import threading
+import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from functools import partial
+from queue import SimpleQueue
 from typing import Self
 
 from midway_hub._utils.launch import cores_per_process, current_launch
 
 MAX_THREADS = 8  # of a pool; each keeps a frame and what it makes of it
+READ_TIMEOUT = 2.0  # seconds that closing waits for a read in progress, whose disk or server may have stalled
 
 
 def spare_cores() -> int:
@@ -20,15 +25,24 @@ def spare_cores() -> int:
 
 
 class OrderedPool[R]:
-    """Threads whose results and errors come in the order of the tasks. When its context ends, it waits for them.
+    """Threads whose results and errors come in the order of the tasks. Each task sees the caller's context variables.
 
-    With 0 threads, a task runs as it is submitted.
+    It does not use a `ThreadPoolExecutor`, which takes no work once the main thread has ended, and which keeps the
+    program from exiting while a task is stalled.
+
+    Args:
+        name: The name of the threads.
+        threads: How many tasks run at once. With 0, a task runs as it is submitted.
+        close_timeout: Seconds after which `close` stops waiting. It is only for tasks that write nothing.
     """
 
-    def __init__(self, name: str, threads: int) -> None:
-        self._executor = ThreadPoolExecutor(max(1, threads), thread_name_prefix=name)
-        self._pending: deque[Future[R]] = deque()
+    def __init__(self, name: str, threads: int, *, close_timeout: float | None = None) -> None:
+        self._name = name
         self._threads = threads
+        self._close_timeout = close_timeout
+        self._workers: list[threading.Thread] = []
+        self._tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None ends a worker
+        self._pending: deque[Future[R]] = deque()
 
     def __len__(self) -> int:
         """The tasks whose results have not been read."""
@@ -36,14 +50,13 @@ class OrderedPool[R]:
 
     def submit(self, task: Callable[[], R]) -> None:
         """Queue a task. Read `ready` after each, which bounds the queue."""
-        if self._threads:
-            try:
-                self._pending.append(self._executor.submit(contextvars.copy_context().run, task))
-                return
-            except RuntimeError:  # executors take no work once the main thread has ended, though other threads go on
-                self._executor.shutdown()
         future: Future[R] = Future()
-        future.set_result(task())
+        if self._threads:
+            if len(self._workers) < self._threads:
+                self._start_worker()
+            self._tasks.put(partial(contextvars.copy_context().run, _run_task, task, future))
+        else:
+            future.set_result(task())
         self._pending.append(future)
 
     def ready(self) -> Iterator[R]:
@@ -56,11 +69,44 @@ class OrderedPool[R]:
         while self._pending:
             yield self._pending.popleft().result()
 
+    def close(self) -> None:
+        """Wait for the tasks, and end the threads."""
+        workers, self._workers = self._workers, []
+        if not workers:
+            return
+        atexit.unregister(self.close)
+        for _ in workers:
+            self._tasks.put(None)
+
+        deadline = None if self._close_timeout is None else time.monotonic() + self._close_timeout
+        for worker in workers:
+            if worker is not threading.current_thread():  # the garbage collector closes generators in any thread
+                worker.join(None if deadline is None else deadline - time.monotonic())
+
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._executor.shutdown()
+        self.close()
+
+    def _start_worker(self) -> None:
+        worker = threading.Thread(target=self._serve, name=self._name, daemon=True)
+        worker.start()
+        if not self._workers:
+            atexit.register(self.close)  # an unfinished generator may keep the pool open until the program ends
+        self._workers.append(worker)
+
+    def _serve(self) -> None:
+        while task := self._tasks.get():
+            task()
+            del task  # an idle thread must not keep a frame in memory
+
+
+def _run_task[R](task: Callable[[], R], future: Future[R]) -> None:
+    try:
+        future.set_result(task())
+    except BaseException as error:
+        future.set_exception(error)
 
 
 def map_in_threads[T, R](function: Callable[[T], R], items: Iterable[T], threads: int | None = None) -> Generator[R]:
