@@ -8,7 +8,7 @@ from itertools import chain, islice, starmap
 
 from midway_hub.batching.readers import Room, read_in_order
 from midway_hub.batching.timing import current_timing
-from midway_hub.media.clip import Frame
+from midway_hub.media.clip import DECODED_TOGETHER, Frame
 
 BYTES_PER_READER = 2**28  # of frames that wait for the device, for each reader but the first
 MIN_FRAME_BYTES = 2**20  # that a frame counts as, since it also keeps its clip's index
@@ -80,7 +80,7 @@ class _ClipStream:
         def room(event: Marked[Frame] | _End) -> Room:
             if isinstance(event, _End):
                 return Room(MIN_FRAME_BYTES, 1)
-            return Room(max(event[1].pixels.nbytes, MIN_FRAME_BYTES), frames_ahead(event[1]))
+            return Room(max(event[1].pixels.nbytes, MIN_FRAME_BYTES), max(frames_ahead(event[1]), DECODED_TOGETHER))
 
         sources = starmap(self._read, enumerate(clips))
         if readers:

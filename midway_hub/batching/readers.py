@@ -1,8 +1,6 @@
 """Reading several clips at once in threads, while their frames are handed on in order."""
 
 import atexit
-import contextvars
-import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -10,6 +8,8 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
+
+from midway_hub._utils.threads import READ_TIMEOUT, OrderedPool
 
 
 class Room(NamedTuple):
@@ -35,13 +35,12 @@ def read_in_order[T](
         threads: The most sources that are open at once.
         max_bytes: How far the later sources are read. The one whose turn it is stays `Room.ahead` items ahead.
     """
-    is_finalizing = sys.is_finalizing  # by then the threads have ended, and this module's names may be gone
-    readers = _Readers(iter(sources), room, threads, max_bytes)
-    try:
-        yield from readers.items()
-    finally:
-        if not is_finalizing():
-            readers.close()
+    buffer = _Buffer(iter(sources), room, threads, max_bytes)
+    with OrderedPool[None]("reader", threads, close_timeout=READ_TIMEOUT) as pool, closing(buffer):
+        for _ in range(threads):
+            pool.submit(buffer.fill)
+        atexit.register(buffer.close)  # it runs before the pool's own handler, which then has nothing to wait for
+        yield from buffer.items()
 
 
 @dataclass
@@ -54,33 +53,27 @@ class _Queue[T]:
     error: BaseException | None = None
 
 
-class _Readers[T]:
+class _Buffer[T]:
+    """A bounded queue for each source. Several threads fill them, and the caller empties them in order."""
+
     def __init__(
         self, sources: Iterator[Generator[T]], room: Callable[[T], Room], threads: int, max_bytes: int
     ) -> None:
         self._sources = sources
         self._room = room
+        self._threads = threads
         self._max_bytes = max_bytes
         self._queues: deque[_Queue[T]] = deque()
         self._bytes = 0
         self._count = 0
         self._is_closed = False
-        self._consumer = threading.current_thread()
         self._has_sources = True
         self._changed = threading.Condition()
         self._taking = threading.Lock()  # held while the next source is taken, which may open a file
-        self._threads = [
-            threading.Thread(target=contextvars.copy_context().run, args=(self._serve,), name="reader", daemon=True)
-            for _ in range(threads)
-        ]
 
     def items(self) -> Iterator[T]:
-        atexit.register(self.close)  # a thread that is inside a decoder when the interpreter ends aborts the process
-        for thread in self._threads:
-            thread.start()
-
+        """Yield the items in order. A source's error follows its items."""
         while True:
-            self._consumer = threading.current_thread()
             with self._changed:
                 self._changed.wait_for(self._has_next)
                 queue = self._queues[0]
@@ -98,20 +91,16 @@ class _Readers[T]:
             yield item
 
     def close(self) -> None:
-        """Stop the threads, and wait until they have closed their sources."""
+        """Let the threads close their sources and return from `fill`."""
+        if self._is_closed:  # by the exit handler; this module's names may be gone by now
+            return
+        atexit.unregister(self.close)
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()
-        # The garbage collector closes generators in any thread, also in one that a reader is waiting for.
-        if threading.current_thread() in (self._consumer, threading.main_thread()):
-            for thread in filter(threading.Thread.is_alive, self._threads):
-                thread.join()
-            atexit.unregister(self.close)
 
-    def _has_next(self) -> bool:
-        return bool(self._queues) and (bool(self._queues[0].items) or self._queues[0].is_complete)
-
-    def _serve(self) -> None:
+    def fill(self) -> None:
+        """Read one source after another, until none is left or the buffer is closed."""
         while not self._is_closed:
             queue: _Queue[T] = _Queue()
             try:
@@ -127,6 +116,9 @@ class _Readers[T]:
                 with self._changed:
                     queue.is_complete = True
                     self._changed.notify_all()
+
+    def _has_next(self) -> bool:
+        return bool(self._queues) and (bool(self._queues[0].items) or self._queues[0].is_complete)
 
     def _take_source(self, queue: _Queue[T]) -> Generator[T] | None:
         """Give a queue its place in the order, and return its source; None if there is none left."""
@@ -149,9 +141,8 @@ class _Readers[T]:
             if queue is self._queues[0]:
                 return len(queue.items) < ahead
             # More than one source per thread gains little, so further ones get only a thread's share of the bytes.
-            threads = len(self._threads)
-            is_near = any(queue is each for each in islice(self._queues, threads + 1))
-            return self._count < ahead or self._bytes < self._max_bytes // (1 if is_near else threads)
+            is_near = any(queue is each for each in islice(self._queues, self._threads + 1))
+            return self._count < ahead or self._bytes < self._max_bytes // (1 if is_near else self._threads)
 
         with self._changed:
             queue.items.append((item, size))

@@ -239,7 +239,7 @@ class Clip(ABC):
         return self.iterate()
 
     def iterate(self, batch: int = DECODED_TOGETHER) -> Iterator[Frame]:
-        """Yield the frames in order; of a video, the next `batch` frames are decoded in the background."""
+        """Yield the frames in order; a video is decoded in the calling thread, `batch` frames at a time."""
         return (self._frame(number, self._read_one(number)) for number in self.numbers)
 
     def frame(self, position: int, pixels: Pixels | None = None) -> Frame:
@@ -406,7 +406,7 @@ class VideoClip(Clip):
             batch = 1 if isinstance(video, ImageReader) else batch  # so that a bad image loses no frame before it
             readable = self.numbers[: bisect_left(self.numbers, len(video))]  # the file may have changed since
             done = 0
-            for numbers, frames in video.read_ahead(readable, batch):
+            for numbers, frames in video.read_batches(readable, batch):
                 done += len(frames)
                 yield from map(self._frame, numbers.tolist(), frames, strict=False)
         if done != len(self.numbers):

@@ -9,7 +9,6 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from fractions import Fraction
@@ -19,6 +18,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from midway_hub._utils.threads import READ_TIMEOUT, OrderedPool
 from midway_hub._utils.timestamps import has_early_pauses
 from midway_hub.media.video.depth import (
     NARROW_RANGE,
@@ -143,24 +143,27 @@ class FrameReader(ABC):
         self._check_usable()
         if not isinstance(indices, Iterable):
             raise TypeError(f"indices must be a sequence of frame numbers, got {indices!r}; pass [{indices!r}]")
-        wanted = np.array([self._position(i) for i in indices], dtype=np.int64)
-        frames = np.empty((len(wanted), self.height, self.width, 3), np.uint8)
+        numbers = np.array([self._position(i) for i in indices], dtype=np.int64)
+        with self._reading():
+            return self._stacked_frames(numbers, full_depth=full_depth)
+
+    def _stacked_frames(self, indices: np.ndarray, *, full_depth: bool) -> np.ndarray:
+        """Decode frames of valid numbers, in any order, into one array."""
+        frames = np.empty((len(indices), self.height, self.width, 3), np.uint8)
         places: dict[int, list[int]] = {}
-        for place, number in enumerate(wanted.tolist()):
+        for place, number in enumerate(indices.tolist()):
             places.setdefault(number, []).append(place)
         numbers = sorted(places)
-        with self._reading():
-            for number, frame in zip(numbers, self._converted(numbers, full_depth), strict=True):
-                if frame.dtype != np.uint8 and frames.dtype == np.uint8:
-                    frames = to_unit_range(frames)
-                for place in places[number]:  # a list as the index would copy more slowly
-                    frames[place] = frame if frame.dtype == frames.dtype else to_unit_range(frame)
+        for number, frame in zip(numbers, self._converted(numbers, full_depth), strict=True):
+            if frame.dtype != np.uint8 and frames.dtype == np.uint8:
+                frames = to_unit_range(frames)
+            for place in places[number]:  # a list as the index would copy more slowly
+                frames[place] = frame if frame.dtype == frames.dtype else to_unit_range(frame)
         return frames
 
     def _separate_frames(self, indices: np.ndarray) -> list[np.ndarray]:
         """Do as `get_frames` at full depth for increasing numbers, if possible without copying the frames."""
-        with self._reading():
-            frames = list(self._converted([self._position(number) for number in indices], full_depth=True))
+        frames = list(self._converted([self._position(number) for number in indices], full_depth=True))
         if all(frame.flags.c_contiguous and frame.flags.writeable and frame.shape[2] == 3 for frame in frames):
             return frames
 
@@ -171,16 +174,17 @@ class FrameReader(ABC):
         return list(batch)
 
     @contextmanager
-    def _reading(self) -> Iterator[None]:
-        """Keep the decoder for this thread, and open."""
+    def _reading(self, iterated: Sequence[int] | None = None) -> Iterator[None]:
+        """Keep the decoder for this thread, and open. `iterated` are all frames of the iteration that is reading."""
+        self._check_usable()  # in a forked child, the lock may belong to a thread that is not there
         with self._decoding:
             self._check_usable()  # while this waited, it may have been closed
-            self._busy = True
+            self._busy, self._iterated = True, iterated
             try:
                 yield
             finally:
-                self._busy = False
-                if self._pid is None:  # closed meanwhile, by what was cleaned up in this very thread
+                self._busy, self._iterated = False, None
+                if self._pid is None:  # closed meanwhile, by the garbage collector or because the read had stalled
                     self._release()
 
     def _converted(self, numbers: Sequence[int], full_depth: bool) -> Iterator[np.ndarray]:
@@ -201,8 +205,7 @@ class FrameReader(ABC):
 
     def has_narrow_range(self) -> bool:
         """Return whether frames have more than 8 bits and use so few of their values that they should be stretched."""
-        with self._decoding:
-            self._check_usable()
+        with self._reading():
             first = list(self._decodable([0]))
             if all(frame.dtype == np.uint8 for frame in first) or np.ptp(value_range(first)) >= NARROW_RANGE:
                 return False
@@ -264,33 +267,53 @@ class FrameReader(ABC):
         """
         if step < 1 or batch < 1:
             raise ValueError(f"step and batch must be at least 1, got step={step} and batch={batch}")
-        read = partial(self.get_frames, full_depth=full_depth)
-        return self._batches_ahead(read, range(len(self))[start:stop:step], batch)
+        numbers = range(len(self))[start:stop:step]
+        batches = self._batches(partial(self._stacked_frames, full_depth=full_depth), numbers, batch)
+        return self._one_ahead(batches, count=math.ceil(len(numbers) / batch))
 
-    def read_ahead(self, numbers: Sequence[int], batch: int) -> Iterator[tuple[np.ndarray, list[np.ndarray]]]:
-        """Do as `iterate` at full depth for any increasing frame numbers. A batch is a list of frames."""
-        return self._batches_ahead(self._separate_frames, numbers, batch)
+    def read_batches(self, numbers: Sequence[int], batch: int) -> Iterator[tuple[np.ndarray, list[np.ndarray]]]:
+        """Yield batches of any increasing frame numbers, each with a list of its frames at full depth.
 
-    def _batches_ahead[T](
+        Unlike `iterate`, it decodes in the calling thread, so that the caller decides how far to read ahead.
+        """
+        return self._batches(self._separate_frames, numbers, batch)
+
+    def _batches[T](
         self, read: Callable[[np.ndarray], T], numbers: Sequence[int], batch: int
     ) -> Iterator[tuple[np.ndarray, T]]:
-        batches = [np.array(numbers[at : at + batch], np.int64) for at in range(0, len(numbers), batch)]
-        coming = self._read_beside(partial(read, batches[0]), numbers) if batches else None
-        for following, current in enumerate(batches, start=1):
-            assert coming is not None
-            self._check_usable()  # in a forked child nobody would ever answer
-            frames = coming.result()
-            if following < len(batches):
-                coming = self._read_beside(partial(read, batches[following]), numbers)
+        for start in range(0, len(numbers), batch):
+            current = np.array(numbers[start : start + batch], np.int64)
+            with self._reading(iterated=numbers):
+                frames = read(current)
             yield current, frames
 
+    def _one_ahead[T](self, batches: Iterator[T], count: int) -> Iterator[T]:
+        """Pass on `count` batches, while a thread decodes the next."""
+        with OrderedPool[T]("reader", threads=1, close_timeout=READ_TIMEOUT) as pool:
+            for position in range(count):
+                self._check_usable()  # a forked child has no thread that would ever answer
+                if position == 0:
+                    pool.submit(batches.__next__)
+                (current,) = pool.remaining()
+                if position + 1 < count:
+                    pool.submit(batches.__next__)
+                yield current
+
     def close(self) -> None:
-        """Release the file and the decoder; safe to call more than once."""
-        if self._pid == os.getpid():
-            with self._decoding:
-                was_open, self._pid = self._pid is not None, None
+        """Release the file and the decoder; safe to call more than once.
+
+        If a read in another thread does not end within two seconds, that thread releases them when it does.
+        """
+        if self._pid != os.getpid():
+            return
+        is_locked = self._decoding.acquire(timeout=READ_TIMEOUT)
+        was_open, self._pid = self._pid is not None, None
+        if is_locked:
+            try:
                 if was_open and not self._busy:
                     self._release()
+            finally:
+                self._decoding.release()
 
     def __enter__(self) -> FrameReader:
         return self
@@ -305,23 +328,6 @@ class FrameReader(ABC):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.path.name}: {len(self)} frames of {self.width}x{self.height}>"
-
-    def _read_beside[T](self, read_batch: Callable[[], T], iterated: Sequence[int]) -> Future[T]:
-        """Decode in a thread; a plain one, as pools take no more work once the main thread is done."""
-        coming: Future[T] = Future()
-
-        def read() -> None:
-            with self._decoding:
-                self._iterated = iterated
-                try:
-                    coming.set_result(read_batch())
-                except BaseException as error:
-                    coming.set_exception(error)
-                finally:
-                    self._iterated = None
-
-        threading.Thread(target=read, name="next frames").start()
-        return coming
 
     def _check_usable(self) -> None:
         if self._pid is None:

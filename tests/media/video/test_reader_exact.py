@@ -173,7 +173,7 @@ def test_pictures_are_turned_and_mirrored_as_the_display_matrix_says(made, tmp_p
     with open_video(made("key frames only.mp4")) as straight, open_video(path) as reader:
         expected = turned(straight.get_frames([9])[0])
         np.testing.assert_array_equal(reader.get_frames([9])[0], expected)
-        [(_, [frame])] = reader.read_ahead([9], 1)
+        [(_, [frame])] = reader.read_batches([9], 1)
         np.testing.assert_array_equal(frame, expected)
         assert frame.flags.c_contiguous
         assert (reader.height, reader.width) == expected.shape[:2]

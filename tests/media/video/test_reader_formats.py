@@ -106,10 +106,10 @@ def write_noise(path, codec, pixel_format, width):
 
 @pytest.mark.parametrize("width", [64, 50])  # FFmpeg pads the rows of the second
 @pytest.mark.parametrize(("codec", "pixel_format"), [("ffv1", "yuv420p"), ("ffv1", "gray16le"), ("png", "rgb24")])
-def test_frames_read_ahead_belong_to_the_caller(tmp_path, codec, pixel_format, width):
+def test_frames_of_batches_belong_to_the_caller(tmp_path, codec, pixel_format, width):
     with open_video(write_noise(tmp_path / "clip.nut", codec, pixel_format, width)) as video:
         expected = video.get_frames(range(6), full_depth=True)
-        frames = [frame for _, batch in video.read_ahead(range(6), 2) for frame in batch]
+        frames = [frame for _, batch in video.read_batches(range(6), 2) for frame in batch]
         np.testing.assert_array_equal(frames, expected, strict=True)
         assert all(frame.flags.c_contiguous for frame in frames)
 
