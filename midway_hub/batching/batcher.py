@@ -80,6 +80,7 @@ class Batcher:
         self._overlaps = device.type == "cuda" and overlap and batch != 1 and not is_hooked
         self._fitting: dict[Sizes, int] = {}  # the largest batch that may fit into memory, once one has not
         self._largest: dict[Sizes, int] = {}  # the largest that has run since the task was started
+        self._logged_causes: set[str] = set()  # of repeated batches
         self._max_frames, self._max_pixels = _default_limits(device)
 
     @classmethod
@@ -279,17 +280,25 @@ class Batcher:
     def _map_overlapped[T, R](
         self, function: Callable[[list[T]], Iterable[R]], batches: Iterable[tuple[list[T], Sizes]]
     ) -> Iterator[R]:
-        """Do as `_map`, a batch behind the device. A batch that fails in any way is repeated by `_map`."""
+        """Do as `_map`, a batch behind the device.
+
+        A batch that fails in any way is repeated by `_map`. That halves the speed, so each cause is logged once.
+        """
+
+        def repeat(batch: list[T], sizes: Sizes, cause: str, details: str) -> Iterator[R]:
+            if cause not in self._logged_causes:
+                self._logged_causes.add(cause)
+                logger.warning("Repeating a batch of %d frames after %s: %s", len(batch), cause, details)
+            return self._map(function, [(batch, sizes)])
 
         def launch(batch: list[T], sizes: Sizes) -> Callable[[], Iterable[R]]:
             self._largest[sizes] = max(len(batch), self._largest.get(sizes, 1))
-            repeat = partial(self._map, function, [(batch, sizes)])
             try:
                 with deferred_checks() as have_passed:
                     results = function(batch)
-            except Exception:
-                return repeat
-            return lambda: results if have_passed() else repeat()
+            except Exception as error:
+                return partial(repeat, batch, sizes, type(error).__name__, str(error))
+            return lambda: results if have_passed() else repeat(batch, sizes, "a failed check", "values out of range")
 
         for read in one_behind(starmap(launch, batches)):
             yield from read()

@@ -6,6 +6,7 @@ A step that runs no network uses `map_on_host`, which also has workers beside a 
 """
 
 import atexit
+import contextvars
 import ctypes
 import math
 import threading
@@ -173,7 +174,7 @@ class _Pool:
     def submit[R](self, task: Callable[[], R]) -> Future[R]:
         future: Future[R] = Future()
         with self._changed:
-            self._queue[future] = task
+            self._queue[future] = partial(contextvars.copy_context().run, task)
             self._changed.notify()
         return future
 

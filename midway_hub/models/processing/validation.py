@@ -176,6 +176,10 @@ def check_values(frames: Tensor, name: str, normalisation: Callable[[], Normalis
 
 
 def _is_called_by_task() -> bool:
-    """Return whether this package has prepared the frames itself. A grey frame lies in [0, 1] when normalised too."""
+    """Return whether this package has prepared the frames itself. A grey frame lies in [0, 1] when normalised too.
+
+    This runs only on the way to the warning. A flag would have to be set by every task and evaluation that calls a
+    network.
+    """
     modules = (frame.f_globals.get("__name__", "").split(".") for frame, _ in traceback.walk_stack(None))
     return any(parts[0] == "midway_hub" and parts[1:2] != ["models"] for parts in modules)
