@@ -268,6 +268,10 @@ class MidwayNetwork(MidwayPreTrainedModel):
             ValueError: The network has no dynamics. The state or the features lack a block, have another shape, or
                 were loaded from a file that other weights computed. The latents have another shape or grid, lack a
                 level, are not finite, or skip between pairs.
+
+        Note:
+            When the weights are compared, a saved, renamed or half-precision copy counts as the same network. Features
+            and states that were computed in memory are not compared, so they stay usable while you train.
         """
         return roll_out(self, frame, latents)
 

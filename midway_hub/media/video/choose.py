@@ -80,8 +80,17 @@ def open_video(
         automatically.
 
         Pixels of 16 bits are scaled to the smallest bit depth that fits the whole clip, which is read once to find it.
-        The first frame sets the scale of an iterator, a `MotionStream` or a frame-by-frame tracker, and a frame that
-        outgrows it raises a ValueError. Colour clips are rounded to 8 bits after scaling.
+        The first frame sets the scale of an iterator, a `MotionStream` or a frame-by-frame tracker. Later values that
+        exceed this scale by up to a quarter are clipped, and larger ones raise a ValueError. Colour clips are rounded
+        to 8 bits after scaling.
+
+        Times are seconds since the first frame, and come from the video's timestamps. Irregular ones are repaired:
+
+        - Frames with the same timestamp get increasing times, within one frame of the stored time.
+        - A frame without a timestamp follows the preceding frame at the video's usual interval.
+        - If the clock starts again, as in joined recordings, the times continue after the preceding frame.
+        - A stream without a container, such as a `.h264` or `.hevc` file, has the frame rate in its header. If the
+          header has none, 25 frames per second are assumed, with a warning.
     """
     if reader != "auto" and reader not in READERS:
         close = difflib.get_close_matches(str(reader), ["auto", *READERS])
