@@ -1,4 +1,4 @@
-# A release, for a tag such as v0.7.0. Every step is a target of the Makefile; see docs/releasing.md.
+# A release, for a tag such as v0.8.0. Every step is a target of the Makefile; see docs/releasing.md.
 name: release
 on:
   push: {tags: ["v*"]}

@@ -35,7 +35,7 @@ def fit_video(
 ) -> None:
     """Experimental: fit a clip once, to look up any pixel's track.
 
-    Tracks thousands of points, and fits a motion field to them, after OmniMotion. This takes about ten times as long
+    Tracks thousands of points, and fits a motion field to them, after OmniMotion. This takes about twelve times as long
     as `midway-hub track` does for a few points. `track --from` then looks up any number of points, of any frame.
     preview.mp4 in the output folder shows a grid of tracks. Run the command again to resume.
 

@@ -27,7 +27,8 @@ WALKTHROUGHS = {"extending.md", "training.md", "finetuning.md", "data.md", "data
 """Pages whose blocks build on each other. On all others, each block must run by itself."""
 SLOW = {"training.md", "finetuning.md", "data.md", "evaluation.md"}
 
-README_SNIPPETS = [block for block in blocks_of(ROOT / "README.md") if block.runs]
+README_SNIPPETS = [block for block in blocks_of(ROOT / "README.md") if block.language == "python"]
+(README_EXTRACTION,) = (block for block in blocks_of(ROOT / "README.md") if block.language == "bash run")
 ONNX_SNIPPET = blocks_of(DOCS / "deployment.md")[1]  # tests/export/test_parts.py exports its file, and runs it
 
 TWO_STEPS = ["steps=2", "data.workers=0"]
@@ -65,7 +66,7 @@ def cases():
             yield pytest.param(blocks, marks=mark, id=page.stem)
             continue
         for block in blocks:
-            if block.runs and block not in (*README_SNIPPETS, ONNX_SNIPPET):
+            if block.runs and block not in (*README_SNIPPETS, README_EXTRACTION, ONNX_SNIPPET):
                 marks = [mark, pytest.mark.portable] if page.name == "guide.md" else mark
                 yield pytest.param([block], marks=marks, id=f"{page.stem}: {block.heading} ({block.language})")
 
@@ -131,10 +132,11 @@ def test_readme_shows_what_its_first_lines_write(folder):
 
 @pytest.mark.whole
 @pytest.mark.portable
-@pytest.mark.parametrize("block", README_SNIPPETS[1:], ids=["hub", "network", "tasks"])
-def test_readme_states_the_shapes(block, folder, monkeypatch):
-    monkeypatch.setattr(torch.hub, "load", partial(torch.hub.load, pretrained=False))  # without the authors' file
-    code, calls = re.subn(r"(?m)^((?:mh|net)\..+?) +# (\(.+?\)).*", r"assert \1.shape == \2", block.code)
+@pytest.mark.parametrize("block", README_SNIPPETS[1:], ids=["network", "dataset", "tasks"])
+def test_readme_states_the_shapes(block, folder):
+    if "FeatureDataset" in block.code:
+        run_block(README_EXTRACTION, {})
+    code, calls = re.subn(r"(?m)^((?:mh\.|net\.|batch\[).+?) +# (\(.+?\)).*", r"assert \1.shape == \2", block.code)
     assert calls >= 2
     exec(code, {"H": 272, "W": 640, "N": 40})  # a grid of 10 by 4 points
 

@@ -102,13 +102,16 @@ def test_installed_package_runs_the_readme(source, wheel, tmp_path, monkeypatch)
     # torch.hub takes its entry points from a repository, and the package from where it is installed
     (tmp_path / "repository").mkdir()
     shutil.copy(ROOT / "hubconf.py", tmp_path / "repository")
-    first, papers_model, *others = python_blocks(ROOT / "README.md")
-    code = "\n".join([first, *others, "print(mh.__file__)"])
+    first, network, dataset, tasks = python_blocks(ROOT / "README.md")
+    network = network.replace(f'"{REPOSITORY}", "midway_dinov2_v3"', '"repository", "midway_dinov2_v3", source="local"')
+    command = "['features', str(clip), *'--end 5 --motion --keep cls -o features'.split()]"
+    extraction = f"from midway_hub.cli import app; app({command}, standalone_mode=False)"
+    code = "\n".join([first, network, extraction, dataset, tasks, "print(mh.__file__)"])
     assert run(site, tmp_path, code, offline=False).splitlines()[-1].startswith(str(site))
 
     build_authors_checkpoint(tmp_path / "stand_in.pth")
     entry = ENTRIES["midway_vits_bdd100k"]
-    code = papers_model.replace(f'"{REPOSITORY}", "midway_vits"', '"repository", "midway_vits", source="local"')
+    code = network.partition("net.flow")[0].replace("midway_dinov2_v3", "midway_vits")  # which has no heads
     with running_hub() as hub:
         hub.put(entry.repo_id, {entry.filename: (tmp_path / "stand_in.pth").read_bytes()})
         monkeypatch.setenv("HF_ENDPOINT", hub.url)
