@@ -22,13 +22,13 @@ def with_keys[K, V, T](
     return ((keys.popleft(), output) for output in compute(values()))
 
 
-def one_behind[T](items: Iterable[T]) -> Iterator[T]:
-    """Yield each item once the next has been produced. An error in producing one comes after the items before it."""
+def lagging[T](items: Iterable[T], lag: int) -> Iterator[T]:
+    """Yield each item once `lag` more have been produced. An error in producing one comes after the items before it."""
     held: deque[T] = deque()
     try:
         for item in items:
             held.append(item)
-            if len(held) > 1:
+            if len(held) > lag:
                 yield held.popleft()
     except Exception:
         yield from held

@@ -33,12 +33,16 @@ class OrderedPool[R]:
     Args:
         name: The name of the threads.
         threads: How many tasks run at once. With 0, a task runs as it is submitted.
+        stop: Tells tasks that would otherwise go on to return. `close` calls it before it waits for them.
         close_timeout: Seconds after which `close` stops waiting. It is only for tasks that write nothing.
     """
 
-    def __init__(self, name: str, threads: int, *, close_timeout: float | None = None) -> None:
+    def __init__(
+        self, name: str, threads: int, *, stop: Callable[[], None] = lambda: None, close_timeout: float | None = None
+    ) -> None:
         self._name = name
         self._threads = threads
+        self._stop = stop
         self._close_timeout = close_timeout
         self._workers: list[threading.Thread] = []
         self._tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None ends a worker
@@ -70,11 +74,12 @@ class OrderedPool[R]:
             yield self._pending.popleft().result()
 
     def close(self) -> None:
-        """Wait for the tasks, and end the threads."""
+        """Wait for the tasks, and end the threads. If nobody calls this, the end of the program does."""
         workers, self._workers = self._workers, []
         if not workers:
             return
         atexit.unregister(self.close)
+        self._stop()
         for _ in workers:
             self._tasks.put(None)
 
@@ -93,7 +98,7 @@ class OrderedPool[R]:
         worker = threading.Thread(target=self._serve, name=self._name, daemon=True)
         worker.start()
         if not self._workers:
-            atexit.register(self.close)  # an unfinished generator may keep the pool open until the program ends
+            atexit.register(self.close)  # a thread that is inside torch when the interpreter ends aborts the process
         self._workers.append(worker)
 
     def _serve(self) -> None:

@@ -13,7 +13,7 @@ from typing import Self
 import torch
 from torch import Tensor
 
-from midway_hub._utils.iterators import one_behind, with_keys
+from midway_hub._utils.iterators import lagging, with_keys
 from midway_hub._utils.memory import is_out_of_memory
 from midway_hub._utils.threads import spare_cores
 from midway_hub._utils.validation import check_integer
@@ -300,7 +300,7 @@ class Batcher:
                 return partial(repeat, batch, sizes, type(error).__name__, str(error))
             return lambda: results if have_passed() else repeat(batch, sizes, "a failed check", "values out of range")
 
-        for read in one_behind(starmap(launch, batches)):
+        for read in lagging(starmap(launch, batches), 1):
             yield from read()
 
     def _run[T, R](

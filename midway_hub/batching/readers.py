@@ -1,6 +1,5 @@
 """Reading several clips at once in threads, while their frames are handed on in order."""
 
-import atexit
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -36,10 +35,9 @@ def read_in_order[T](
         max_bytes: How far the later sources are read. The one whose turn it is stays `Room.ahead` items ahead.
     """
     buffer = _Buffer(iter(sources), room, threads, max_bytes)
-    with OrderedPool[None]("reader", threads, close_timeout=READ_TIMEOUT) as pool, closing(buffer):
+    with OrderedPool[None]("reader", threads, stop=buffer.close, close_timeout=READ_TIMEOUT) as pool:
         for _ in range(threads):
             pool.submit(buffer.fill)
-        atexit.register(buffer.close)  # it runs before the pool's own handler, which then has nothing to wait for
         yield from buffer.items()
 
 
@@ -92,9 +90,6 @@ class _Buffer[T]:
 
     def close(self) -> None:
         """Let the threads close their sources and return from `fill`."""
-        if self._is_closed:  # by the exit handler; this module's names may be gone by now
-            return
-        atexit.unregister(self.close)
         with self._changed:
             self._is_closed = True
             self._changed.notify_all()

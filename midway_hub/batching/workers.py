@@ -5,15 +5,13 @@ its independent steps with `parallel_map`, which is a plain `map` unless `with_w
 A step that runs no network uses `map_on_host`, which also has workers beside a GPU.
 """
 
-import atexit
 import contextvars
 import ctypes
 import math
 import threading
-from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from functools import cache, partial
 from itertools import chain, groupby, islice
 from typing import Any
@@ -21,7 +19,8 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from midway_hub._utils.threads import map_in_threads, spare_cores
+from midway_hub._utils.iterators import lagging
+from midway_hub._utils.threads import OrderedPool, map_in_threads, spare_cores
 from midway_hub.media.clip import Clip, Frame, size_of
 from midway_hub.models.layers.recording import has_hooks
 from midway_hub.models.layers.regions import is_compiled
@@ -71,9 +70,8 @@ def _in_pool[T](results: Iterable[T], device: torch.device, networks: Sequence[o
         yield from results
         return
 
-    pool = _Pool(workers, threads)
     iterator = iter(results)
-    try:
+    with closing(_Pool(workers, threads)) as pool:
         while True:
             with pool.working():
                 try:
@@ -81,8 +79,6 @@ def _in_pool[T](results: Iterable[T], device: torch.device, networks: Sequence[o
                 except StopIteration:
                     return
             yield result
-    finally:
-        pool.close()
 
 
 def is_observed(networks: Iterable[object]) -> bool:
@@ -103,24 +99,9 @@ def parallel_map[T, R](function: Callable[[T], R], items: Iterable[T], *, ahead:
     pool: _Pool | None = getattr(_current, "pool", None)
     if pool is None or getattr(_current, "in_task", False):  # tasks that wait for each other could deadlock
         yield from map(function, items)
-        return
-
-    def submit_all() -> Iterator[Future[R]]:
-        try:
-            for item in items:
-                yield pool.submit(partial(function, item))
-        except Exception as error:  # such as a damaged frame, which must not lose the results before it
-            failed: Future[R] = Future()
-            failed.set_exception(error)
-            yield failed
-
-    pending: deque[Future[R]] = deque()
-    for future in submit_all():
-        pending.append(future)
-        if len(pending) > ahead * pool.workers:
-            yield pool.result(pending.popleft())
-    while pending:
-        yield pool.result(pending.popleft())
+    else:
+        futures = (pool.submit(partial(function, item)) for item in items)
+        yield from map(pool.result, lagging(futures, ahead * pool.workers))
 
 
 def map_on_host[T, R](function: Callable[[T], R], items: Iterable[T], device: torch.device) -> Iterator[R]:
@@ -155,10 +136,9 @@ class _Pool:
         self._threads = threads
         self._queue: dict[Future[Any], Callable[[], Any]] = {}
         self._changed = threading.Condition()
-        self._others = [threading.Thread(target=self._serve, name="worker", daemon=True) for _ in range(workers - 1)]
-        for thread in self._others:
-            thread.start()
-        atexit.register(self.close)  # a thread that is inside torch when the interpreter ends aborts the process
+        self._others = OrderedPool[None]("worker", workers - 1, stop=self._stop)
+        for _ in range(workers - 1):
+            self._others.submit(self._serve)
 
     @contextmanager
     def working(self) -> Iterator[None]:
@@ -186,15 +166,12 @@ class _Pool:
 
     def close(self) -> None:
         """Wait for the tasks that have been started, and end the other workers."""
-        if self.is_closed:
-            return
+        self._others.close()
+
+    def _stop(self) -> None:
         with self._changed:
             self.is_closed = True
             self._changed.notify_all()
-        for thread in self._others:
-            if thread is not threading.current_thread():  # the garbage collector closes generators in any thread
-                thread.join()
-        atexit.unregister(self.close)
 
     def _serve(self) -> None:
         with self.working():
