@@ -23,11 +23,10 @@ from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Extractor, Settings
 from midway_hub.jobs.features import FeatureExtractor
 from midway_hub.jobs.file_job import model_of_folder, output_of
-from midway_hub.jobs.job import JobResult
+from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.jobs.merging import STATE, merge_outputs
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.records import OutputExistsError
-from midway_hub.jobs.runner import RunOptions
 from midway_hub.media.checksums import BLANK, CHECKSUM
 from midway_hub.media.clip import ALL_FRAMES, Reading
 from midway_hub.media.sources import CLIPS, FILES, Inputs, Source, Sources, StrPath, find_clips

@@ -25,9 +25,8 @@ from midway_hub.jobs.disk_forecast import SAMPLE_FPS
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.feature_folders import FeatureJob
 from midway_hub.jobs.file_job import names_a_file
-from midway_hub.jobs.job import JobResult
+from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.jobs.pair_spans import PairSpans
-from midway_hub.jobs.runner import RunOptions
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.sources import CLIPS, FILES, Inputs, Source, StrPath, find_clips
 from midway_hub.models.config import normalise_layers

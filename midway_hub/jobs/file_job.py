@@ -20,12 +20,12 @@ from midway_hub.inference.core.array_files import FORMATS, read_arrays
 from midway_hub.inference.core.inputs import open_source, with_shared_scales
 from midway_hub.inference.core.stored_models import StoredModel, model_of_files
 from midway_hub.jobs.extractors import Settings
-from midway_hub.jobs.job import Job, JobResult, Outputs, Task
+from midway_hub.jobs.job import Job, JobResult, Outputs, RunOptions, Task
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.receipt_store import ReceiptStore
 from midway_hub.jobs.receipts import Receipt
 from midway_hub.jobs.records import MISREAD, OutputExistsError, refuse_conflicts
-from midway_hub.jobs.runner import RunOptions, is_finished, run_job
+from midway_hub.jobs.runner import is_finished, run_job
 from midway_hub.jobs.sharing import may_be_alone
 from midway_hub.jobs.truncation import inspect_arrays
 from midway_hub.media.checksums import INPUT_CHECKSUM, read_checksum

@@ -21,12 +21,12 @@ from midway_hub.inference.flow.function import FlowOptions, FrameAfterGap, predi
 from midway_hub.inference.flow.result import FlowResult
 from midway_hub.inference.flow.writer import Tally, backward_files, write_flow_files
 from midway_hub.jobs.folder_job import FolderJob, FolderTask
-from midway_hub.jobs.job import Finish, JobResult, Outcome, Outputs, Report, Written
+from midway_hub.jobs.job import Finish, JobResult, Outcome, Outputs, Report, RunOptions, Written
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request
 from midway_hub.jobs.receipts import Receipt, describe_edits
 from midway_hub.jobs.records import ADVICE, LOOK, OutputExistsError, read_record
-from midway_hub.jobs.runner import RunOptions, run_job
+from midway_hub.jobs.runner import run_job
 from midway_hub.jobs.truncation import is_readable
 from midway_hub.media.bars import without_bars
 from midway_hub.media.clip import Clip, Frame, Reading

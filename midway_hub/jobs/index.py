@@ -25,10 +25,9 @@ from midway_hub.inference.retrieval.descriptors import TOO_SHORT, WindowSettings
 from midway_hub.inference.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project_appearance, project_motion
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
-from midway_hub.jobs.job import JobResult
+from midway_hub.jobs.job import JobResult, RunOptions
 from midway_hub.jobs.merging import merge_outputs
 from midway_hub.jobs.records import claim_folder, read_record
-from midway_hub.jobs.runner import RunOptions
 from midway_hub.media.checksums import BLANK, CHECKSUM
 from midway_hub.media.clip import Frame, Reading
 from midway_hub.media.outputs import resumable_folder

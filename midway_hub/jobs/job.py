@@ -4,8 +4,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypedDict
 
+from midway_hub._utils.progress import JobProgress
 from midway_hub._utils.threads import spare_cores
 from midway_hub.batching.timing import Timing
 from midway_hub.inference.core.models import is_network
@@ -144,3 +145,11 @@ class Job[TaskT: Task](ABC):
     @abstractmethod
     def process(self, tasks: Sequence[TaskT]) -> Generator[Outcome]:
         """Yield an outcome for each unfinished task, in order. Sources may be opened ahead, to fill a batch."""
+
+
+class RunOptions(TypedDict, total=False):
+    """The keywords of `run_job`, which every job passes on."""
+
+    rank: int | None
+    world_size: int | None
+    progress: Callable[[JobProgress], None] | None

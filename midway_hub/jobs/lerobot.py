@@ -30,10 +30,9 @@ from midway_hub.inference.features.stages import feature_processor
 from midway_hub.inference.features.stream import FramePairs
 from midway_hub.jobs.extractors import Settings
 from midway_hub.jobs.file_job import FileJob, FileTask, output_of, stored_request
-from midway_hub.jobs.job import JobResult, Outcome, Report, Written
+from midway_hub.jobs.job import JobResult, Outcome, Report, RunOptions, Written
 from midway_hub.jobs.lerobot_statistics import Statistics, aggregate, episode_statistics, with_statistics
 from midway_hub.jobs.records import ADVICE, OutputExistsError
-from midway_hub.jobs.runner import RunOptions
 from midway_hub.media.checksums import BLANK, CHECKSUM, fill_checksum
 from midway_hub.media.clip import Reading
 from midway_hub.media.identity import files_identity

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, nullcontext, suppress
 from functools import partial
-from typing import Any, TypedDict
+from typing import Any
 
 from midway_hub._utils.files.atomic import DiskFullError, no_empty_folder
 from midway_hub._utils.launch import current_launch
@@ -25,14 +25,6 @@ from midway_hub.media.outputs import output_folder, resumable_folder
 from midway_hub.media.video import VideoError
 
 logger = logging.getLogger("midway_hub")
-
-
-class RunOptions(TypedDict, total=False):
-    """The keywords of `run_job`, which every job passes on."""
-
-    rank: int | None
-    world_size: int | None
-    progress: Callable[[JobProgress], None] | None
 
 
 def run_job[TaskT: Task](

@@ -20,12 +20,12 @@ from midway_hub.inference.masks.spacing import keyframe_interval
 from midway_hub.inference.masks.writer import write_label_image, write_label_video
 from midway_hub.inference.segmentation.function import picture_to_segment, predict_clips
 from midway_hub.jobs.folder_job import FolderJob, FolderTask
-from midway_hub.jobs.job import Finish, JobResult, Outcome, Outputs, Report, Written
+from midway_hub.jobs.job import Finish, JobResult, Outcome, Outputs, Report, RunOptions, Written
 from midway_hub.jobs.pipeline import batched_outcomes
 from midway_hub.jobs.provenance import reading_request
 from midway_hub.jobs.receipts import Receipt, describe_edits
 from midway_hub.jobs.records import LOOK, read_record
-from midway_hub.jobs.runner import RunOptions, run_job
+from midway_hub.jobs.runner import run_job
 from midway_hub.media.clip import Clip, Frame, Reading
 from midway_hub.media.identity import InputFiles
 from midway_hub.media.outputs import resumable_folder
