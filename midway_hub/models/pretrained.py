@@ -27,10 +27,11 @@ from midway_hub.models.layers.initialisation import SelfInitialising, SkipMetaIn
 from midway_hub.models.processing import MidwayImageProcessor, Normalisation
 from midway_hub.models.processing.validation import check_frames, check_weights
 from midway_hub.models.storage.adapters import TAGS, adapter_tags
+from midway_hub.models.storage.attaching import attach_heads, require_heads, write_head
 from midway_hub.models.storage.load_report import LoadReport
 from midway_hub.models.storage.loading import load_model, requested_precision
 from midway_hub.models.storage.own_classes import set_classes
-from midway_hub.models.storage.parts import attach_heads, require_heads, stored_processor, write_head
+from midway_hub.models.storage.parts import stored_processor
 from midway_hub.models.storage.resolving import resolve_part
 from midway_hub.models.storage.saving import save_model
 from midway_hub.models.storage.states import differs_from_samples

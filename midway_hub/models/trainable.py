@@ -1,7 +1,6 @@
-"""Which weights of a network are trained: unfreezing its encoder, moving averages, and what files record of it."""
+"""Which weights of a network are trained: unfreezing its encoder, and moving averages."""
 
 import copy
-from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import torch
@@ -80,28 +79,3 @@ def copy_source_to_target(net: MidwayNetwork) -> None:
     """Initialise the target modules (teacher, target embedding, backward layers) from their source modules."""
     for copied, origin in target_side(net).items():
         copied.load_state_dict(origin.state_dict())
-
-
-def flags_to_store(net: nn.Module, frozen_by_default: Iterable[nn.Module]) -> dict[str, bool]:
-    """Return `requires_grad` by module or parameter, where it differs from what loading would give otherwise."""
-    frozen = {id(parameter) for part in frozen_by_default for parameter in part.parameters()}
-
-    def flags_below(prefix: str, module: nn.Module) -> Iterator[tuple[str, bool]]:
-        for name, parameter in module.named_parameters(recurse=False):
-            if parameter.requires_grad == (id(parameter) in frozen):
-                yield prefix + name, parameter.requires_grad
-        for name, child in module.named_children():
-            inner = [*flags_below(f"{prefix}{name}.", child)]
-            is_uniform = inner and len({parameter.requires_grad for parameter in child.parameters()}) == 1
-            yield from [(prefix + name, inner[0][1])] if is_uniform else inner
-
-    return dict(flags_below("", net))
-
-
-def restore_flags(net: nn.Module, flags: Mapping[str, bool]) -> None:
-    """Apply the result of `flags_to_store`."""
-    for flag in (True, False) if flags else ():
-        prefixes = tuple(f"{name}." for name in flags if flags[name] is flag)
-        for name, parameter in net.named_parameters():
-            if f"{name}.".startswith(prefixes):
-                parameter.requires_grad_(flag)

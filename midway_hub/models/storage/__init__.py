@@ -4,7 +4,8 @@ resolving, composition    a name or path becomes a checked local folder
 loading, saving           that folder becomes a network, and back; `untrained` builds one without weights
 load_report               where the weights came from
 states, weight_checks     what files store; refusing weights that do not fit
-parts, own_classes        heads as files of their own; `id2label` and `num_labels`
+parts, attaching          heads as files of their own; between those files and a network
+own_classes               `id2label` and `num_labels`
 convert, authors          the authors' `.pth` files
 cards, markdown, upload   model cards, and uploading a folder to the Hub
 """

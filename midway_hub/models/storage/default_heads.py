@@ -22,6 +22,7 @@ import torch
 from midway_hub import registry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.heads.base import MissingHeadError
+from midway_hub.models.heads.staleness import IncompatibleHeadError
 from midway_hub.models.layers.regions import compilers
 from midway_hub.models.storage.head_hint import default_head_name
 
@@ -137,7 +138,7 @@ def _load(
     net: MidwayNetwork, task: str, name: str, earlier: _LoadedHead | None, *, offline: bool | None
 ) -> _LoadedHead:
     """Attach the first of a name's sources that fits to a view of the network."""
-    from midway_hub.models.storage.parts import IncompatibleHeadError, attach_heads
+    from midway_hub.models.storage.attaching import attach_heads
 
     reasons: list[str] = []
     for files in chain([earlier.files] if earlier else [], _sources(net, name, reasons, offline=offline)):

@@ -34,6 +34,7 @@ from midway_hub.models.encoders.vit import MidwayEncoder
 from midway_hub.models.running.devices import checked_device, choose_device
 from midway_hub.models.running.precision import best_precision, explain_precision
 from midway_hub.models.storage.adapters import load_adapter, split_adapter
+from midway_hub.models.storage.attaching import attach_heads
 from midway_hub.models.storage.load_report import LoadReport
 from midway_hub.models.storage.own_classes import (
     edited_classes,
@@ -42,15 +43,14 @@ from midway_hub.models.storage.own_classes import (
     requested_classes,
     stored_labels,
 )
-from midway_hub.models.storage.parts import attach_heads, map_tensors, stored_processor
+from midway_hub.models.storage.parts import map_tensors, stored_processor
 from midway_hub.models.storage.resolving import resolve, resolve_part
-from midway_hub.models.storage.states import below, weight_samples
+from midway_hub.models.storage.states import below, restore_flags, weight_samples
 from midway_hub.models.storage.weight_checks import (
     StoredWeights,
     WeightsMismatchError,
     check_keys,
 )
-from midway_hub.models.trainable import restore_flags
 from midway_hub.registry import HeadSource
 
 logger = logging.getLogger("midway_hub")

@@ -15,18 +15,14 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub._utils.files.atomic import whole_file
-from midway_hub._utils.files.json import write_json
-from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.messages import some_of
 from midway_hub._utils.version import UPGRADE_ADVICE
-from midway_hub.hub.credits import merged, origins_of, write_credits
 from midway_hub.hub.errors import CorruptWeightsError
 from midway_hub.hub.sources import Resolved
 from midway_hub.hub.weight_files import (
@@ -46,13 +42,9 @@ from midway_hub.models.encoders.importing import includes_encoder
 from midway_hub.models.heads.base import Head, build_head, head_config
 from midway_hub.models.heads.staleness import IncompatibleHeadError, stale_head_error
 from midway_hub.models.processing import MidwayImageProcessor, Normalisation, read_processor
-from midway_hub.models.running.auxiliary import auxiliary_of
-from midway_hub.models.storage.states import below, stored_form, weight_samples
-from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes, unwrapped
+from midway_hub.models.storage.states import below, stored_form
+from midway_hub.models.storage.wrappers import tensor_shapes
 from midway_hub.registry import HEAD_TASKS, HeadSource
-
-if TYPE_CHECKING:
-    from midway_hub.models.network import MidwayNetwork
 
 HASHED_IN = (torch.float16, torch.bfloat16)
 """Weights are hashed after rounding to each of these, so that a network is recognised in any precision."""
@@ -73,7 +65,8 @@ class Trunk:
     normalisation: Normalisation
 
     @classmethod
-    def of_network(cls, net: MidwayNetwork) -> Trunk:
+    def of_network(cls, net: Any) -> Trunk:
+        """Describe a network in memory, in the form that `save_pretrained` would store."""
         return cls(*stored_form(net), net.image_processor.normalisation)
 
     @classmethod
@@ -149,7 +142,7 @@ class StoredHead:
     weights: Mapping[str, Tensor]
     normalisation: Normalisation  # of the frames that it was trained on
     reads: Mapping[str, Sequence[str]]  # as from `Trunk.hashes`
-    resizing: Mapping[str, Any] | None  # as from `_resizing`
+    resizing: Mapping[str, Any] | None  # as from `head_resizing`
 
     @property
     def name(self) -> str:
@@ -164,51 +157,14 @@ def check_head_folder(directory: Path) -> None:
         raise FileExistsError(f"{directory / taken[0]} belongs to another model; save the head in a separate folder.")
 
 
-def write_head(net: Any, task: str, directory: Path) -> None:
-    """Write one head of a network into a folder; see `MidwayNetwork.save_head`."""
-    if task not in require_heads(net).heads:
-        raise ValueError(
-            f"this network has no head for task {task!r}; available heads: {', '.join(net.heads) or 'none'}"
-        )
-    check_head_folder(directory)
-    if task in net._stale_heads():
-        raise stale_head_error(task, "this network")
-    head = unwrapped(net.require_head(task))
-    with torch.device("meta"):
-        rebuilt = build_head(task, getattr(net.config, f"{task}_head"), net.config.feature_info)
-    check_loadable(head.state_dict(), tensor_shapes(rebuilt.state_dict()))
-
-    settings = head.config.to_dict()
-    if resizing := _resizing(task, net.image_processor):  # a head is saved without a processor
-        settings["scale"] = list(net.image_processor.scale)
-    trunk = Trunk.of_network(net)
-    report = net.load_report
-    config = {
-        "model_type": HEAD_TYPE,
-        # A head is shared, and a path would mean nothing on another machine.
-        "model": auxiliary_of(net).full_model if report is None or report.is_local else without_folders(report.name),
-        f"{task}_head": settings,
-        "head_normalisation": {task: trunk.head_normalisation(task).to_dict()},
-        "reads": trunk.hashes(task, head.config.requires),
-        **({"resizing": resizing} if resizing else {}),
-    }
-    weights = {f"{task}_head.{key}": value.cpu().contiguous() for key, value in head.state_dict().items()}
-
-    directory.mkdir(parents=True, exist_ok=True)
-    with whole_file(directory / WEIGHTS) as partial:
-        save_file(weights, partial, metadata={"format": "pt"})
-        write_json(directory / CONFIG, config)
-    write_credits(directory, net.origins)
-
-
-def _resizing(task: str, processor: MidwayImageProcessor) -> dict[str, Any] | None:
+def head_resizing(task: str, processor: MidwayImageProcessor) -> dict[str, Any] | None:
     """Return the settings by which a processor resizes the frames of a task's head; None if it does not."""
     if task != "segmentation" or processor.scale is None:
         return None
     return {name: getattr(processor, name) for name in RESIZING_SETTINGS}
 
 
-def _read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
+def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
     """Read the heads that a source asks for, from a saved head or from a whole checkpoint.
 
     Raises:
@@ -240,7 +196,7 @@ def _read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
             weights=below(trunk.tensors, f"{task}_head."),
             normalisation=trunk.head_normalisation(task),
             reads=trunk.hashes(task, head_config(task, config[f"{task}_head"]).requires),
-            resizing=_resizing(task, processor),
+            resizing=head_resizing(task, processor),
         )
         for task in tasks
     ]
@@ -251,7 +207,7 @@ def _read_saved_head(source: HeadSource, task: str, config: Mapping[str, Any], f
         normalisation = MidwayImageProcessor(**config["head_normalisation"][task]).normalisation
         reads = {module: list(hashes) for module, hashes in config["reads"].items()}
         stored = dict(config[f"{task}_head"])
-        resizing = _resizing(task, MidwayImageProcessor(**config.get("resizing", {})))
+        resizing = head_resizing(task, MidwayImageProcessor(**config.get("resizing", {})))
     except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise CorruptWeightsError(
             f"{files.directory / CONFIG} does not describe a saved head ({type(error).__name__}: {error}). "
@@ -268,47 +224,19 @@ def _read_saved_head(source: HeadSource, task: str, config: Mapping[str, Any], f
     )
 
 
-def require_heads(model: Any) -> MidwayNetwork:
-    """Return a model, unless it is of a class that has no heads."""
-    if not hasattr(model, "set_head"):
-        raise ValueError(f"{type(model).__name__} does not support heads; load the checkpoint with MidwayNetwork")
-    return model
-
-
-def attach_heads(model: Any, source: HeadSource, files: Resolved) -> None:
-    """Attach the heads that a source asks for, all of them or none, and record where they came from.
-
-    Raises:
-        IncompatibleHeadError: A head was trained on other features.
-        ValueError: There is no such head, or its settings or weights do not fit its configuration.
-    """
-    net = require_heads(model)
-    trunk = Trunk.of_network(net)
-    for stored, head in [(stored, _build(stored, trunk)) for stored in _read_heads(source, files)]:
-        net.set_head(head)
-        if stored.resizing and "scale" not in source.settings:
-            net.image_processor = MidwayImageProcessor(**{**net.image_processor.to_dict(), **stored.resizing})
-        elif getattr(head.config, "scale", None) and net.image_processor.scale:  # that of the head that it replaces
-            net.image_processor = net.image_processor.with_short_side(None, pad=True)
-        _record_normalisation(net.config, stored, trunk)
-        net._loaded_samples = {**net._loaded_samples, **weight_samples([(f"{stored.task}_head", head)])}
-        if net.load_report is not None:
-            net.load_report = net.load_report.with_head(stored.task, files, source.settings)
-    net.origins = merged(net.origins, origins_of(files))
-
-
 def composed_config(base: Resolved, heads: Sequence[tuple[HeadSource, Resolved]]) -> MidwayConfig:
     """Return the configuration that `attach_heads` would give a checkpoint, without building its network."""
-    stored_heads = [stored for source, files in heads for stored in _read_heads(source, files)]
+    stored_heads = [stored for source, files in heads for stored in read_heads(source, files)]
     trunk = Trunk.of_checkpoint(base, without_heads=[stored.task for stored in stored_heads])
     config = trunk.config
     for stored in stored_heads:
-        config = config.with_head(stored.task, _build(stored, trunk).config)
-        _record_normalisation(config, stored, trunk)
+        config = config.with_head(stored.task, load_head(stored, trunk).config)
+        record_normalisation(config, stored, trunk)
     return config
 
 
-def _record_normalisation(config: MidwayConfig, stored: StoredHead, trunk: Trunk) -> None:
+def record_normalisation(config: MidwayConfig, stored: StoredHead, trunk: Trunk) -> None:
+    """Note in a configuration that a head was trained on frames with another normalisation than the trunk's."""
     if stored.normalisation != trunk.normalisation:
         config.head_normalisation = {**(config.head_normalisation or {}), stored.task: stored.normalisation.to_dict()}
 
@@ -341,7 +269,7 @@ def _check_features(stored: StoredHead, trunk: Trunk) -> None:
         )
 
 
-def _build(stored: StoredHead, trunk: Trunk) -> Head:
+def load_head(stored: StoredHead, trunk: Trunk) -> Head:
     """Check that a head fits a trunk, build it with the source's settings, and load its weights."""
     _check_features(stored, trunk)
     network = trunk.config

@@ -29,10 +29,9 @@ from midway_hub.models.layers.initialisation import SkipMetaInitialisation
 from midway_hub.models.storage.adapters import write_tags
 from midway_hub.models.storage.cards import renew_card
 from midway_hub.models.storage.parts import stored_processor
-from midway_hub.models.storage.states import below, stored_form
+from midway_hub.models.storage.states import below, flags_to_store, stored_form
 from midway_hub.models.storage.weight_checks import NETWORK_PARTS, StoredWeights
 from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes, unwrapped_keys
-from midway_hub.models.trainable import flags_to_store
 
 
 def save_model(

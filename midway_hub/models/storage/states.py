@@ -1,10 +1,11 @@
 """What files store of a network's state dict, and how a stored state is completed when it is loaded.
 
-`state_dict()` always has every weight. Files leave out an encoder whose weights are the publisher's.
+`state_dict()` always has every weight. Files leave out an encoder whose weights are the publisher's. They also
+record which weights are trainable.
 """
 
 import copy
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from torch import Tensor, nn
@@ -105,3 +106,28 @@ def differs_from_samples(net: Any, samples: Mapping[str, Tensor]) -> bool:
         if loaded is not None and differs_from_sample(part, loaded):
             return True
     return False
+
+
+def flags_to_store(net: nn.Module, frozen_by_default: Iterable[nn.Module]) -> dict[str, bool]:
+    """Return `requires_grad` by module or parameter, where it differs from what loading would give otherwise."""
+    frozen = {id(parameter) for part in frozen_by_default for parameter in part.parameters()}
+
+    def flags_below(prefix: str, module: nn.Module) -> Iterator[tuple[str, bool]]:
+        for name, parameter in module.named_parameters(recurse=False):
+            if parameter.requires_grad == (id(parameter) in frozen):
+                yield prefix + name, parameter.requires_grad
+        for name, child in module.named_children():
+            inner = [*flags_below(f"{prefix}{name}.", child)]
+            is_uniform = inner and len({parameter.requires_grad for parameter in child.parameters()}) == 1
+            yield from [(prefix + name, inner[0][1])] if is_uniform else inner
+
+    return dict(flags_below("", net))
+
+
+def restore_flags(net: nn.Module, flags: Mapping[str, bool]) -> None:
+    """Apply the result of `flags_to_store`."""
+    for flag in (True, False) if flags else ():
+        prefixes = tuple(f"{name}." for name in flags if flags[name] is flag)
+        for name, parameter in net.named_parameters():
+            if f"{name}.".startswith(prefixes):
+                parameter.requires_grad_(flag)
