@@ -17,7 +17,6 @@ from midway_hub._utils.files.atomic import publish
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.scratch import remove_leftovers as remove_leftovers
 from midway_hub._utils.files.scratch import scratch_folder
-from midway_hub.hub.weight_files import read_header
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum
 from midway_hub.media.sources import StrPath
 
@@ -196,6 +195,8 @@ def read_metadata(path: StrPath) -> dict[str, str]:
             raise ValueError(f"{path} is truncated, damaged, or not a Parquet file: {error}") from error
         return {name.decode(): text.decode() for name, text in stored.items()}
     if path.suffix != ".npz":
+        from midway_hub.hub.weight_files import read_header  # imports huggingface_hub, which flow does not need
+
         return {name: text for name, text in read_header(path).metadata.items() if name != CHECKSUM}
     try:
         with zipfile.ZipFile(path) as archive, archive.open("metadata.npy") as entry:
@@ -207,6 +208,8 @@ def read_metadata(path: StrPath) -> dict[str, str]:
 def read_layout(path: Path) -> tuple[dict[str, str], dict[str, tuple[int, ...]]]:
     """Return a file's metadata and the shape of each array, without reading them. The errors are `read_metadata`'s."""
     if path.suffix == ".safetensors":
+        from midway_hub.hub.weight_files import read_header
+
         header = read_header(path)
         return dict(header.metadata), dict(header.shapes)
 
