@@ -4,7 +4,7 @@ import math
 import os
 import signal
 import threading
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -18,7 +18,7 @@ from tiny_networks import make_deep_net, make_minimal_net, make_tiny_net
 from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub.inference.core.collecting import total_memory
 
-pytest_plugins = ["hub_fixtures", "slurm", "speedups"]
+pytest_plugins = ["hub_fixtures", "matrix", "slurm", "speedups"]
 
 disable_telemetry()  # tests import ONNX Runtime and OpenVINO themselves
 os.environ["MIDWAY_HUB_ORGANISATION"] = ""  # whatever `make configure` has set
@@ -40,21 +40,6 @@ def pytest_xdist_auto_num_workers() -> int:
         quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text(encoding="ascii").split())
         cores = min(cores, math.ceil(quota / period))
     return max(1, min(cores, round(total_memory() / WORKER_MEMORY)))
-
-
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects by marks
-def pytest_collection_modifyitems(items) -> None:
-    """Leave `keep` evenly spaced cases of a test marked `matrix` where they are, and mark the others as slow."""
-    matrices = defaultdict(list)
-    for item in items:
-        if item.get_closest_marker("matrix") and not item.get_closest_marker("slow"):
-            matrices[item.function].append(item)
-    for cases in matrices.values():
-        keep = cases[0].get_closest_marker("matrix").kwargs["keep"]
-        kept = {round(number * (len(cases) - 1) / max(keep - 1, 1)) for number in range(keep)}
-        for index, case in enumerate(cases):
-            if index not in kept:
-                case.add_marker("slow")
 
 
 def pytest_runtest_setup(item) -> None:

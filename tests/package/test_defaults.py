@@ -160,6 +160,7 @@ def write_table(net, video, out, processor):
     extract_embeddings(net, video, out)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("size", [[], ["--size", 42]])
 @pytest.mark.parametrize(
     ("command", "out", "write"),

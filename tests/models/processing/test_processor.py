@@ -337,6 +337,7 @@ def test_undoing_padding_is_cropping_to_the_bit(size: tuple[int, int]) -> None:
         assert torch.equal(processor.undo(dense, inputs.geometry, mode=mode), dense[..., : size[0], : size[1]])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("fit", "size"), FITS)
 @pytest.mark.parametrize("source", SIZES)
 @pytest.mark.parametrize("fraction", [1, 8, 16])
@@ -353,6 +354,7 @@ def test_undo_gives_the_size_that_came_in(
         assert back.shape == (1, 2, *source)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("fit", "size"), FITS)
 @pytest.mark.parametrize("source", [(101, 67), (60, 100), (30, 40), (71, 48)])
 @pytest.mark.parametrize("mode", ["bilinear", "bicubic", "nearest"])
