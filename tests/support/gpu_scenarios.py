@@ -28,7 +28,7 @@ from pretend_streams import Event, Stream
 from safetensors.torch import load_file
 from small_scenes import FEW_TILES
 from tiny_networks import make_tiny_net
-from training_runs import without_plots
+from training_runs import with_small_golden_outputs, without_plots
 
 import midway_hub
 from midway_hub import MidwayNetwork, open_video
@@ -510,7 +510,12 @@ def write_inputs():
 def main(work, *names):
     global SEEN
     results = {}
-    with contextlib.chdir(work), without_plots(), pretend_gpu(like_mps=True, strict=False) as SEEN:
+    with (
+        contextlib.chdir(work),
+        without_plots(),
+        with_small_golden_outputs(),
+        pretend_gpu(like_mps=True, strict=False) as SEEN,
+    ):
         write_inputs()
         for name in names or SCENARIOS:
             SEEN.faults.clear()

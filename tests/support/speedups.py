@@ -13,7 +13,10 @@ from collections.abc import Iterator
 import pytest
 import torch
 import typer.testing
-from training_runs import without_plots
+from locations import TESTS
+from training_runs import with_small_golden_outputs, without_plots
+
+from midway_hub._utils import plugins
 
 M_TRIM_THRESHOLD = -1  # parameters of glibc's mallopt
 M_MMAP_THRESHOLD = -3
@@ -22,6 +25,7 @@ M_MMAP_THRESHOLD = -3
 def pytest_configure() -> None:
     re._MAXCACHE = 8192  # transformers compiles a pattern per weight on loading, and tiny networks have more than 512
     typer.testing._get_command = functools.cache(typer.main.get_command)  # else all commands are built for every call
+    plugins.entry_points = functools.cache(plugins.entry_points)  # else each run reads the metadata of all packages
     gc.disable()  # imports and collection make millions of objects that stay; searching them took a tenth of the time
 
     if torch.cuda.device_count() == 0:
@@ -66,4 +70,12 @@ def _reports_without_plots(request) -> Iterator[None]:
     """Draw the plots of runs only in the tests of `report/`."""
     needs_plots = request.path.parent.name == "report" or "midway_hub.training" not in sys.modules
     with contextlib.nullcontext() if needs_plots else without_plots():
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _exports_verified_on_small_frames(request) -> Iterator[None]:
+    """Of the tests of training, let only those of `report/` verify exports at the real sizes."""
+    is_small = request.path.is_relative_to(TESTS / "training") and request.path.parent.name != "report"
+    with with_small_golden_outputs() if is_small else contextlib.nullcontext():
         yield

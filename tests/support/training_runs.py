@@ -31,6 +31,14 @@ def without_plots():
     return patch("midway_hub.training.report.plots.Plot.draw", lambda plot, events: Markup())
 
 
+def with_small_golden_outputs():
+    """Return a context in which exports are verified on small frames, which saves a seventh of a tiny run.
+
+    The golden outputs of the bundled checkpoints do not match in this context.
+    """
+    return patch("midway_hub.checkpoints.verify.SIZES", ((64, 64), (32, 48)))
+
+
 def command(*arguments: object) -> tuple[int, str, str]:
     """Run a command here, where everything is imported already; its exit code, output and errors."""
     ran = run_training(*arguments)
