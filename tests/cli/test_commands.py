@@ -10,6 +10,7 @@ import pytest
 from commands import run_cli
 from PIL import Image
 from safetensors.numpy import load_file
+from video_clips import write_clip
 
 from midway_hub import __version__, list_models
 from midway_hub.media.samples import sample_clip
@@ -146,7 +147,8 @@ def test_features_of_an_image_and_a_video(tmp_path, picture):
 
 @pytest.mark.parametrize("command", ["features", "embed", "index"])
 def test_a_job_reports_its_speed_if_it_computed_something(tmp_path, command):
-    arguments = (command, SAMPLE, "-m", "midway_pico_untrained", "--size", 32, "--json")
+    clip = write_clip(tmp_path / "clip.mp4", frames=8, rate=2)
+    arguments = (command, clip, "-m", "midway_pico_untrained", "--size", 32, "--json")
     arguments += ("-o", tmp_path / ("out.parquet" if command == "embed" else "out"))
     facts = json.loads(cli(*arguments).stdout)
     assert facts["frames_per_second"] > 0
