@@ -1,6 +1,8 @@
 """The commands of `python -m midway_hub.training`, run as a user runs them."""
 
 import json
+import os
+import re
 import shutil
 from unittest.mock import patch
 
@@ -10,17 +12,46 @@ from safetensors.torch import load_file
 from training_runs import SHALLOW, command
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.files.json import DamagedFileError
 from midway_hub.training.commands.running import START_HERE
+from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.run_directory import read_config
+from midway_hub.training.engine.settings import ConfigurationChangedError
 from midway_hub.training.recipes import list_recipes
 from midway_hub.training.report.plots import Plot
-from midway_hub.training.runs.run import KINDS, kind
+from midway_hub.training.report.record import read_run
+from midway_hub.training.runs.pretraining_config import RunConfig
+from midway_hub.training.runs.run import KINDS, kind, last_values
 
 SCENES = ("data.world.size=[64,64]", "data.world.textures.tiles=4", "data.world.textures.tile_size=64")
 DRAW = Plot.draw
 PROBED = ("probes.every_steps=4", "probes.worlds=4")
 MODEL = (*SHALLOW, "model.depth=4", "model.levels=[2,0]")
 QUICK = ("steps=4", "engine.log_every=2", "engine.checkpoint_every_steps=2", "data.workers=0", *SCENES, *MODEL)
+
+
+def refusal(error_type, *arguments):
+    """Return the message of a command that has to fail with an error of this type, and without a traceback."""
+    code, _, err = command(*arguments)
+    assert code == 1
+    assert "Traceback" not in err
+    with patch.dict(os.environ, MIDWAY_HUB_DEBUG="1"), pytest.raises(error_type):
+        command(*arguments)
+    return err
+
+
+def numbers_in(line):
+    return [float(number) for number in re.findall(r"\d+(?:\.\d+)?", line)]
+
+
+def line_with(text, output):
+    return next(line for line in output.splitlines() if text in line)
+
+
+def assert_finished(folder, step, output):
+    record = read_run(folder)
+    assert (record.run["state"], record.step) == ("finished", step)
+    assert numbers_in(line_with("finished", output))[0] == step
 
 
 @pytest.fixture(scope="module")
@@ -30,10 +61,16 @@ def run_dir(tmp_path_factory):
     with patch("midway_hub.training.report.plots.Plot.draw", DRAW):  # with plots, unlike the other runs
         code, out, err = command("pretrain", "smoke", *QUICK, *PROBED, "--run-dir", folder)
     assert code == 0, err
-    assert "finished at step 4" in out
-    assert "too short to learn" in out
-    assert "prediction error is" in out
-    assert "linear probe accuracy" in out
+    assert_finished(folder, 4, out)
+
+    # The summary has the recipe's description, the verdict, and the scores of both probes.
+    record = read_run(folder)
+    probes = last_values(folder, "probe/")
+    error = min(value for name, value in probes.items() if name.endswith("error_over_trivial"))
+    assert record.config["description"] in out
+    assert record.run["verdict"]["outcome"] in out
+    assert f"{error:.2f}" in out
+    assert f"{probes['dense/linear/accuracy']:.0%}" in out
     return folder
 
 
@@ -68,15 +105,14 @@ def test_the_same_command_on_a_finished_run_changes_nothing(run_dir):
     before = (run_dir / "export" / "model.safetensors").stat().st_mtime_ns
     code, out, _ = command("pretrain", "smoke", *QUICK, *PROBED, "--run-dir", run_dir)
     assert code == 0
-    assert "finished at step 4" in out
+    assert_finished(run_dir, 4, out)
     assert (run_dir / "export" / "model.safetensors").stat().st_mtime_ns == before
 
 
 @pytest.mark.whole
 def test_resume_refuses_what_would_change_what_is_learned(run_dir):
-    code, _, err = command("resume", run_dir, "method.base_lr=1")
-    assert code == 1
-    assert "method.base_lr: 0.004 -> 1.0" in err
+    err = refusal(ConfigurationChangedError, "resume", run_dir, "method.base_lr=1")
+    assert re.search(r"method\.base_lr\D+0\.004\D+1\.0", err)
 
 
 @pytest.mark.whole
@@ -90,13 +126,13 @@ def test_resume_goes_on_for_longer_and_keeps_what_was_exported(run_dir, tmp_path
     before = load_file(run_dir / "export" / "model.safetensors")
     code, out, err = command("resume", longer, "steps=6")
     assert code == 0, err
-    assert "steps: 4 -> 6" in out
-    assert "finished at step 6" in out
+    assert numbers_in(line_with("steps", out))[:2] == [4, 6]
+    assert_finished(longer, 6, out)
     kept = load_file(longer / "export_step_4" / "model.safetensors")
     assert all(torch.equal(value, kept[name]) for name, value in before.items())
-    assert json.loads((longer / "run.json").read_text())["lengths"][0]["to"] == 6
-    assert "from 4 to 6 steps at step 4" in (longer / "export" / "README.md").read_text()
-    assert command("resume", longer, "steps=5")[0] == 1
+    assert [(each["from"], each["to"], each["step"]) for each in read_run(longer).run["lengths"]] == [(4, 6, 4)]
+    assert numbers_in(line_with("extended", (longer / "export" / "README.md").read_text())) == [4, 6, 4]
+    assert "steps=5" in refusal(ConfigError, "resume", longer, "steps=5")
 
 
 @pytest.mark.parametrize("content", [b"", b"\0" * 100, b"a: [", b"a: 1\na: 2\n"])
@@ -104,10 +140,7 @@ def test_resume_goes_on_for_longer_and_keeps_what_was_exported(run_dir, tmp_path
 def test_resume_of_a_run_with_a_damaged_configuration_is_one_line(run_dir, tmp_path, content):
     shutil.copytree(run_dir, tmp_path / "run")
     (tmp_path / "run" / "config.yaml").write_bytes(content)
-    code, _, err = command("resume", tmp_path / "run")
-    assert code == 1
-    assert "config.yaml is damaged" in err
-    assert "Traceback" not in err
+    assert "config.yaml" in refusal(DamagedFileError, "resume", tmp_path / "run")
 
 
 @pytest.mark.whole
@@ -116,7 +149,7 @@ def test_a_run_without_its_configuration_resumes_by_that_of_its_last_checkpoint(
     (copy / "config.yaml").unlink()
     code, out, err = command("resume", copy)
     assert code == 0, err
-    assert "finished at step 4" in out
+    assert_finished(copy, 4, out)
     resumed, before = (read_config(folder / "config.yaml") for folder in (copy, run_dir))
     assert (resumed["method"], resumed["model"]) == (before["method"], before["model"])
 
@@ -124,24 +157,22 @@ def test_a_run_without_its_configuration_resumes_by_that_of_its_last_checkpoint(
 def test_a_recipe_is_shown_with_what_its_keys_mean(tmp_path):
     code, out, _ = command("recipes", "--show", "smoke")
     assert code == 0
-    assert "# Length of the run in optimizer steps." in out
+    assert f"# {RunConfig.model_fields['steps'].description.splitlines()[0]}" in out
     (tmp_path / "mine.yaml").write_text(out)
     assert command("pretrain", tmp_path / "mine.yaml", "--dry-run")[0] == 0
     assert json.loads(command("recipes", "--show", "smoke", "--json")[1])["steps"] == 30
 
 
 def test_resume_of_a_folder_that_is_no_run_says_so(tmp_path):
-    code, _, err = command("resume", tmp_path)
-    assert code == 1
-    assert "is not a run directory" in err
+    err = refusal(FileNotFoundError, "resume", tmp_path)
+    assert str(tmp_path) in err
     assert "pretrain" in err
 
 
 def test_a_dry_run_prints_every_number_and_writes_nothing(tmp_path):
     code, out, _ = command("pretrain", "smoke", "--dry-run", "--run-dir", tmp_path / "run")
     assert code == 0
-    assert "peak learning rate" in out
-    assert "method.base_lr 0.004 x 8/256" in out
+    assert numbers_in(line_with("method.base_lr", out))[:4] == [0.004 * 8 / 256, 0.004, 8, 256]
     assert not (tmp_path / "run").exists()
 
 
@@ -179,31 +210,28 @@ def test_report_writes_where_it_is_told(run_dir, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "wanted"),
+    ("arguments", "error_type", "values"),
     [
-        (("pretrain", "smok"), "did you mean 'smoke'"),
-        (("pretrain", "smoke", "engine.presision=bf16"), "did you mean 'engine.precision'?"),
-        (("pretrain", "smoke", "data.source=videos", "data.path=nowhere"), "nowhere"),
-        (("pretrain", "paper/bdd_vits"), "data.source=videos needs data.path"),
-        (("export", "nowhere", "-o", "out"), "nowhere"),
-        (("report", "nowhere"), "nowhere"),
-        (("pack", "nowhere.mp4", "-o", "pack"), "nowhere.mp4"),
-        (("pack", "x.mp4", "-o", "pack", "-s", "form=gif"), "'jpeg' or 'h264'"),
+        ("pretrain smok", ValueError, ["'smok'", "'smoke'"]),
+        ("pretrain smoke engine.presision=bf16", ConfigError, ["presision", "'engine.precision'"]),
+        ("pretrain smoke data.source=videos data.path=nowhere", FileNotFoundError, ["nowhere"]),
+        ("pretrain paper/bdd_vits", ConfigError, ["data.source=videos", "data.path"]),
+        ("export nowhere -o out", FileNotFoundError, ["nowhere"]),
+        ("report nowhere", FileNotFoundError, ["nowhere"]),
+        ("pack nowhere.mp4 -o pack", FileNotFoundError, ["nowhere.mp4"]),
+        ("pack x.mp4 -o pack -s form=gif", ConfigError, ["'jpeg'", "'h264'"]),
     ],
 )
-def test_mistakes_are_one_clear_line(arguments, wanted, tmp_path, monkeypatch):
+def test_mistakes_are_one_clear_line(arguments, error_type, values, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    code, _, err = command(*arguments)
-    assert code == 1
-    assert wanted in err
-    assert "Traceback" not in err
+    err = refusal(error_type, *arguments.split())
+    assert [value for value in values if value not in err] == []
 
 
 def test_an_empty_folder_of_videos_is_named_before_training(tmp_path):
     (tmp_path / "videos").mkdir()
     (tmp_path / "videos" / "notes.txt").write_text("none yet")
-    code, _, err = command("pretrain", "smoke", "data.source=videos", f"data.path={tmp_path / 'videos'}")
-    assert code == 1
+    err = refusal(ValueError, "pretrain", "smoke", "data.source=videos", f"data.path={tmp_path / 'videos'}")
     assert str(tmp_path / "videos") in err
 
 
