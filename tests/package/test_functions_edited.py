@@ -43,12 +43,12 @@ TASKS = {
     "propagate": lambda video, mask=MAN, start=0, **_: mh.propagate(video, mask, query_frame=start, **SMALL),
     "track": lambda video, points=POINTS, start=0, **_: mh.track(video, points, query_frame=start, **SMALL),
 }
-EDITS = {  # the frames before the clip, and the thickness of the bars above it and beside it
-    "black opening": (lambda shot: black(shot, 3), 0, 0),
-    "fade from black": (lambda shot: np.concatenate([black(shot, 1), fade_in(shot[0], 4)]), 0, 0),
-    "letterbox": (lambda shot: shot[:0], 22, 0),
-    "pillarbox": (lambda shot: shot[:0], 0, 42),
+OPENINGS = {  # the frames before the clip
+    "black opening": lambda shot: black(shot, 3),
+    "fade from black": lambda shot: np.concatenate([black(shot, 1), fade_in(shot[0], 4)]),
+    "no opening": lambda shot: shot[:0],
 }
+BARS = {"letterbox": (22, 0), "pillarbox": (0, 42), "no bars": (0, 0)}  # their thickness above and beside the clip
 
 
 @pytest.fixture(scope="module")
@@ -61,10 +61,23 @@ def cuts(frames):
     return scan_frames(((number, number / FPS, frame) for number, frame in enumerate(frames)), max_gap=0.7).is_cut
 
 
+# In CI, each task gets an opening and bars at once.
+@pytest.mark.matrix
 @pytest.mark.parametrize("task", TASKS)
-@pytest.mark.parametrize("edit", EDITS)
-def test_answers_are_as_without_the_edit(plain, tmp_path, task, edit):
-    make_opening, rows, columns = EDITS[edit]
+@pytest.mark.parametrize(
+    ("opening", "bars"),
+    [
+        ("black opening", "letterbox"),
+        ("fade from black", "pillarbox"),
+        pytest.param("black opening", "no bars", marks=pytest.mark.slow),
+        pytest.param("fade from black", "no bars", marks=pytest.mark.slow),
+        pytest.param("no opening", "letterbox", marks=pytest.mark.slow),
+        pytest.param("no opening", "pillarbox", marks=pytest.mark.slow),
+    ],
+)
+def test_answers_are_as_without_the_edit(plain, tmp_path, task, opening, bars):
+    make_opening = OPENINGS[opening]
+    rows, columns = BARS[bars]
     shot = walking_man(FRAMES)
     start = len(make_opening(shot))
     frames = with_bars(np.concatenate([make_opening(shot), shot]), rows, columns)
@@ -94,10 +107,18 @@ def test_features_keep_the_bars(tmp_path, task):
     np.testing.assert_allclose(first, expected, atol=1e-3)
 
 
+@pytest.fixture(scope="module")
+def visible_after_cut():
+    """The share of points that seem visible in the second shot, if there is no transition."""
+    return mh.track(join_shots(0), **SMALL).visible[BEFORE:].mean()
+
+
 @pytest.mark.parametrize(
-    ("length", "through_black"), [(12, False), (50, False), (24, True)], ids=["short", "long", "through black"]
+    ("length", "through_black"),
+    [(12, False), pytest.param(50, False, marks=pytest.mark.slow), (24, True)],
+    ids=["short", "long", "through black"],
 )
-def test_objects_points_and_training_pairs_end_with_a_transition(length, through_black):
+def test_objects_end_with_a_transition(length, through_black):
     frames = join_shots(length, through_black=through_black)
     man = np.zeros(frames.shape[1:3], bool)
     man[:90, 45:85] = True
@@ -105,14 +126,21 @@ def test_objects_points_and_training_pairs_end_with_a_transition(length, through
     assert objects[:BEFORE].all()
     assert not objects[2 - AFTER :].any()
 
-    points, after_cut = (mh.track(each, **SMALL).visible for each in (frames, join_shots(0)))
+
+@pytest.mark.parametrize(
+    ("length", "through_black"), [(12, False), (50, False), (24, True)], ids=["short", "long", "through black"]
+)
+def test_points_and_training_pairs_end_with_a_transition(visible_after_cut, length, through_black):
+    frames = join_shots(length, through_black=through_black)
+    points = mh.track(frames, **SMALL).visible
     assert points[BEFORE].mean() > 0.7
     # In a long dissolve, a few of the 40 points drift to places that resemble them
-    assert points[2 - AFTER :].mean() < after_cut[BEFORE:].mean() + (0.06 if length > FPS else 0.02)
+    assert points[2 - AFTER :].mean() < visible_after_cut + (0.06 if length > FPS else 0.02)
 
     middle = BEFORE + length // 2
-    assert cuts(frames)[middle - 2 : middle].all()
-    assert not cuts(frames)[-AFTER // 2 :].any()
+    is_cut = cuts(frames)
+    assert is_cut[middle - 2 : middle].all()
+    assert not is_cut[-AFTER // 2 :].any()
 
 
 DAVIS = REAL_DATA / "real/davis32"
@@ -141,6 +169,7 @@ def talk(length):
     return frames, inset
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("options", [{"size": 200}, {"size": 112, "keyframes": 1}], ids=["tracker", "labels"])
 @pytest.mark.parametrize("length", [1, 8], ids=["cut", "dissolve"])
 def test_inset_outlasts_a_change_of_slides(length, options):
@@ -162,6 +191,7 @@ def visible_by_own_choice(task, frames):
     return np.stack([tracker.step(frame).visible for frame in frames])
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("task", ["propagate", "track", "PointTracker"])
 @pytest.mark.parametrize(
     ("length", "through_black"), [(0, False), (12, False), (12, True)], ids=["cut", "dissolve", "through black"]
@@ -204,6 +234,7 @@ def warned_frames(caplog):
     return [record.args[0] for record in caplog.records if record.module == "transitions"]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("method", CARRYING_ON)
 @pytest.mark.parametrize(("length", "through_black"), [(12, False), (24, True)], ids=["dissolve", "through black"])
 def test_methods_that_carry_on_warn_of_a_transition(caplog, method, length, through_black):
