@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 from collections import Counter
+from contextlib import chdir, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -21,7 +22,7 @@ from pyarrow import parquet
 from safetensors.numpy import save_file
 from small_demo import shrink_demo
 from tiny_networks import make_minimal_net
-from training_runs import SHALLOW
+from training_runs import SHALLOW, with_small_golden_outputs
 from typer.main import get_command
 
 from midway_hub.cli import app
@@ -156,7 +157,7 @@ def write_benchmarks():
 def _inputs(tmp_path_factory):
     """Work in a folder with small inputs for all commands."""
     folder = tmp_path_factory.mktemp("inputs")
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, with_small_golden_outputs():
         patch.chdir(folder)
         patch.setattr(constants, "HF_ASSETS_CACHE", folder / "cache")
         patch.setattr(manifests, "FOLDER", folder)
@@ -196,34 +197,43 @@ def add_user_files(folders):
     return files
 
 
+@contextmanager
+def created_folders():
+    """Yield a list of the folders that are created in this context, if only for a while."""
+    created = []
+    mkdir = os.mkdir
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "mkdir", lambda path, *more: created.append(Path(path).resolve()) or mkdir(path, *more))
+        yield created
+
+
+def assert_notes_survive(command, finished, created, fresh):
+    """Check that a user's notes stay, whether they are there before the first run or are added to its results.
+
+    Args:
+        command: A key of `WRITERS`. It may refuse to run.
+        finished: Its output folder after a run.
+        created: The folders that this run created.
+        fresh: An output folder beside `finished`, for another first run.
+    """
+    arguments, *reruns = WRITERS[command]
+    below = {path.relative_to(finished.resolve()) for path in created if path.is_relative_to(finished.resolve())}
+    names = {".", *USUAL_FOLDERS, *(path for path in below if not any(part[0] == "." for part in path.parts))}
+    files = add_user_files({finished.parent, *finished.glob("**/"), *(fresh / name for name in names)})
+    for out, options in [(fresh, ""), *((finished, options) for options in reruns)]:
+        ran = run(f"{command} {arguments.replace('OUT', Path(os.path.relpath(out)).as_posix())} {options}")
+        assert ran.exit_code in (0, 1), ran.output
+        assert sum(file.read_text() == "mine" for file in finished.parent.rglob("*my_notes*")) == len(files), options
+
+
 @pytest.mark.whole
 @pytest.mark.usefixtures("_inputs")
-@pytest.mark.parametrize("command", WRITERS)
-def test_user_files_survive(command, tmp_path, monkeypatch):
-    arguments, *reruns = WRITERS[command]
-    first, second = (Path(os.path.relpath(tmp_path / name)) for name in ("first", "second"))
-    for out in (first, second):
-        shutil.copytree("run", out) if command == "train resume" else out.mkdir()
-
-    def run_into(out, options=""):
-        return run(f"{command} {arguments.replace('OUT', out.as_posix())} {options}")
-
-    # Find the folders that the command creates, if only for a while.
-    created = []
-    with monkeypatch.context() as patch:
-        mkdir = os.mkdir
-        patch.setattr(os, "mkdir", lambda path, *more: created.append(Path(path).resolve()) or mkdir(path, *more))
-        ran = run_into(first)
+def test_resume_spares_user_files(tmp_path):
+    first, second = (shutil.copytree("run", tmp_path / name) for name in ("first", "second"))
+    with created_folders() as created:
+        ran = run_training("resume", first, "steps=3")
     assert ran.exit_code == 0, ran.output
-    below = {path.relative_to(first.resolve()) for path in created if path.is_relative_to(first.resolve())}
-    names = {".", *USUAL_FOLDERS, *(path for path in below if not any(part[0] == "." for part in path.parts))}
-
-    # The user's files are there before the first run, or are added to its results. The command may refuse.
-    files = add_user_files({tmp_path, *first.glob("**/"), *(second / name for name in names)})
-    for out, options in [(second, ""), *((first, options) for options in reruns)]:
-        ran = run_into(out, options)
-        assert ran.exit_code in (0, 1), ran.output
-        assert sum(file.read_text() == "mine" for file in tmp_path.rglob("*my_notes*")) == len(files), options
+    assert_notes_survive("train resume", first, created, second)
 
 
 @pytest.mark.whole
@@ -371,27 +381,31 @@ def run_and_lose_nothing(job, out, options="", replaced=()):
 
 @pytest.mark.whole
 @pytest.mark.parametrize("job", JOBS)
-def test_job_refuses_other_data_or_keeps_it(job, other_inputs, tmp_path, monkeypatch):
+def test_job_refuses_other_files_or_keeps_them(job, other_inputs, tmp_path):
     source = input_of(job)
 
-    # A copy of its own input
+    # A copy of its own input. The checks below share this run, or the one in an empty folder if it is refused.
     out = tmp_path / "copy/out"
     out.mkdir(parents=True)
     if source is not None:
         shutil.copytree(source, out, dirs_exist_ok=True) if source.is_dir() else shutil.copy(source, out)
     copied = contents(out)
-    if run_and_lose_nothing(job, out).exit_code:
-        out = tmp_path / "empty/out"
-        out.mkdir(parents=True)
-        copied = {}
-        ran = run_and_lose_nothing(job, out)
-        assert ran.exit_code == 0, ran.output
+    with created_folders() as created:
+        if run_and_lose_nothing(job, out).exit_code:
+            out = tmp_path / "empty/out"
+            out.mkdir(parents=True)
+            copied = {}
+            ran = run_and_lose_nothing(job, out)
+            assert ran.exit_code == 0, ran.output
     outputs = [name for name, data in contents(out).items() if copied.get(name) != data]
 
     # Its output for another input
-    with monkeypatch.context() as patch:
-        patch.chdir(other_inputs)
+    with chdir(other_inputs):
         run_and_lose_nothing(job, out, "" if source else WRITERS[job][1], REPLACED.get(job, ()))
+
+    # The user's notes in and beside its output
+    if job in WRITERS:
+        assert_notes_survive(job, out, created, out.with_name("second"))
 
     # Another program's files with the names of its outputs
     out = tmp_path / "foreign/out"
