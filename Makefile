@@ -11,6 +11,8 @@ TEST_ENV := OMP_NUM_THREADS=1 OMP_WAIT_POLICY=PASSIVE
 TEST_ENV += GLIBC_TUNABLES=glibc.malloc.hugetlb=1
 # Without cached bytecode, each of the many processes that tests start would compile torch and the package again.
 TEST_ENV += PYTHONDONTWRITEBYTECODE=
+# Some tests call make themselves, and must not inherit the options of this one.
+TEST_ENV += MAKEFLAGS=
 # Marks of tests that `make test` does without; pyproject.toml says what they mean.
 LEAVE_OUT ?= slow or whole
 # Each leans on another dependency: timm, transformers, onnx, typer, submitit, datasets, huggingface_hub, fabric.
@@ -32,7 +34,7 @@ WHEEL := .venv-wheel
 GROUP :=
 MKDOCS = NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs
 
-.PHONY: demo common-tests test test-all test-lowest bench docs lint wheel clean
+.PHONY: demo common-tests test pytest test-all test-lowest bench docs lint wheel clean
 .PHONY: configure check-release dist test-dist test-authors publish-checkpoints publish-package publish-site
 
 define CREATE_VENV
@@ -64,7 +66,11 @@ demo: $(DEMO)  ## what the network makes of the sample clip: midway-demo/index.h
 common-tests: $(READY)
 	-$(BIN)/python tests/support/common_tests.py
 
-test: lint common-tests  ## lint, types, and every test that is done in a moment
+# mypy takes a minute on one core if it has no cache, so it runs beside the tests.
+test: $(READY)  ## lint, types, and every test that is done in a moment
+	$(MAKE) --no-print-directory --jobs 2 lint pytest
+
+pytest: common-tests
 	$(TEST_ENV) $(BIN)/python -m pytest -m 'not ($(LEAVE_OUT))' $(PYTEST_ARGS)
 
 test-all: lint common-tests  ## everything
