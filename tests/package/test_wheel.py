@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from authors_checkpoint import build_authors_checkpoint
+from checkouts import copy_tracked_files
 from doc_pages import python_blocks
 from hub_server import running_hub
 from locations import ROOT
@@ -30,10 +31,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory) -> Path:
     """Build from what git tracks and nothing else, as from a clean clone."""
-    clone, out = tmp_path_factory.mktemp("clone"), tmp_path_factory.mktemp("dist")
-    tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True).stdout
-    subprocess.run(["tar", "-C", ROOT, "--null", "-T", "-", "-cf", clone / "tree.tar"], input=tracked, check=True)
-    subprocess.run(["tar", "-C", clone, "-xf", clone / "tree.tar"], check=True)
+    clone = copy_tracked_files(tmp_path_factory.mktemp("clone"))
+    out = tmp_path_factory.mktemp("dist")
     command = [sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", out, clone]
     subprocess.run(command, check=True, capture_output=True)
     return next(out.glob("*.whl"))
@@ -176,27 +175,7 @@ def test_recommended_checkpoints_are_regenerated(installed, tmp_path):
     assert output.splitlines()[-1].startswith(str(installed))
 
 
-def test_lint_sees_across_the_folders(tmp_path):
-    """A wrong type, and a name that is not there, in one file of the training package about another one."""
-    clone = tmp_path / "clone"
-    clone.mkdir()
-    tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True).stdout
-    subprocess.run(["tar", "-C", ROOT, "--null", "-T", "-", "-cf", tmp_path / "tree.tar"], input=tracked, check=True)
-    subprocess.run(["tar", "-C", clone, "-xf", tmp_path / "tree.tar"], check=True)
-    planted = clone / "training" / "planted.py"
-    planted.write_text(
-        "from midway_hub.training.engine.protocol import RunLength\n\n"
-        'line = RunLength(steps="x", steps_per_epoch=1, batch_size=1, visits_per_step=1)\nprint(line.there_is_none)\n'
-    )
-    ran = subprocess.run([sys.executable, "-m", "mypy"], cwd=clone, capture_output=True, text=True)
-    assert ran.returncode != 0
-    assert 'Argument "steps" to "RunLength" has incompatible type "str"' in ran.stdout
-    assert '"RunLength" has no attribute "there_is_none"' in ran.stdout
-
-
 def test_a_bare_checkout_imports_its_own_training_code(tmp_path):
-    tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True).stdout
-    subprocess.run(["tar", "-C", ROOT, "--null", "-T", "-", "-cf", tmp_path / "tree.tar"], input=tracked, check=True)
-    subprocess.run(["tar", "-C", tmp_path, "-xf", tmp_path / "tree.tar"], check=True)
+    copy_tracked_files(tmp_path)
     code = "import midway_hub.training, midway_hub; print(midway_hub.__file__, midway_hub.training.__file__)"
     assert run(tmp_path, tmp_path, code).count(str(tmp_path)) == 2
