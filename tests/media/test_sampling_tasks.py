@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from commands import run_cli
 from extraction import SMALL, decode
+from tiny_networks import make_net_with_heads
 from video_clips import numbered_frame, write_clip
 
 import midway_hub as mh
@@ -32,6 +33,14 @@ TASKS = {
 @pytest.fixture
 def video(tmp_path):
     return write_clip(tmp_path / "clip.mp4", 12, rate=25)
+
+
+@pytest.fixture(scope="module")
+def small_model(tmp_path_factory):
+    """The folder of a network with both heads that loads in a moment."""
+    folder = tmp_path_factory.mktemp("model")
+    make_net_with_heads().save_pretrained(folder)
+    return folder
 
 
 def frames_of(result) -> list[int]:
@@ -90,9 +99,9 @@ def test_written_video_keeps_times(command, video, tmp_path):
 
 
 @pytest.mark.parametrize("command", ["features", "motion", "flow", "segment", "embed", "embed-clip"])
-def test_job_resumes_only_at_its_rate(command, video, tmp_path):
+def test_job_resumes_only_at_its_rate(command, video, small_model, tmp_path):
     out = tmp_path / ("out.parquet" if command.startswith("embed") else "out")
-    words = [command, video, "-o", out, "-m", "midway_pico", "--size", 48]
+    words = [command, video, "-o", out, "-m", small_model, "--size", 48]
     assert [run_cli(*words, "--sample-fps", rate).exit_code for rate in ("10", "10.0")] == [0, 0]
     for other in (["--sample-fps", 5], []):
         refused = run_cli(*words, *other)

@@ -56,6 +56,7 @@ SHORTENED = {
     ],
 }
 """Arguments that are added to slow commands."""
+LONG_TRAINING, SHORT_TRAINING = "num_samples=300 * 32", "num_samples=2 * 32"  # of the example in datasets.md
 
 
 def cases():
@@ -100,7 +101,7 @@ def run_command(words: list[str]) -> None:
 
 def run_block(block: Block, names: dict) -> None:
     if block.language == "python":
-        exec(compile(block.code, block.page.name, "exec"), names)
+        exec(compile(block.code.replace(LONG_TRAINING, SHORT_TRAINING), block.page.name, "exec"), names)
     elif block.language == "bash run":
         for words in commands_of(block.code):
             run_command(words)

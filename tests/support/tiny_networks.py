@@ -48,6 +48,13 @@ def make_minimal_net(**changes):
     return make_tiny_net(**MINIMAL | changes)
 
 
+def make_net_with_heads():
+    """Build a minimal network with small heads for flow and for two classes."""
+    flow_head = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
+    classes = {"classes": ["road", "sky"], "palette": [[128, 64, 128], [70, 130, 180]]}
+    return make_minimal_net(target_network="shared", flow_head=flow_head, segmentation_head=classes)
+
+
 def make_deep_net(**changes):
     return make_tiny_net(**DEEP | changes)
 

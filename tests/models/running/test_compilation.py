@@ -125,7 +125,12 @@ def counted(net: MidwayNetwork) -> tuple[MidwayNetwork, list]:
 
 
 @pytest.mark.parametrize(
-    ("task", "regions"), [pytest.param("flow", 6, marks=pytest.mark.whole), ("motion", 4), ("segmentation", 1)]
+    ("task", "regions"),
+    [
+        pytest.param("flow", 6, marks=pytest.mark.whole),
+        pytest.param("motion", 4, marks=pytest.mark.whole),
+        ("segmentation", 1),
+    ],
 )
 def test_batches_share_graphs(like_default, task, regions):
     traced, graphs = counted(like_default)
