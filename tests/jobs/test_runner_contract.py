@@ -1,5 +1,6 @@
 """Every job survives a kill, a full disk and a second copy of itself, and changes no file that it did not write."""
 
+import functools
 import shutil
 import signal
 from pathlib import Path
@@ -8,7 +9,7 @@ import pytest
 from extraction import make_video
 from lerobot_dataset import make_dataset
 from processes import Python, run_python
-from tiny_networks import make_minimal_net
+from tiny_networks import make_net_with_heads
 
 pytestmark = pytest.mark.whole
 
@@ -22,6 +23,8 @@ JOBS = {
     "index": "index ../videos -o out",
     "lerobot": "features ../dataset -o out --format lerobot",
 }
+JOBS_BY_WRITER = [pytest.param(job, marks=pytest.mark.slow) if job in ("motion", "embed-clip") else job for job in JOBS]
+"""All jobs, of which CI runs one per kind of output: `motion` writes like `features`, and `embed-clip` like `embed`."""
 NOTES = {"notes.txt": b"mine", "out/.notes": b"mine too", "out.parts/.notes": b"and mine"}
 
 WORKER = """
@@ -55,11 +58,7 @@ def root(tmp_path_factory):
     for seed, name in enumerate(("a.mp4", "b.mp4", "day/c.mp4")):
         make_video(root / "videos" / name, frames=6, size=(32, 48), seed=seed)
     make_dataset(root / "dataset")
-    flow_head = {"layer_dims": [8, 8, 8, 8], "feature_dim": 8, "last_dim": 4}
-    classes = {"classes": ["road", "sky"], "palette": [[128, 64, 128], [70, 130, 180]]}
-    make_minimal_net(target_network="shared", flow_head=flow_head, segmentation_head=classes).save_pretrained(
-        root / "net"
-    )
+    make_net_with_heads().save_pretrained(root / "net")
     return root
 
 
@@ -68,38 +67,72 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {path.relative_to(folder).as_posix(): path.read_bytes() for path in files}
 
 
-@pytest.mark.parametrize("job", JOBS)
-def test_job_ends_with_the_same_bytes(root, job):
-    def arguments(event):
-        return "-c", WORKER, event, *JOBS[job].split(), "-m", "../net", "--size", 32, "--batch", 1, "--device", "cpu"
+def inputs(root):
+    return contents(root / "videos") | contents(root / "dataset")
 
-    def new_folder():
-        folder = root / "work"
-        shutil.rmtree(folder, ignore_errors=True)
-        for name, content in NOTES.items():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).write_bytes(content)
-        return folder
 
-    def finish(folder):
-        ran = run_python(*arguments("none"), cwd=folder)
-        assert ran.returncode == 0, ran.stderr
-        return contents(folder)
+def arguments(job, event):
+    return "-c", WORKER, event, *JOBS[job].split(), "-m", "../net", "--size", 32, "--batch", 1, "--device", "cpu"
 
-    inputs = contents(root / "videos") | contents(root / "dataset")
-    expected = finish(new_folder())
+
+def new_folder(root):
+    folder = root / "work"
+    shutil.rmtree(folder, ignore_errors=True)
+    for name, content in NOTES.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(content)
+    return folder
+
+
+def finish(job, folder):
+    ran = run_python(*arguments(job, "none"), cwd=folder)
+    assert ran.returncode == 0, ran.stderr
+    return contents(folder)
+
+
+@functools.cache
+def undisturbed(job, root):
+    """Return the files of a run to which nothing happens."""
+    expected = finish(job, new_folder(root))
     assert expected.items() > NOTES.items()
+    return expected
 
-    events = {"kill": -signal.SIGKILL, "full disk": 1}
-    if job in ("features", "flow", "segment"):
-        events |= {f"{event}, in threads": code for event, code in events.items()} | {"none, in threads": 0}
-    for event, code in events.items():
-        ran = run_python(*arguments(event), cwd=new_folder())
-        assert (ran.returncode, "Traceback" in ran.stderr) == (code, False), ran.stderr
-        assert finish(root / "work") == expected, event
 
-    folder = new_folder()
-    copies = [Python(*arguments("none"), cwd=folder) for _ in range(2)]
+@pytest.fixture(autouse=True)
+def _inputs_are_unchanged(root):
+    before = inputs(root)
+    yield
+    assert inputs(root) == before
+
+
+def assert_recovers(root, job, event, exit_code):
+    expected = undisturbed(job, root)
+    ran = run_python(*arguments(job, event), cwd=new_folder(root))
+    assert (ran.returncode, "Traceback" in ran.stderr) == (exit_code, False), ran.stderr
+    assert finish(job, root / "work") == expected
+
+
+@pytest.mark.parametrize("job", JOBS)
+def test_killed_job_ends_with_the_same_bytes(root, job):
+    assert_recovers(root, job, "kill", -signal.SIGKILL)
+
+
+@pytest.mark.parametrize("job", JOBS_BY_WRITER)
+def test_job_ends_with_the_same_bytes_after_a_full_disk(root, job):
+    assert_recovers(root, job, "full disk", 1)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("job", ["features", "flow", "segment"])
+@pytest.mark.parametrize(("event", "exit_code"), [("kill", -signal.SIGKILL), ("full disk", 1), ("none", 0)])
+def test_job_ends_with_the_same_bytes_in_threads(root, job, event, exit_code):
+    assert_recovers(root, job, f"{event}, in threads", exit_code)
+
+
+@pytest.mark.parametrize("job", JOBS_BY_WRITER)
+def test_two_copies_of_a_job_end_with_the_same_bytes(root, job):
+    expected = undisturbed(job, root)
+    folder = new_folder(root)
+    copies = [Python(*arguments(job, "none"), cwd=folder) for _ in range(2)]
     assert [copy.wait() for copy in copies] == [0, 0], [copy.stderr for copy in copies]
     assert contents(folder) == expected
-    assert contents(root / "videos") | contents(root / "dataset") == inputs

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from commands import run_cli, run_training
 from tiny_networks import make_minimal_net
+from training_runs import SHALLOW
 from video_clips import write_clip
 
 from midway_hub._utils.files.shared_paths import located, stored_path, with_relative_paths, without_folders
@@ -118,7 +119,8 @@ def test_outputs_have_no_absolute_path(project, command):
 
 @pytest.mark.whole
 def test_report_and_card_have_no_absolute_path(project):
-    settings = "data.workers=0"
+    scenes = "data.world.size=[32,32] data.world.textures.tiles=4 data.world.textures.tile_size=64"
+    settings = f"data.workers=0 data.visits_per_step=1 {scenes} {' '.join(SHALLOW)}"
     run(f"pretrain smoke {settings} steps=1 -o @first", project, run_training)
     run(f"pretrain smoke {settings} steps=1 -o @run start.weights=@first/export", project, run_training)
     shutil.copy(project / "run/report.html", project / "run/export")
