@@ -12,14 +12,13 @@ from torch import Tensor
 
 from midway_hub._utils.messages import shown
 from midway_hub._utils.urls import redact_urls
-from midway_hub.media.csv_numbers import Table, column_name, read_table
+from midway_hub.media.csv_numbers import Table, column_name
 from midway_hub.media.finding import kind_of
 from midway_hub.segmentation.labels.prompts import foreground_mask
 from midway_hub.tracking.points.backend import checked_points, checked_query_frames, grid_points
-from midway_hub.tracking.points.queries import mask_points, parse_queries, queries_from_table
+from midway_hub.tracking.points.queries import mask_points, parse_queries, queries_from_table, read_queries
 
 DEFAULT_GRID = 10  # points per row when none are given
-WITH_FRAME = 3  # columns of points that name their frame
 
 
 def query_points(
@@ -28,7 +27,8 @@ def query_points(
     """Read the `points` of `track`.
 
     Args:
-        points: As for `track`.
+        points: Coordinates as an array, a list, text, a table or a CSV file; a mask to spread a grid over; the number
+            of points per row of a grid; or None for the default grid. `track` describes each form.
         size: Height and width of the frames.
         frame: The frame of points that do not name theirs.
         grid: Points per row, if `points` is a mask or None.
@@ -37,43 +37,26 @@ def query_points(
         x and y in pixels (N, 2) float64, and the frame of each point in the original video (N,) int64.
 
     Raises:
-        FileNotFoundError: They name a file that does not exist.
-        ValueError: They are in none of these forms, a mask has another size than the frames, or `grid` does not apply.
+        FileNotFoundError: `points` names a file that does not exist.
+        ValueError: `points` has none of these forms, a mask has another size than the frames, or `grid` is passed
+            together with coordinates.
     """
     if isinstance(points, Integral) and not isinstance(points, bool) and grid is None:
         points, grid = None, int(points)
-    if isinstance(points, str) and "," in points and not os.access(points, os.F_OK) and not kind_of(points):
-        points = [points]
-    if isinstance(points, list | tuple):
-        points = _expand_list(points, frame)
-    if isinstance(points, str | os.PathLike):
-        points = Path(points).expanduser()
-        if not points.exists():
-            shown = redact_urls(str(points))
-            raise FileNotFoundError(
-                f"there is no file {shown}; pass the points as a list such as [(10, 20)], a CSV file or a mask"
-            )
 
-    table = read_table(points, ("x", "y")) if isinstance(points, Path) and kind_of(points) != "image" else None
-    table = table or _as_table(points)
-    if table is None and not isinstance(points, Path | Image.Image | None):
-        points = _as_matrix(points)
-    is_list = isinstance(points, np.ndarray) and points.dtype != bool and points.shape != size
-    if table is None and not is_list:
-        coordinates = spread_points(size, grid, points)
-        return coordinates, checked_query_frames(frame, len(coordinates))
-
-    if grid is not None:
+    rows = _read_rows(points, size, frame)
+    if rows is None:
+        rows = spread_points(size, grid, mask=points)
+    elif grid is not None:
         raise ValueError(f"pass either points or a grid, got both (grid={grid!r})")
-    if table is not None:
-        return queries_from_table(table, default_frame=frame)
-    if points.size and points.shape[1] not in (2, WITH_FRAME):
+    elif rows.size and rows.shape[1] not in (2, 3):
         raise ValueError(
             f"points must be (N, 2) for x and y, (N, 3) for x, y and frame, or a mask of the frames' shape {size}; "
-            f"got shape {points.shape}"
+            f"got shape {rows.shape}"
         )
-    frames = points[:, 2] if points.shape[1] == WITH_FRAME else frame
-    return checked_points(points[:, :2]), checked_query_frames(frames, len(points))
+
+    coordinates, frames = np.hsplit(rows, [2])
+    return checked_points(coordinates), checked_query_frames(frames[:, 0] if frames.size else frame, len(rows))
 
 
 def spread_points(size: tuple[int, int], grid: int | None, mask: Any) -> np.ndarray:
@@ -82,11 +65,43 @@ def spread_points(size: tuple[int, int], grid: int | None, mask: Any) -> np.ndar
         return grid_points(size, min(DEFAULT_GRID, size[1]) if grid is None else grid)
     pixels = foreground_mask(mask)
     if pixels.shape != size:
-        shape = "×".join(map(str, pixels.shape))
         raise ValueError(
-            f"the mask is {shape} pixels (height×width), but the frames are {size[0]}×{size[1]}; resize it to match"
+            f"the mask is {pixels.shape[0]}×{pixels.shape[1]} pixels (height×width), but the frames are "
+            f"{size[0]}×{size[1]}; resize it to match"
         )
     return mask_points(pixels, grid)
+
+
+def _read_rows(points: Any, size: tuple[int, int], frame: int) -> np.ndarray | None:
+    """Return points as rows of (x, y) or (x, y, frame); None if `points` is a mask or None."""
+    match points:
+        case None | Image.Image():
+            return None
+        case str() if _is_coordinate_text(points):
+            return _array_rows(parse_queries([points], default_frame=frame), size)
+        case str() | os.PathLike():
+            return _file_rows(Path(points).expanduser(), frame)
+        case list() | tuple():
+            return _array_rows(_expand_list(points, frame), size)
+        case _ if table := _as_table(points):
+            return np.column_stack(queries_from_table(table, default_frame=frame))
+        case _:
+            return _array_rows(points, size)
+
+
+def _is_coordinate_text(text: str) -> bool:
+    """Return whether a string lists points, like `"120,80;300,95@30"`. The name of a file may contain commas too."""
+    return "," in text and not os.access(text, os.F_OK) and kind_of(text) is None
+
+
+def _file_rows(path: Path, frame: int) -> np.ndarray | None:
+    """Return the rows (x, y, frame) of a CSV file; None for an image, which is a mask."""
+    if not path.exists():
+        raise FileNotFoundError(
+            f"there is no file {redact_urls(str(path))}; pass the points as a list such as [(10, 20)], a CSV file or "
+            "a mask"
+        )
+    return None if kind_of(path) == "image" else np.column_stack(read_queries(path, default_frame=frame))
 
 
 def _expand_list(points: Sequence[Any], frame: int) -> Sequence[Any]:
@@ -94,8 +109,8 @@ def _expand_list(points: Sequence[Any], frame: int) -> Sequence[Any]:
     rows: list[Any] = []
     for item in points:
         rows += parse_queries([os.fspath(item)], default_frame=frame) if isinstance(item, str | os.PathLike) else [item]
-    if {len(row) if isinstance(row, list | tuple) else 0 for row in rows} == {2, WITH_FRAME}:
-        return [(*row, frame)[:WITH_FRAME] for row in rows]
+    if all(isinstance(row, list | tuple) for row in rows) and set(map(len, rows)) == {2, 3}:
+        return [row if len(row) == 3 else (*row, frame) for row in rows]
     return rows
 
 
@@ -117,8 +132,11 @@ def _as_table(points: Any) -> Table | None:
     return Table("points", header, rows, delimiter=",")
 
 
-def _as_matrix(points: Any) -> np.ndarray:
-    """Return numbers as an array with two axes; a single point becomes one row, and OpenCV's (N, 1, 2) N rows."""
+def _array_rows(points: Any, size: tuple[int, int]) -> np.ndarray | None:
+    """Return an array, a tensor or nested lists as rows; None for a mask, which is boolean or of the frames' size.
+
+    A single point becomes one row, and OpenCV's (N, 1, 2) becomes N rows.
+    """
     if isinstance(points, Tensor):
         points = points.detach().cpu()
         points = points.float() if points.is_floating_point() else points  # NumPy has no bfloat16
@@ -131,4 +149,4 @@ def _as_matrix(points: Any) -> np.ndarray:
     if array.ndim != 2 or array.dtype.kind not in "biuf":
         got = f"shape {tuple(points.shape)}" if hasattr(points, "shape") else shown(points)
         raise ValueError(f"points must be rows of (x, y) or (x, y, frame), a CSV file or a mask; got {got}")
-    return array
+    return None if array.dtype == bool or array.shape == size else array
