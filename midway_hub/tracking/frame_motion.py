@@ -22,22 +22,28 @@ from midway_hub.tracking.patch_matching import (
     sampling_grid,
 )
 
-FLOW_CELL = 16  # pixels
-FLOW_CELLS = 64  # in the input of the flow for a window
-PROBES = 256  # about as many patches per frame test the flow
-MIN_PROBES = 16  # that a change of exposure is estimated from
-VERIFIED = 0.7  # similarity of a probe's two ends that confirms its flow
+FLOW_CELL = 16  # side in pixels of a cell; the flow's input is a whole number of cells
+FLOW_CELLS = 64  # number of cells in the flow's input for a window
+
+# A probe is a patch of the source, which is compared with the patch of the target that the flow leads to.
+PROBES = 256  # approximate number per frame
+MIN_PROBES = 16  # matching probes that are needed to estimate a change of exposure or a roll
+VERIFIED = 0.7  # similarity of a probe's two patches that confirms its flow
 CONTINUOUS = 0.4  # mean correlation of the textured probes below which there is a cut or a blank frame
-SAME_SHOT = 0.8  # correlation of two thumbnails above which no flow is needed to rule out a cut
-NOISE_MARGIN = 1.5  # variance of a probe, relative to that of the flattest quarter, up to which it may be noise
+NOISE_MARGIN = 1.5  # variance of a probe, relative to the lower quartile of all, up to which it may be noise
 MIN_SIGNAL = 0.01  # weight of such a probe, for frames with the same texture everywhere
+DISTANCE_WEIGHT = 1 / 24  # cost of a pixel of distance to a probe, relative to a pixel of difference in motion
+
+THUMBNAIL_STRIDE = 4  # pixels that are averaged along each side for a thumbnail
+SAME_SHOT = 0.8  # correlation of two thumbnails above which no flow is needed to rule out a cut
 MIN_ROLL = 0.01  # radians per frame; aligning the templates follows a slower roll by itself
-REACH = 24.0  # pixels of distance to a probe that count like one pixel of difference in motion
+RELATIVE_TOLERANCE = 0.1  # share of their length by which two flows may differ, beyond one pixel, and still agree
+EPS = 1e-6
 
 
 def look_alike(first: Tensor, second: Tensor) -> bool:
-    """Return whether the thumbnails of two small images (1, C, H, W) show that they are of one shot."""
-    thumbnails = F.avg_pool2d(torch.cat([first, second]), 4)
+    """Return whether two small images (1, C, H, W) are so similar that they belong to one shot."""
+    thumbnails = F.avg_pool2d(torch.cat([first, second]), THUMBNAIL_STRIDE)
     thumbnails = (thumbnails - thumbnails.mean((2, 3), keepdim=True)).flatten(1)
     return bool(torch.cosine_similarity(*thumbnails, dim=0) > SAME_SHOT)
 
@@ -58,7 +64,7 @@ class ExposureChange:
         gain = ((after - after.roll(half, 0)) / (before - before.roll(half, 0))).nanmedian()
         offset = (after - gain * before).median(0).values
 
-        # Changes add up over a video, so one that is mostly noise must not be applied.
+        # Changes add up over a video, so apply only one that explains at least half of the difference.
         residual = (after - gain * before - offset).abs().median()
         is_significant = gain > 0 and residual < (after - before).abs().median() / 2
         return cls(gain, offset) if is_significant else None
@@ -101,7 +107,15 @@ class FrameMotion:
         if flow is not None:
             return cls.measure_batch(source, target, flow)[0]
         zero = source.new_zeros(1, 2)
-        return cls(source, target, zero[..., None, None], zero, zero, zero[:, 0].bool(), continuity=0.0)
+        return cls(
+            source=source,
+            target=target,
+            flow=zero[..., None, None],
+            probes=zero,
+            probe_flow=zero,
+            is_anchor=source.new_zeros(1, dtype=torch.bool),
+            continuity=0.0,
+        )
 
     @classmethod
     def measure_batch(cls, sources: Tensor, targets: Tensor, flows: Tensor) -> list[Self]:
@@ -109,6 +123,8 @@ class FrameMotion:
         device = sources.device
         height, width = size = sources.shape[-2], sources.shape[-1]
         flows = flows * cached_constant((width / flows.shape[-1], height / flows.shape[-2]), device)[:, None, None]
+
+        # Compare the patches (B, K, C, h, w) at both ends of each probe's flow.
         step = (height * width / PROBES) ** 0.5
         probes = cell_centres((max(1, round(height / step)), max(1, round(width / step))), size, device)
         starts = probes.expand(len(sources), -1, -1)
@@ -118,21 +134,22 @@ class FrameMotion:
         after = patches_of_batch(targets, ends, RADIUS)
         similarity = compare(before, after)
 
-        # Flat patches match anything and noise matches nothing, so they have no say. Correlation ignores exposure.
-        noise = NOISE_MARGIN * similarity.variance.sort().values[:, len(probes) // 4, None]  # `quantile` needs float64
-        signal = (1 - noise / similarity.variance.clamp_min(1e-6)).clamp_min(MIN_SIGNAL)
+        # Flat patches match anything and noise matches nothing, so both weigh little. Correlation ignores exposure.
+        lower_quartile = similarity.variance.sort().values[:, len(probes) // 4, None]  # `quantile` needs float64
+        signal = (1 - NOISE_MARGIN * lower_quartile / similarity.variance.clamp_min(EPS)).clamp_min(MIN_SIGNAL)
         weights = signal * similarity.texture * inside(ends, size)
         are_anchors = similarity.distinctive > VERIFIED
 
         # The decisions about each pair need only a few numbers per probe, and are made on the host.
-        scores = torch.stack([weights, similarity.correlation], 2)
-        statistics = torch.cat([scores, starts, ends, before.mean((3, 4)), after.mean((3, 4))], 2).cpu()
+        colours = before.mean((3, 4)), after.mean((3, 4))
+        columns = [weights[..., None], similarity.correlation[..., None], starts, ends, *colours]
+        widths = [column.shape[2] for column in columns]
         motions = []
-        for index, of_pair in enumerate(statistics):
-            weight, correlation = of_pair[:, :2].T
-            continuity = float((weight * correlation).sum() / weight.sum().clamp_min(1e-6))
-            exposure = ExposureChange.fit(*of_pair[correlation > VERIFIED, 6:].chunk(2, 1))
-            roll = _roll(*of_pair[correlation > CONTINUOUS, 2:6].chunk(2, 1))
+        for index, table in enumerate(torch.cat(columns, dim=2).cpu()):
+            weight, correlation, start, end, source_colour, target_colour = table.split(widths, dim=1)
+            is_verified, is_continuous = correlation[:, 0] > VERIFIED, correlation[:, 0] > CONTINUOUS
+            exposure = ExposureChange.fit(source_colour[is_verified], target_colour[is_verified])
+            roll = _roll(start[is_continuous], end[is_continuous])
 
             # Everything else compares brightness too, so bring the source to the exposure of the target.
             source = sources[index, None]
@@ -148,7 +165,7 @@ class FrameMotion:
                 probes=probes,
                 probe_flow=probe_flows[index],
                 is_anchor=is_anchor,
-                continuity=continuity,
+                continuity=float((weight * correlation).sum() / weight.sum().clamp_min(EPS)),
                 exposure=exposure,
                 roll=None if roll is None else to_device(roll, device),
             )
@@ -183,23 +200,24 @@ class FrameMotion:
             The motion (P, 2), and whether something that moves differently covers the point (P,).
         """
         own = self.at(positions)
-        distances = torch.cdist(velocity, self.probe_flow).add_(torch.cdist(positions, self.probes), alpha=1 / REACH)
-        nearby = self.probe_flow[distances.masked_fill_(~self.is_anchor, math.inf).argmin(1)]
+        costs = torch.cdist(velocity, self.probe_flow).add_(torch.cdist(positions, self.probes), alpha=DISTANCE_WEIGHT)
+        nearby = self.probe_flow[costs.masked_fill_(~self.is_anchor, math.inf).argmin(1)]
 
-        # Flows agree within a pixel and a tenth of their length (Sundaram, Brox and Keutzer 2010, section 3).
-        differs = (own - nearby).square().sum(1) > 1 + 0.01 * (own.square() + nearby.square()).sum(1)
+        # The consistency check of Sundaram, Brox and Keutzer 2010, section 3
+        differs = (own - nearby).square().sum(1) > 1 + RELATIVE_TOLERANCE**2 * (own.square() + nearby.square()).sum(1)
         covered = differs & self.is_anchor.any() & ((nearby - velocity).norm(dim=1) < (own - velocity).norm(dim=1))
         return torch.where(covered[:, None], nearby, own), covered
 
 
 def _roll(starts: Tensor, ends: Tensor) -> Tensor | None:
-    """Return the rotation (2, 2) that most lines between points (K, 2) agree on; None if it is slight."""
+    """Return the rotation (2, 2) that most lines between points (K, 2) agree on; None if it is slight or uncertain."""
     if len(starts) < MIN_PROBES:
         return None
     # Reversing the rows of a grid pairs points across its centre, so the lines have all directions.
     before, after = (torch.complex(*(points - points.flip(0)).T) for points in (starts, ends))
     angles = (after * before.conj()).angle()
     angle = float(angles.median())
-    if abs(angle) < max(MIN_ROLL, 2 * float((angles - angle).abs().median())):
+    deviation = float((angles - angle).abs().median())
+    if abs(angle) < max(MIN_ROLL, 2 * deviation):
         return None
     return starts.new_tensor([[math.cos(angle), -math.sin(angle)], [math.sin(angle), math.cos(angle)]])

@@ -1,8 +1,9 @@
 """The object tracker's optical flow, on windows that are planned ahead so that it can be estimated in batches.
 
 An object needs flow on a window around its previous mask, which is known only one frame ahead. A large object therefore
-reads the flow of whole frames. A small one gets a wider window that moves at constant velocity, and a new one when it
-leaves that. The windows never depend on the batch size, which only says how many frames are estimated in advance.
+reads the flow of whole frames. A small one gets a path: a wider window that moves at constant velocity. When the
+object leaves its path, it gets a new one. The windows never depend on the batch size, which only says how many frames
+are estimated in advance.
 """
 
 import math
@@ -23,28 +24,40 @@ from midway_hub.models.running.flow import FlowEstimator, FlowFrames
 from midway_hub.tracking.frame_motion import FLOW_CELL, FLOW_CELLS
 from midway_hub.tracking.regions import Region, Window, as_image, box_centre, box_extent
 
-FRAME_CELLS = 2.3 * FLOW_CELLS  # the same for a whole frame
-MIN_DETAIL = 0.5  # resolution of a path's flow, relative to that of a window of its own, from which an object reads it
-PATH_ZOOM = 1.6  # sides of a new path's window, relative to those of the object's
-HOST_REDUCTION = 4  # frames that wait on the host need little memory, so they count as if their sides were so reduced
+FRAME_CELLS = 2.3 * FLOW_CELLS  # number of cells in the flow's input for a whole frame
+MIN_DETAIL = 0.5  # lowest resolution of a path's flow that an object accepts, relative to that of its own window
+PATH_ZOOM = 1.6  # sides of a new path's window, relative to those of the object's window
+HOST_REDUCTION = 4  # frames that wait on the host need little memory, so the batcher divides their sides by this
 MAX_IDLE = 4  # frames for which a path is kept while no object reads it
 
 
 @dataclass(eq=False)
 class _Path:
-    """A window that moves at constant velocity, and the flow that has been estimated on it."""
+    """A window that moves at constant velocity, and the flow that has been estimated on it.
 
-    centre: np.ndarray  # x and y in pixels, in the current frame
-    extent: np.ndarray  # width and height
-    velocity: np.ndarray  # pixels per frame
+    Attributes:
+        centre: x and y in pixels, in the current frame.
+        extent: Width and height in pixels.
+        velocity: Pixels per frame.
+        frame_size: Height and width of the frames.
+        cells: Number of cells in the flow's input.
+        idle: Number of frames since an object read the flow.
+        flows: The backward flow of the current frame, and of the later frames that are estimated already.
+        last: The prepared window of the latest frame in `flows`, which the next batch continues from. None if the
+            path has skipped a frame since.
+    """
+
+    centre: np.ndarray
+    extent: np.ndarray
+    velocity: np.ndarray
     frame_size: tuple[int, int]
-    cells: float  # in the input of the flow
-    idle: int = 0  # frames since it was read
-    flows: deque[Tensor] = field(default_factory=deque)  # to the frame before, of the current one and those after it
-    last: Row[FlowFrames] | None = None  # the frame of the last of these, or else the previous frame
+    cells: float
+    idle: int = 0
+    flows: deque[Tensor] = field(default_factory=deque)
+    last: Row[FlowFrames] | None = None
 
     def window(self, offset: int = 0) -> Window:
-        """Return the window so many frames after the current one."""
+        """Return the window `offset` frames after the current one."""
         return Window.around(self.centre + offset * self.velocity, self.extent, self.frame_size)
 
     def serves(self, target: Window) -> bool:
@@ -70,16 +83,15 @@ class ObjectFlow:
         normalise: Prepares images in [0, 1] for `between`.
     """
 
-    _thumbnail: tuple[Tensor, Tensor] | None = None  # the last argument and result of `thumbnail`
-
     def __init__(self, net: MidwayNetwork) -> None:
         self.normalise = net.image_processor.normalisation
         self._device = net.device
         self._estimator = FlowEstimator(net, updates=1, prefer_nearest=True)
         self._batcher = Batcher(net.device, 1)
         self._frames: deque[Tensor] = deque(maxlen=2)  # the previous one and the current one
-        self._upcoming: Sequence[Frame] = ()
+        self._upcoming: Sequence[Frame] = ()  # the later frames of the batch that `read_ahead` has read
         self._paths: list[_Path] = []  # the first is that of whole frames
+        self._thumbnail: tuple[Tensor, Tensor] | None = None  # the last argument and result of `thumbnail`
 
     def read_ahead(self, frames: Iterable[Frame], batcher: Batcher) -> Iterator[Frame]:
         """Pass on frames of one size, and read them in batches. Each must be given to `advance` before the next."""
@@ -100,7 +112,11 @@ class ObjectFlow:
         """Go on to the next frame (3, H, W), and return the one before it, if any."""
         if not self._paths:
             extent = np.array(size_of(frame)[::-1])
-            self._paths.append(_Path(extent / 2, extent, np.zeros(2), size_of(frame), FRAME_CELLS))
+            self._paths.append(
+                _Path(
+                    centre=extent / 2, extent=extent, velocity=np.zeros(2), frame_size=size_of(frame), cells=FRAME_CELLS
+                )
+            )
         self._paths[1:] = [path for path in self._paths[1:] if path.idle < MAX_IDLE]
         for path in self._paths:
             path.advance()
@@ -119,23 +135,26 @@ class ObjectFlow:
         return len(self._frames) == 2 and frame is self._frames[0]
 
     def thumbnail(self, frame: Tensor) -> Tensor:
-        """Return a whole frame, normalised and at the size of a window's flow. The last is kept for the next frame."""
+        """Return a whole frame, normalised and at the size of a window's flow. The latest result is cached."""
         if self._thumbnail is None or self._thumbnail[0] is not frame:
             whole = Window(0, 0, frame.shape[2], frame.shape[1])
             self._thumbnail = frame, self.normalise(whole.crop(frame, whole.grid(FLOW_CELLS, FLOW_CELL)))
         return self._thumbnail[1]
 
     def to_previous(self, source: Window, target: Window, size: tuple[int, int]) -> Tensor:
-        """Return the flow (1, 2, *size) from `target` in the current frame to `source`, of equal size, in the last."""
+        """Return the flow (1, 2, *size) from `target` in the current frame to `source` in the previous one.
+
+        The two windows have the same size.
+        """
         path = next((path for path in self._paths if path.serves(target)), None) or self._new_path(source, target)
         path.idle = 0
         if not path.flows:
             self._estimate_ahead(path)
 
-        # Convert it from the path's windows and cells to those that are asked for
+        # Convert the flow to the requested cells, and add how far the requested windows move relative to the path.
         estimated = Region(path.window(), path.flows[0])
         cropped = Region(target, estimated.resampled(target, size))
-        shift = np.subtract(target[:2], source[:2]) - np.subtract(path.window()[:2], path.window(-1)[:2])
+        shift = _displacement(source, target) - _displacement(path.window(-1), path.window())
         in_cells = np.stack([estimated.cell_extent, shift]) / cropped.cell_extent
         factors, offsets = torch.from_numpy(in_cells).float()[..., None, None]
         return factors * cropped.maps + offsets
@@ -182,3 +201,8 @@ class ObjectFlow:
     def _estimate(self, pairs: list[tuple[Row[FlowFrames], Row[FlowFrames]]]) -> Sequence[Tensor]:
         sources, targets = (self._estimator.encoded(gather(rows)) for rows in zip(*pairs, strict=True))
         return self._estimator.flow(sources, targets, polished=False).cpu().split(1)
+
+
+def _displacement(source: Window, target: Window) -> np.ndarray:
+    """Return x and y in pixels by which a window has moved from `source` to `target`."""
+    return np.array([target.left - source.left, target.top - source.top])
