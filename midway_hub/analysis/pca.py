@@ -8,11 +8,10 @@ from torch import Tensor
 
 from midway_hub.models.config import normalise_layers
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.layers.rope import grid_places, rotated
 from midway_hub.models.network import MidwayNetwork, Network
 from midway_hub.models.processing.validation import need_finite
 
-MOST_VALUES = 1_000_000
+MAX_QUANTILE_ROWS = 1_000_000
 """The most rows that the colour scale is fitted on; torch.quantile accepts at most 16 times as many."""
 
 
@@ -46,11 +45,9 @@ class PcaBasis:
         centred = points - mean
         with torch.autocast(points.device.type, enabled=False):
             _, variances, components = torch.linalg.svd(centred.T @ centred)
-            directions = components[:3].T
-            strongest = directions.abs().argmax(dim=0)
-            directions = directions * directions.gather(0, strongest[None]).sign()
+            directions = _with_fixed_signs(components[:3]).T
             scores = centred @ directions
-        scores = scores[:: len(points) // MOST_VALUES + 1].cpu()  # torch.quantile ranks in float64
+        scores = scores[:: len(points) // MAX_QUANTILE_ROWS + 1].cpu()  # torch.quantile ranks in float64
         low, high = torch.quantile(scores, scores.new_tensor([quantile, 1 - quantile]), dim=0).to(points.device)
         explained = variances[:3] / variances.sum().clamp_min(1e-30)
         return cls(mean=mean, directions=directions, low=low, high=high, explained=explained)
@@ -74,7 +71,11 @@ def _rows(features: Tensor) -> Tensor:
     return features.flatten(1).T.float()
 
 
-# What the CLS token of a frame looks at.
+def _with_fixed_signs(components: Tensor) -> Tensor:
+    """Flip principal components (C, D) so that the largest weight of each is positive."""
+    return components * components.gather(1, components.abs().argmax(dim=1, keepdim=True)).sign()
+
+
 @torch.no_grad()
 def cls_attention(net: MidwayNetwork, images: Tensor, *, block: int = -1, network: Network = "teacher") -> Tensor:
     """Return how much of the CLS token's attention each patch gets, head by head: (B[, T], heads, h, w) from 0 to 1.
@@ -83,8 +84,10 @@ def cls_attention(net: MidwayNetwork, images: Tensor, *, block: int = -1, networ
     uses. They sum to 1 over the patches, registers and the CLS token itself, whose shares are left out.
 
     Args:
+        net: A network with a `MidwayEncoder`.
         images: (B, 3, H, W) or clips (B, T, 3, H, W), normalised; H and W multiples of the patch size.
         block: Encoder block, from 0; negatives count from the last.
+        network: `"teacher"` or `"student"`.
 
     Raises:
         ValueError: As `MidwayNetwork.encode`; there is no such block, or its attention is not finite.
@@ -96,26 +99,11 @@ def cls_attention(net: MidwayNetwork, images: Tensor, *, block: int = -1, networ
             f"attention maps are available only for Midway encoders, DINO ViT-S/16 and DINOv2-small, "
             f"got {encoder.config}"
         )
-    grid = net.encode(images, layers=(0,), network=network).grid  # checks the images
 
-    # Run the blocks before this one here: a hook on the shared block would also see other threads' calls.
-    frames = images.flatten(0, -4).to(net.dtype)
-    tokens = encoder._pos_embed(encoder.patch_embed(frames))
-    angles = (encoder.angles(grid_places(grid, frames.device)),) if encoder.rope else ()
-    for earlier in encoder.blocks[:index]:
-        tokens = earlier(tokens, *angles)
-    tokens = encoder.blocks[index].norm1(tokens)
-
-    attention = encoder.blocks[index].attn
-    qkv = attention.qkv(tokens).unflatten(-1, (3, attention.num_heads, -1))
-    queries, keys, _ = qkv.permute(2, 0, 3, 1, 4)  # each (B, heads, 1+R+N, D / heads)
-    if angles:
-        queries, keys = rotated(queries, angles[0]), rotated(keys, angles[0])
-    weights = (queries[:, :, :1] * attention.scale @ keys.mT).softmax(dim=-1)
+    images = net._checked(images, "images", axes=(4, 5))
+    weights = encoder.cls_attention(images.flatten(0, -4), index)
     need_finite(weights, "the attention")
-    return (
-        encoder.without_registers(weights[:, :, 0].mT).mT[..., 1:].unflatten(-1, grid).unflatten(0, images.shape[:-3])
-    )
+    return weights.unflatten(0, images.shape[:-3])
 
 
 @dataclass(frozen=True)
@@ -138,10 +126,9 @@ def motion_path(latents: Tensor, *, components: int = 2) -> MotionPath:
     need_finite(latents, "the motion")
     rows = latents.flatten(1).cpu().double()
     centred = rows - rows.mean(dim=0)
-    _, lengths, weights = torch.linalg.svd(centred, full_matrices=False)
-    weights = weights[:components]
-    signs = weights.gather(1, weights.abs().argmax(dim=1, keepdim=True)).sign()
-    points, variances = centred @ (weights * signs).T, lengths.square()
+    _, singular_values, directions = torch.linalg.svd(centred, full_matrices=False)
+    points = centred @ _with_fixed_signs(directions[:components]).T
+    variances = singular_values.square()
     missing = components - points.shape[1]  # two moments have one component
     return MotionPath(
         points=torch.nn.functional.pad(points, (0, missing)),
@@ -165,5 +152,5 @@ def nearest_moments(distances: Tensor, *, count: int = 1, apart: int = 1) -> Ten
     moments = torch.arange(len(distances), device=distances.device)
     allowed = (moments[:, None] - moments).abs() >= apart
     ordered = distances.masked_fill(~allowed, torch.inf).sort(dim=1, stable=True)
-    found = ordered.indices.masked_fill(ordered.values.isinf(), -1)[:, :count]
-    return torch.nn.functional.pad(found, (0, count - found.shape[1]), value=-1)
+    nearest = ordered.indices.masked_fill(ordered.values.isinf(), -1)[:, :count]
+    return torch.nn.functional.pad(nearest, (0, count - nearest.shape[1]), value=-1)

@@ -28,7 +28,7 @@ from midway_hub.models.processing.validation import check_size
 
 REGISTER_STD = 1e-6  # of the normal that register tokens start from, as in DINOv2
 
-RENAMES = {
+TIMM_KEY_PATTERNS = {
     r"^module\.": "",
     r"^embeddings\.cls_token": "cls_token",
     r"^embeddings\.position_embeddings": "pos_embed",
@@ -48,7 +48,7 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
     """ViT whose tokens after any block can be read, each through the final LayerNorm (paper section 3.1)."""
 
     reads_clips = False
-    int8: Int8Blocks | None = None  # runs in place of the blocks
+    int8: Int8Blocks | None = None  # set by `quantise`; runs in place of the blocks
 
     def __init__(self, config: MidwayConfig, *, drop_path_rate: float = 0.0) -> None:
         # This imports the Auto classes of transformers, whose registration imports this module.
@@ -70,10 +70,10 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
             pos_embed="none" if config.positions == "rope" else "learn",
             block_fn=RopeEncoderBlock if config.positions == "rope" else EncoderBlock,
             mlp_layer=FusedMlp,
-            # Without memory, as a network is built to be loaded, there is nothing to draw; timm takes its time over it.
+            # A network on the meta device is about to be loaded, and timm's initialisation is slow even there.
             weight_init="skip" if torch.get_default_device().type == "meta" else "",
         )
-        self.patch_embed.img_size = None  # timm checks sizes only with it, and puts them into words that fix an export
+        self.patch_embed.img_size = None  # skips timm's size check, whose message would fix the size of an export
         self.stored_grid = config.encoder_grid_size
         self.position_resizing = config.position_resizing
         self.rope = config.positions == "rope"
@@ -133,17 +133,12 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         """Take the register tokens out of tokens (B, 1+R+N, D)."""
         return x if self.reg_token is None else torch.cat([x[:, :1], x[:, 1 + self.reg_token.shape[1] :]], dim=1)
 
-    def angles(self, places: Tensor) -> Tensor:
-        """Return the RoPE angles at coordinates (..., N, 2) of patches: (..., 1+R+N, width), 0 for other tokens."""
-        found = rotation(places, self.blocks[0].attn.head_dim)
-        others = 1 if self.reg_token is None else 1 + self.reg_token.shape[1]
-        return F.pad(found, (0, 0, others, 0))
-
     def tokens(self, images: Tensor, layers: Sequence[int]) -> tuple[Tensor, ...]:
         """Encode images and return the tokens after each of `layers`.
 
         Args:
             images: (B, 3, H, W), normalised; H and W multiples of the patch size.
+            layers: Block indices, from 0.
 
         Returns:
             One (B, 1+N, D) per entry of `layers`, CLS first, through the final norm.
@@ -151,23 +146,34 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         Raises:
             ValueError: H or W is not a multiple of the patch size.
         """
-        self._check_size(images)
-        x, places = self._embed(images)
-        return self.through(x, layers, places)
+        x, coordinates = self._embed(images)
+        return self.through(x, layers, coordinates)
 
     def cls(self, images: Tensor) -> Tensor:
         """Return the last block's CLS token (B, D) as `tokens` does, without computing that block's patch tokens."""
-        self._check_size(images)
-        x, places = self._embed(images)
-        (tokens,) = self._run_blocks(x, [len(self.blocks) - 1], places, {}, cls_only=True)
+        x, coordinates = self._embed(images)
+        (tokens,) = self._run_blocks(x, [len(self.blocks) - 1], coordinates, cls_only=True)
         return self.norm(tokens[:, 0])
+
+    def cls_attention(self, images: Tensor, layer: int) -> Tensor:
+        """Return the attention (B, heads, h, w) of the CLS token to the patches in one block. It is never quantised.
+
+        Unlike `trace`, this computes no map between all pairs of tokens, so it also suits large images.
+        """
+        x, coordinates = self._embed(images)
+        rope = self._rope_arguments(coordinates)
+        for block in islice(self.blocks, layer):
+            x = block(x, *rope)
+        with AttentionMaps() as recorder:
+            self.blocks[layer].forward(x, *rope, cls_only=True)  # not through a compiled graph
+        rows, columns = self.patch_embed.dynamic_feat_size(images.shape[-2:])
+        return recorder.maps[0][:, :, 0, -rows * columns :].unflatten(-1, (rows, columns))
 
     def trace(self, images: Tensor, *, attentions: bool) -> Trace:
         """Encode images as `tokens` does, and keep what every block computes. Attention maps are never quantised."""
-        self._check_size(images)
-        x, places = self._embed(images)
+        x, coordinates = self._embed(images)
         recorder = AttentionMaps() if attentions else None
-        outputs = self._run_blocks(x, range(len(self.blocks)), places, {}, recorder)
+        outputs = self._run_blocks(x, range(len(self.blocks)), coordinates, recorder=recorder)
         states = tuple(map(self.without_registers, (x, *outputs)))
         return Trace(states, recorder and tuple(recorder.maps), lambda layer: self.norm(states[layer + 1]))
 
@@ -197,52 +203,63 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
         x = images if x is None else x
         if x is None:
             raise TypeError("the encoder needs images (B, 3, H, W), got none")
-        if self.published is not None and not self.is_unfrozen:
-            self._check_size(x)
         masking: dict[str, Any] = {} if attn_mask is None else {"attn_mask": attn_mask}
         if is_causal:
             masking["is_causal"] = True
-        x, places = self._embed(x)
-        return self.norm(self._run_blocks(x, [len(self.blocks) - 1], places, masking)[0])
+        x, coordinates = self._embed(x, any_size=self.published is None or self.is_unfrozen)
+        return self.norm(self._run_blocks(x, [len(self.blocks) - 1], coordinates, **masking)[0])
 
-    def through(self, x: Tensor, layers: Sequence[int], places: Tensor | None = None) -> tuple[Tensor, ...]:
-        """Send tokens through the blocks.
+    def through(self, x: Tensor, layers: Sequence[int], coordinates: Tensor | None = None) -> tuple[Tensor, ...]:
+        """Send embedded tokens through the blocks.
 
         Args:
-            x: (B, 1+R+N, D), embedded.
-            places: (N, 2) or (B, 1, N, 2) rows and columns of the patches, for rotary positions.
+            x: (B, 1+R+N, D), with R register tokens.
+            layers: Block indices, from 0.
+            coordinates: (N, 2) or (B, 1, N, 2) rows and columns of the patches, for rotary positions.
 
         Returns:
-            As `tokens`: without registers.
+            One (B, 1+N, D) per entry of `layers`, without the registers, through the final norm.
         """
-        return tuple(self.without_registers(self.norm(tokens)) for tokens in self._run_blocks(x, layers, places, {}))
+        return tuple(self.without_registers(self.norm(tokens)) for tokens in self._run_blocks(x, layers, coordinates))
 
-    def _check_size(self, images: Tensor) -> None:
-        if not torch.jit.is_tracing():
+    def _embed(self, images: Tensor, *, any_size: bool = False) -> tuple[Tensor, Tensor | None]:
+        """Return the tokens that enter the first block, and the patches' coordinates if RoPE needs them.
+
+        Raises:
+            ValueError: H or W is not a multiple of the patch size. With `any_size`, the remainder is ignored instead.
+        """
+        if not any_size and not torch.jit.is_tracing():
             check_size(images.shape[-2], images.shape[-1], name="images", multiple=self.patch_size)
-
-    def _embed(self, images: Tensor) -> tuple[Tensor, Tensor | None]:
-        """Return the tokens that enter the first block, and the patches' coordinates if RoPE needs them."""
         patches = self.patch_embed(images)
-        places = grid_places((patches.shape[1], patches.shape[2]), patches.device) if self.rope else None
-        return self._pos_embed(patches), places
+        coordinates = grid_places((patches.shape[1], patches.shape[2]), patches.device) if self.rope else None
+        return self._pos_embed(patches), coordinates
+
+    def _rope_arguments(self, coordinates: Tensor | None) -> tuple[Tensor, ...]:
+        """Return a block's further arguments: none, or the RoPE angles, which are 0 for CLS and registers."""
+        if not self.rope or coordinates is None:
+            return ()
+        num_prefix = 1 if self.reg_token is None else 1 + self.reg_token.shape[1]
+        return (F.pad(rotation(coordinates, self.blocks[0].attn.head_dim), (0, 0, num_prefix, 0)),)
 
     def _run_blocks(
         self,
         x: Tensor,
         layers: Sequence[int],
-        places: Tensor | None,
-        masking: Mapping[str, Any],
-        recorder: AttentionMaps | None = None,
+        coordinates: Tensor | None,
         *,
+        recorder: AttentionMaps | None = None,
         cls_only: bool = False,
+        **masking: Any,
     ) -> list[Tensor]:
-        """Return the output of each of `layers`.
+        """Return the output of each of `layers`, without the final norm. The first arguments are those of `through`.
 
-        `masking` has the arguments of timm's attention. With `cls_only`, the last block may leave out the other tokens.
+        Args:
+            recorder: Receives the attention weights of every block.
+            cls_only: The last block may leave out all tokens but CLS.
+            **masking: `attn_mask` and `is_causal` of timm's attention.
         """
         self._warn_if_trained_unasked()
-        angles = (self.angles(places),) if self.rope and places is not None else ()
+        rope = self._rope_arguments(coordinates)
 
         outputs: dict[int, Tensor] = {}
         with recorder or fast_products(x):
@@ -251,13 +268,13 @@ class MidwayEncoder(PublishedMixin, VisionTransformer):
                 if self.int8 is not None and not masking and not recorder:
                     x = self.int8(index, block, x)
                 elif not (block.gradient_checkpointing and torch.is_grad_enabled()):
-                    x = block(x, *angles, **options)
-                elif recorder:  # it would not see the second pass
-                    x = (RopeBlock if self.rope else Block).forward(block, x, *angles)
+                    x = block(x, *rope, **options)
+                elif recorder:  # skip checkpointing, since the recorder would not see the recomputation
+                    x = (RopeBlock if self.rope else Block).forward(block, x, *rope)
                 elif block.training:
-                    x = block(checkpoint_input(x, block), *angles, **options)
+                    x = block(checkpoint_input(x, block), *rope, **options)
                 else:  # unlike transformers, timm checkpoints in eval mode too
-                    x = checkpoint(block, x, *angles, **options, use_reentrant=False)
+                    x = checkpoint(block, x, *rope, **options, use_reentrant=False)
                 if index in layers:
                     outputs[index] = x
         return [outputs[index] for index in layers]
@@ -267,7 +284,7 @@ def timm_keys(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Rename the state of an `ExternalEncoder` to timm's keys, and join the weights of queries, keys and values."""
     renamed = {}
     for name, tensor in state.items():
-        for pattern, replacement in RENAMES.items():
+        for pattern, replacement in TIMM_KEY_PATTERNS.items():
             name = re.sub(pattern, replacement, name)
         renamed[name] = tensor
     renamed.pop("embeddings.mask_token", None)
