@@ -19,18 +19,13 @@ from midway_hub.media.labels import IGNORE
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.heads.base import TASKS, HeadConfig, head_config
-from midway_hub.models.rules import SWITCH, WIDTH, PartConfig, Rule, between, check, is_number, one_of
+from midway_hub.models.rules import LARGEST, SWITCH, WIDTH, PartConfig, Rule, between, check, is_number, one_of
 
-TARGET_NETWORKS = ("ema", "shared")
 WARP_PREDICTORS = ("warp", "subpatch_warp")
-LARGEST = {
-    **dict.fromkeys(("image_size", "embed_dim", "num_motion_tokens", "motion_dim"), 16_384),
-    **dict.fromkeys(("patch_size", "num_channels", "depth", "num_heads", "midway_depth", "midway_heads"), 1024),
-    **dict.fromkeys(("backward_heads", "predictor_depth", "predictor_heads"), 1024),
-}
-"""Upper limits for the hyperparameters: above any real network, but low enough to build without exhausting memory."""
-
-LARGEST_RATIO = 64
+MAX_SIZE = 16_384
+"""Upper limit of widths and sizes: above any real network, but low enough to build without exhausting memory."""
+MAX_COUNT = 1024  # likewise, of blocks, heads and other small counts
+MAX_MLP_RATIO = 64
 MOST_LABELS = 65_536
 DEFAULT_LABELS = ("LABEL_0", "LABEL_1")  # those of transformers
 LABEL_KEYWORDS = ("num_labels", "id2label", "label2id")
@@ -38,31 +33,34 @@ PRECISIONS = ("float32", "float16", "bfloat16", "float64")
 
 
 RULES: dict[str, Rule] = {
-    **{name: between(1, largest) for name, largest in LARGEST.items()},
+    **dict.fromkeys(("image_size", "embed_dim", "num_motion_tokens", "motion_dim"), between(1, MAX_SIZE)),
+    **dict.fromkeys(("patch_size", "num_channels", "depth", "midway_depth", "predictor_depth"), between(1, MAX_COUNT)),
+    **dict.fromkeys(("num_heads", "midway_heads", "backward_heads", "predictor_heads"), between(1, MAX_COUNT)),
+    **dict.fromkeys(("num_registers", "position_dim"), between(0, MAX_COUNT)),
+    **dict.fromkeys(
+        ("projection_dim", "encoder_image_size"),
+        (f"an integer from 1 to {LARGEST}, or None", lambda value: value is None or WIDTH[1](value)),
+    ),
     **dict.fromkeys(("dynamics", "backward", "refinement", "gating"), SWITCH),
     "drop_path_rate": ("at least 0 and below 1", lambda value: is_number(value) and 0 <= value < 1),
     "initializer_range": ("between 0 and 1", lambda value: is_number(value) and 0 <= value <= 1),
     "mlp_ratio": (
-        f"above 0 and at most {LARGEST_RATIO}",
-        lambda value: is_number(value) and 0 < value <= LARGEST_RATIO,
+        f"above 0 and at most {MAX_MLP_RATIO}",
+        lambda value: is_number(value) and 0 < value <= MAX_MLP_RATIO,
     ),
     "layer_scale": (
         "above 0 and at most 1, or None",
         lambda value: value is None or (is_number(value) and 0 < value <= 1),
     ),
-    "num_registers": between(0, 1024),
-    "projection_dim": ("a positive integer, or None", lambda value: value is None or WIDTH[1](value)),
-    "position_dim": between(0, 1024),
-    "encoder_image_size": ("a positive integer, or None", lambda value: value is None or WIDTH[1](value)),
     "encoder_mlp_ratio": (
-        f"from 1 to {LARGEST_RATIO}, or None",
-        lambda value: value is None or (is_number(value) and 1 <= value <= LARGEST_RATIO),
+        f"from 1 to {MAX_MLP_RATIO}, or None",
+        lambda value: value is None or (is_number(value) and 1 <= value <= MAX_MLP_RATIO),
     ),
     "encoder_source": ("an encoder's name, or None", lambda value: isinstance(value, str | None)),
     "position_resizing": one_of("dino", "bicubic", "antialiased"),
     "positions": one_of("learned", "rope"),
     "predictor": one_of("attention", *WARP_PREDICTORS),
-    "target_network": one_of(*TARGET_NETWORKS),
+    "target_network": one_of("ema", "shared"),
 }
 """Validation rules for the individual values."""
 
@@ -209,27 +207,34 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
         initializer_range: float = 0.02,
         **kwargs: Any,
     ) -> None:
-        given = locals()
-        for name in _DEFAULTS:  # under their own names
-            setattr(self, name, given[name])
+        # Every named argument becomes an attribute of the same name.
+        arguments = locals()
+        for name in _DEFAULTS:
+            setattr(self, name, arguments[name])
         if isinstance(levels, list | tuple):
-            self.levels = _blocks(levels, depth)
-        # Plain data, so that transformers can save and compare it.
+            self.levels = _level_blocks(levels, depth)
+
+        # The parts are stored as plain data, so that transformers can save and compare them.
         self.encoder = None if encoder is None else FrozenEncoderConfig.of(encoder).to_dict()
         self.pair_decoder = None if pair_decoder is None else PairDecoderConfig.of(pair_decoder).to_dict()
         self.flow_head = None if flow_head is None else head_config("flow", flow_head).to_dict()
         self.segmentation_head = (
             None if segmentation_head is None else head_config("segmentation", segmentation_head).to_dict()
         )
+
         for alias in self.attribute_map.keys() & kwargs.keys():
             self._set_by_alias(alias, kwargs.pop(alias))
-        self.check_numbers()
+        self.check_values()
         _check_labels_and_precision(kwargs)
+
+        # The stages of transformers' backbone interface
         kwargs.pop("stage_names", None)  # derived; saved for readers of config.json only
         self.stage_names = ["stem", *(f"stage{i}" for i in range(1, self.depth + 1))]
         self.set_output_features_output_indices(
             out_features=kwargs.pop("out_features", None), out_indices=kwargs.pop("out_indices", None)
         )
+
+        # Unless labels were asked for, they are those of the segmentation head.
         two_labels = kwargs.pop("two_labels", False) or kwargs.get("num_labels") == 2
         super().__init__(**kwargs)  # which assigns the default labels
         if self.label_names == DEFAULT_LABELS and not two_labels:
@@ -293,11 +298,10 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
             from midway_hub.hub.weight_files import with_absolute_encoder
 
             config_dict = with_absolute_encoder(config_dict, Path(kwargs["name_or_path"]))
-        labels = {name: kwargs[name] for name in LABEL_KEYWORDS if name in kwargs}
         if not kwargs.get("return_unused_kwargs"):
             return super().from_dict(config_dict, **kwargs)
         config, unused = cast(Any, super().from_dict(config_dict, **kwargs))
-        return config, {**unused, **labels}
+        return config, unused | {name: kwargs[name] for name in LABEL_KEYWORDS if name in kwargs}
 
     @property
     def grid_size(self) -> int:
@@ -388,11 +392,11 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
         config.head_normalisation = others or None
         if task == config.labels_of:
             config.set_labels(config.head_labels)
-        config.check_numbers()
+        config.check_values()
         return config
 
-    def check_numbers(self) -> None:
-        """Validate the configuration again, after attributes were changed.
+    def check_values(self) -> None:
+        """Validate the configuration. Call it again after changing attributes.
 
         Raises:
             ValueError: A value is out of range, or the components are incompatible.
@@ -403,25 +407,21 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
                 raise ValueError(f"{name} {getattr(self, name)} is not a multiple of patch_size {self.patch_size}")
         if self.projection_dim is not None or self.position_dim:
             self._check_projection()
+
+        # Attention heads must divide the width of each part that this network has.
         dynamics_width = "embed_dim" if self.projection_dim is None else "dynamics_dim"
-        widths = {"num_heads": "embed_dim"}  # of the parts that this network has
-        if self.dynamics and self.backward:
-            widths["backward_heads"] = dynamics_width
+        self._check_width("embed_dim", "num_heads")
         if self.dynamics:
-            widths |= {"predictor_heads": dynamics_width, "midway_heads": "motion_dim"}
-        for heads, width in widths.items():
-            if getattr(self, width) % getattr(self, heads):
-                raise ValueError(f"{width} {getattr(self, width)} is not a multiple of {heads} {getattr(self, heads)}")
-            if getattr(self, width) * self.mlp_ratio < 1:
-                raise ValueError(
-                    f"mlp_ratio {self.mlp_ratio} with {width} {getattr(self, width)} gives an MLP of width 0; "
-                    "increase mlp_ratio"
-                )
+            if self.backward:
+                self._check_width(dynamics_width, "backward_heads")
+            self._check_width(dynamics_width, "predictor_heads")
+            self._check_width("motion_dim", "midway_heads")
         if self.positions == "rope" and (self.embed_dim // self.num_heads) % 4:
             raise ValueError(
                 f"positions='rope' needs a head dimension that is a multiple of 4, got embed_dim {self.embed_dim} / "
                 f"num_heads {self.num_heads} = {self.embed_dim // self.num_heads}"
             )
+
         levels = self.levels
         are_blocks = isinstance(levels, list) and all(type(each) is int and 0 <= each < self.depth for each in levels)
         if self.dynamics and not (levels and are_blocks and levels == sorted(set(levels), reverse=True)):
@@ -433,6 +433,15 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
             self._check_warp()
         if self.flow_head is not None:
             head_config("flow", self.flow_head).check_network(self.feature_info)
+
+    def _check_width(self, width_name: str, heads_name: str) -> None:
+        width, heads = getattr(self, width_name), getattr(self, heads_name)
+        if width % heads:
+            raise ValueError(f"{width_name} {width} is not a multiple of {heads_name} {heads}")
+        if width * self.mlp_ratio < 1:
+            raise ValueError(
+                f"mlp_ratio {self.mlp_ratio} with {width_name} {width} gives an MLP of width 0; increase mlp_ratio"
+            )
 
     def _check_projection(self) -> None:
         if not (self.projection_dim and self.position_dim and self.projection_dim <= self.embed_dim):
@@ -457,7 +466,7 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
             )
 
     def _set_by_alias(self, alias: str, value: Any) -> None:
-        """Set a number by the name that transformers has for it."""
+        """Set a hyperparameter by the name that transformers has for it."""
         name = self.attribute_map[alias]
         if getattr(self, name) not in (value, _DEFAULTS[name]):
             raise ValueError(
@@ -467,7 +476,7 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
 
 
 def _check_labels_and_precision(values: Mapping[str, Any]) -> None:
-    """Refuse what transformers would take minutes over, or fail on in words of its own."""
+    """Check the common arguments of transformers, which has unclear errors for them, and no limit for `num_labels`."""
     labels = values.get("num_labels")
     if labels is not None and (type(labels) is not int or not 0 <= labels <= MOST_LABELS):
         raise ValueError(f"num_labels must be an integer of at most {MOST_LABELS}, got {shown(labels)}")
@@ -480,8 +489,11 @@ def _check_labels_and_precision(values: Mapping[str, Any]) -> None:
 
 
 def checked_precision(value: Any, *, name: str = "dtype") -> str:
-    """Return the name of a precision that weights can have, such as `"float16"`, given it or a `torch.dtype`; a
-    ValueError, which calls it `name`, refuses others."""
+    """Return the name of a precision, such as `"float16"`, given that name or a `torch.dtype`.
+
+    Raises:
+        ValueError: Weights cannot have this precision. The message refers to the value as `name`.
+    """
     text = str(value).removeprefix("torch.")
     if text not in PRECISIONS:
         raise ValueError(f"{name} must be one of {', '.join(PRECISIONS)}, got {shown(value)}")
@@ -489,7 +501,11 @@ def checked_precision(value: Any, *, name: str = "dtype") -> str:
 
 
 def normalise_layers(layers: Sequence[int] | None, depth: int) -> tuple[int, ...]:
-    """Turn block indices, negatives allowed, into indices from 0; None asks for none, a ValueError refuses others."""
+    """Turn block indices, which may count from the end, into indices from 0. None gives an empty tuple.
+
+    Raises:
+        ValueError: `layers` is not a sequence of integers, or a block does not exist.
+    """
     if layers is None:
         return ()
     if isinstance(layers, Integral) or not all(isinstance(layer, Integral) for layer in layers):
@@ -500,8 +516,8 @@ def normalise_layers(layers: Sequence[int] | None, depth: int) -> tuple[int, ...
     return tuple(int(layer) % depth for layer in layers)
 
 
-def _blocks(levels: Sequence[Any], depth: Any) -> list[Any]:
-    """Return the blocks that shares of the depth stand for, each once; what are none stay as they are."""
+def _level_blocks(levels: Sequence[Any], depth: Any) -> list[Any]:
+    """Convert fractions of the depth to distinct block indices. Other values are left for `check_values` to judge."""
     if type(depth) is not int or not all(isinstance(level, float) and 0 < level <= 1 for level in levels):
         return list(levels)
     return list(dict.fromkeys(max(0, round(level * depth) - 1) for level in levels))
@@ -512,5 +528,3 @@ _DEFAULTS = {
     for name, parameter in inspect.signature(MidwayConfig.__init__).parameters.items()
     if parameter.kind is parameter.KEYWORD_ONLY
 }
-
-__all__ = ["LARGEST", "PRECISIONS", "TARGET_NETWORKS", "MidwayConfig", "checked_precision"]

@@ -141,7 +141,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
     def _traced(
         self, frames: EncodedFrame, output_hidden_states: bool | None, output_attentions: bool | None
     ) -> dict[str, Any]:
-        """Return the `hidden_states` and `attentions` that `forward` is asked for. The frames keep that pass."""
+        """Return the `hidden_states` and `attentions` that `forward` is asked for. `frames` caches this pass."""
         options = {"hidden_states": output_hidden_states, "attentions": output_attentions}
         names = [name for name, value in options.items() if self._requested(f"output_{name}", value)]
         trace = frames.trace(attentions="attentions" in names) if names else None
@@ -643,9 +643,13 @@ class MidwayNetwork(MidwayPreTrainedModel):
         """Make the encoder trainable, in place. Call it before creating the optimizer or wrapping the network.
 
         It sets `requires_grad`, and no parameter changes its name. Only a network with a student and a teacher loses a
-        part: the teacher becomes the one encoder of both frames. A warning names the heads that were trained on the
-        present features. One that takes part in no training step is refused after the network is saved and loaded.
-        The same weights are then trainable. In a network that is built from the configuration, all blocks are.
+        part: the teacher becomes the one encoder of both frames.
+
+        A warning names the heads that were trained on the present features. If such a head takes part in no training
+        step, it is refused after the network is saved and loaded.
+
+        Saving and loading keeps which weights are trainable. In a network that is built from the configuration alone,
+        all blocks are trainable.
 
         Args:
             blocks: Train only this many of the last blocks, and the final norm; default: the whole encoder.
@@ -703,6 +707,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
             part.requires_grad_(False)
 
     def _start_histories(self, stale: Container[str]) -> None:
+        """Start recording whether the encoder is trained without its heads. Those of `stale` are out of date."""
         self._histories = {
             task: HeadHistory.start(self.encoder(), head, was_stale=task in stale)
             for task, head in self.heads.items()
@@ -710,10 +715,12 @@ class MidwayNetwork(MidwayPreTrainedModel):
         }
 
     def _watch(self, task: str, output: Tensor) -> None:
+        """Let a head's history see its output, to learn whether the head takes part in training."""
         if task in self._histories and not torch.compiler.is_compiling():
             self._histories[task].watch(output)
 
     def _stale_heads(self) -> list[str]:
+        """Return the tasks whose heads read features that the encoder no longer computes."""
         return [
             task
             for task, head in self.heads.items()
@@ -724,11 +731,11 @@ class MidwayNetwork(MidwayPreTrainedModel):
 
     def _has_trainable_ema(self) -> bool:
         """Return whether modules that gradients must not train have been made to require them."""
-        if self.config.has_one_encoder and (
-            not self.config.dynamics or getattr(self.dynamics, "target_gradient", True)
-        ):
-            return False
-        return any(weight.requires_grad for copied in trainable.target_side(self) for weight in copied.parameters())
+        config = self.config
+        has_ema_dynamics = config.dynamics and not config.has_warp_dynamics and not self.dynamics.target_gradient
+        return (has_ema_dynamics or not config.has_one_encoder) and any(
+            weight.requires_grad for module in trainable.target_side(self) for weight in module.parameters()
+        )
 
     def requires_grad_(self, requires_grad: bool = True) -> Self:
         """Switch gradients on or off as torch does; a published encoder warns, and needs `unfreeze_encoder`."""
@@ -758,10 +765,10 @@ class MidwayNetwork(MidwayPreTrainedModel):
     # Loading
 
     def load_state_dict(self, state_dict: Mapping[str, Any], strict: bool = True, assign: bool = False) -> Any:
-        """Load a state as torch does. A whole state without an encoder means the publisher's weights.
+        """Load a state as torch does. A complete state without an encoder stands for the published encoder.
 
-        Those then replace any finetuned ones, with a warning. Loading only a head or the dynamics with `strict=False`
-        leaves the encoder as it is.
+        The published weights then replace any finetuned ones, with a warning. Loading only a head or the dynamics with
+        `strict=False` leaves the encoder as it is.
         """
         if strict and (encoder := omitted_encoder(self, state_dict, "")):
             state_dict = {**state_dict, **encoder}

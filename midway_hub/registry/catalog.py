@@ -1,4 +1,4 @@
-"""The checkpoints and heads that come with the package. Their cards say the rest."""
+"""The checkpoints and heads that come with the package. Their model cards describe training and results."""
 
 from functools import partial
 from typing import Any
@@ -14,7 +14,7 @@ from midway_hub.registry.names import (
     TASKS,
 )
 
-_AUTHORS_REPO = "agentic-learning-ai-lab/Midway-Network"
+# Architectures, as arguments of `MidwayConfig`
 
 _VITS = {"embed_dim": 384, "num_heads": 6, "motion_dim": 192, "target_network": "ema"}
 _VITB = {"embed_dim": 768, "num_heads": 12, "motion_dim": 192, "target_network": "ema"}
@@ -46,30 +46,36 @@ _SYNTHETIC = {
     "target_network": "shared",
 }
 
-_OURS: dict[str, Any] = {
-    "bundled": True,
-    "licence": "Apache-2.0",
-    "licence_url": "https://www.apache.org/licenses/LICENSE-2.0",
-    "citation": "midway_hub",
-}
-_released = partial(RegistryEntry, task=("features", "motion"), repo_id=_AUTHORS_REPO)
-_head = partial(RegistryEntry, architecture={}, head_only=True, **_OURS)
-_pico = partial(RegistryEntry, architecture=_SYNTHETIC, input_size=(3, 64, 64), **_OURS)
-
-_SUBPATCH_WARP: dict[str, Any] = {
+_WARP: dict[str, Any] = {
     "encoder": "dinov2_small",
     "embed_dim": 384,
     "patch_size": 14,
-    "predictor": "subpatch_warp",
+    "predictor": "warp",
     "num_motion_tokens": 256,
     "motion_dim": 4,
     "midway_heads": 1,
     "backward": False,
     "gating": False,
 }
+_SUBPATCH_WARP = _WARP | {"predictor": "subpatch_warp"}
+
+# Kinds of entries
+
+_authors = partial(RegistryEntry, task=("features", "motion"), repo_id="agentic-learning-ai-lab/Midway-Network")
+_bundled = partial(
+    RegistryEntry,
+    bundled=True,
+    licence="Apache-2.0",
+    licence_url="https://www.apache.org/licenses/LICENSE-2.0",
+    citation="midway_hub",
+)
+_head = partial(_bundled, architecture={}, head_only=True)
+_pico = partial(_bundled, architecture=_SYNTHETIC, input_size=(3, 64, 64))
+
+# Checkpoints and heads that have weights of their own
 
 _STORED = (
-    _released(
+    _authors(
         name="midway_vits_bdd100k",
         summary="The authors' ViT-S/16, pretrained on BDD100K dash-cam videos.",
         architecture=_VITS,
@@ -79,7 +85,7 @@ _STORED = (
         torch_hub="midway_vits",
         default_heads={"flow": ALL_PAIRS_HEAD_V3, "segmentation": "midway_vits_seg"},
     ),
-    _released(
+    _authors(
         name="midway_vitb_bdd100k",
         summary="The authors' ViT-B/16, pretrained on BDD100K dash-cam videos.",
         architecture=_VITB,
@@ -89,7 +95,7 @@ _STORED = (
         torch_hub="midway_vitb",
         default_heads={"flow": ALL_PAIRS_HEAD_V3, "segmentation": "midway_vitb_seg"},
     ),
-    _released(
+    _authors(
         name="midway_vits_wtvenice",
         summary="The authors' ViT-S/16, pretrained on the Venice video of Walking Tours.",
         architecture=_VITS,
@@ -124,7 +130,7 @@ _STORED = (
         parameters={"encoder": 166_656, "dynamics": 349_248, "flow head": 215_667, "segmentation head": 522_633},
         torch_hub="midway_pico_synthetic",
     ),
-    RegistryEntry(
+    _bundled(
         name="midway_pico_untrained",
         summary="UNTRAINED: a small network of seeded random numbers, inside the package, for trying the code out.",
         task=("features", "motion"),
@@ -132,21 +138,18 @@ _STORED = (
         sha256="894ad64de092de5bb1cbd87ae2581bec624b244e1ff218c36cad358082fb4485",
         parameters={"encoder": 2_503_296, "dynamics": 4_106_304},
         torch_hub="midway_pico_untrained",
-        **_OURS,
         trained=False,
     ),
-    RegistryEntry(
+    _bundled(
         name=MOTION_MODEL,
         summary="Warping dynamics for correspondence on real footage; inside the package, but fetches DINOv2-small.",
         task=("features", "motion"),
-        architecture={"encoder": "dinov2_small", "embed_dim": 384, "patch_size": 14, "predictor": "warp"}
-        | {"num_motion_tokens": 256, "motion_dim": 4, "midway_heads": 1, "backward": False, "gating": False},
+        architecture=_WARP,
         sha256="122578ca0b7de2e686e92377290eabe443b72103c92ce5eba5ff828ae3e65400",
         parameters={"dynamics": 544_260},
         torch_hub=MOTION_MODEL,
-        **_OURS,
     ),
-    RegistryEntry(
+    _bundled(
         name="midway_dinov2_v2",
         summary="Features, motion latents, flow, and segmentation of real video into 27 groups; fetches DINOv2-small.",
         task=TASKS,
@@ -154,9 +157,8 @@ _STORED = (
         sha256="e2b329e3d610d6d3ed72cf53b7ee0f5ae3942944eea44142e857deeef8e48f87",
         parameters={"dynamics": 675_792, "flow head": 703_461, "segmentation head": 224_539},
         torch_hub="midway_dinov2_v2",
-        **_OURS,
     ),
-    RegistryEntry(
+    _bundled(
         name="midway_dinov2_v3",
         summary="Features, motion latents, flow and segmentation of real video into 133 classes; fetches DINOv2-small.",
         task=TASKS,
@@ -164,19 +166,29 @@ _STORED = (
         sha256="554b73a1efe67a6f4d64c59af7c8c9aa414d9456d534ba2ca0f5059d4370abde",
         parameters={"dynamics": 675_792, "flow head": 703_461, "segmentation head": 333_189},
         torch_hub="midway_dinov2_v3",
-        **_OURS,
     ),
-    RegistryEntry(
+    _bundled(
         name="midway_dino_s16",
         summary="The paper's dynamics, which learned motion from prediction alone, and both heads; fetches DINO.",
         task=TASKS,
-        architecture={"encoder": "timm:vit_small_patch16_224.dino", "embed_dim": 384, "levels": (8, 6, 4)}
-        | {"projection_dim": 70, "position_dim": 26, "num_motion_tokens": 100, "motion_dim": 96, "mlp_ratio": 1.0}
-        | {"midway_depth": 2, "predictor_depth": 3, "midway_heads": 1, "backward_heads": 1, "predictor_heads": 1},
+        architecture={
+            "encoder": "timm:vit_small_patch16_224.dino",
+            "embed_dim": 384,
+            "levels": (8, 6, 4),
+            "projection_dim": 70,
+            "position_dim": 26,
+            "num_motion_tokens": 100,
+            "motion_dim": 96,
+            "mlp_ratio": 1.0,
+            "midway_depth": 2,
+            "predictor_depth": 3,
+            "midway_heads": 1,
+            "backward_heads": 1,
+            "predictor_heads": 1,
+        },
         sha256="ef949c797a9c1b722bd4097d3a78c214c8029fd8b801b95cf30766b0f58bd4a3",
         parameters={"dynamics": 1_303_522, "flow head": 531_428, "segmentation head": 224_539},
         torch_hub="midway_dino_s16",
-        **_OURS,
     ),
     _head(
         name=FLOW_HEAD,
@@ -209,8 +221,7 @@ _STORED = (
 )
 ENTRIES.update({entry.name: entry for entry in _STORED})
 
-# Compositions
-
+# Compositions of a checkpoint and further heads. `compose` looks its parts up among the entries above.
 
 _ACCURATE_FLOW = HeadSource(FLOW_HEAD, settings={"updates": 3})
 

@@ -148,7 +148,7 @@ def test_a_network_that_a_number_too_many_was_set_on_later_is_refused_too():
     config = MidwayConfig()
     config.depth = 10**6
     with pytest.raises(ValueError, match=r"depth.*1 to 1024"):
-        config.check_numbers()
+        config.check_values()
 
 
 @pytest.mark.parametrize("absent", [{"dynamics": False, "motion_dim": 64}, {"backward": False, "predictor_heads": 4}])

@@ -79,10 +79,10 @@ class DynamicsLevel(nn.Module):
         tokens = torch.cat([motion, source], dim=1)
         gate: Tensor | None = None
         for index, block in enumerate(self.predictor):
-            entered = tokens
+            block_input = tokens
             tokens = self._run(block, tokens, gate)
             if index < len(self.gates):
-                gate = torch.cat([ungated, self._run(self.gates[index], entered[:, num_motion:])], dim=1)
+                gate = torch.cat([ungated, self._run(self.gates[index], block_input[:, num_motion:])], dim=1)
         return tokens[:, num_motion:]
 
 
@@ -95,10 +95,10 @@ class Dynamics(nn.Module):
         self.stored_grid = config.grid_size
         self.target_gradient = config.target_network == "shared"
         self.refinement = config.refinement
-        half = 1 + config.grid_size**2
+        tokens_per_frame = 1 + config.grid_size**2
         self.source_embed = nn.Linear(config.dynamics_dim, config.motion_dim)
         self.target_embed = nn.Linear(config.dynamics_dim, config.motion_dim)
-        self.position_embedding = nn.Parameter(torch.zeros(1, 2 * half, config.motion_dim))
+        self.position_embedding = nn.Parameter(torch.zeros(1, 2 * tokens_per_frame, config.motion_dim))
         self.motion_tokens = nn.Parameter(torch.zeros(1, config.num_motion_tokens, config.motion_dim))
         self.motion_proj = nn.Linear(config.motion_dim, config.dynamics_dim)
         self.levels = nn.ModuleDict({str(level): DynamicsLevel(config) for level in config.levels})
@@ -106,11 +106,10 @@ class Dynamics(nn.Module):
 
     def target_side(self) -> dict[nn.Module, nn.Module]:
         """Map each module of the target's side to the source's module that it is the EMA copy of."""
-        copies: dict[nn.Module, nn.Module] = {self.target_embed: self.source_embed}
-        copies.update({level.backward_ema: level.backward for level in self.levels.values()})
-        return copies
+        backward_layers = {level.backward_ema: level.backward for level in self.levels.values()}
+        return {self.target_embed: self.source_embed, **backward_layers}
 
-    def _target_context(self) -> AbstractContextManager:
+    def _target_grad_mode(self) -> AbstractContextManager:
         """Keep gradients from training the moving averages. While these are frozen, they may pass to the frames."""
         if self.target_gradient:
             return nullcontext()
@@ -160,7 +159,7 @@ class Dynamics(nn.Module):
         for block, level in self.levels.items():
             # Midway path (inverse dynamics): the motion latents m attend to both frames, and refine those from above.
             embedded_source = self.source_embed(midway_source if signs is None else midway_source * signs)
-            with self._target_context():
+            with self._target_grad_mode():
                 embedded_target = self.target_embed(midway_target if signs is None else midway_target * signs)
             entering = initial_latents if higher_latents is None else higher_latents
             tokens = level.exchange(
@@ -172,7 +171,7 @@ class Dynamics(nn.Module):
 
             # Backward layers: this level's encoder features z attend to the backward features v of the level above.
             backward_source = level.refine_source(source[int(block)], backward_source)
-            with self._target_context():
+            with self._target_grad_mode():
                 backward_target = level.refine_target(target[int(block)], backward_target)
 
             # Forward predictor: the target's features ẑ_t+1, from the source's v_t and the motion latents m.
@@ -204,7 +203,7 @@ class Dynamics(nn.Module):
         higher = target[self.top]
         features = {}
         for name, level in self.levels.items():
-            with self._target_context():
+            with self._target_grad_mode():
                 higher = features[int(name)] = level.refine_target(target[int(name)], higher)
         return features
 
@@ -234,7 +233,7 @@ class Dynamics(nn.Module):
         return Rollout(levels=levels, grid=state.grid, predicted=predicted, last=None, coverage=None, state=state)
 
     def features(self, tokens: Mapping[int, Tensor], grid: tuple[int, int] | None) -> Mapping[int, Tensor]:
-        """Return what is predicted of the encoder's tokens."""
+        """Return the features that these dynamics predict: the encoder's tokens, which a subclass may project."""
         return tokens
 
     def _predict(

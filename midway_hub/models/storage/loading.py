@@ -46,16 +46,12 @@ from midway_hub.models.storage.own_classes import (
 from midway_hub.models.storage.parts import map_tensors, stored_processor
 from midway_hub.models.storage.resolving import resolve, resolve_part
 from midway_hub.models.storage.states import below, restore_flags, weight_samples
-from midway_hub.models.storage.weight_checks import (
-    StoredWeights,
-    WeightsMismatchError,
-    check_keys,
-)
+from midway_hub.models.storage.weight_checks import StoredWeights, WeightsMismatchError, check_keys
 from midway_hub.registry import HeadSource
 
 logger = logging.getLogger("midway_hub")
 
-ALIGNMENT = 64  # bytes that the start of a tensor's memory is a multiple of, as torch's own allocator has it
+ALIGNMENT = 64  # bytes, as in torch's own allocator
 
 ACCESS_KEYWORDS = ("cache_dir", "local_files_only", "token", "force_download")  # those of `Repository`
 
@@ -80,8 +76,14 @@ NEED_STORED_WEIGHTS = (
 """Arguments that do not apply to an external encoder alone, which its own library loads."""
 
 LOADER_KEYWORDS = (
-    *("adapter_kwargs", "attn_implementation", "ignore_mismatched_sizes", "low_cpu_mem_usage", "trust_remote_code"),
-    *("cache_dir", "device_map", "force_download", "local_files_only", "token", "weights_only"),
+    *ACCESS_KEYWORDS,
+    "adapter_kwargs",
+    "attn_implementation",
+    "device_map",
+    "ignore_mismatched_sizes",
+    "low_cpu_mem_usage",
+    "trust_remote_code",
+    "weights_only",
 )
 """Arguments of transformers' loaders that are harmless where a network is built without its files."""
 
@@ -119,25 +121,14 @@ def load_model(
     target_device = device or (choose_device() if kwargs.get("device_map") else torch.device("cpu"))
     if dtype == "int8" and target_device.type != "cpu":
         raise ValueError(f"int8 runs only on the CPU, not on {target_device}; use dtype best, or device cpu")
-    weight_dtype = best_precision(target_device) if dtype == "best" else "float32" if dtype == "int8" else dtype
+    weight_dtype = best_precision(target_device) if dtype == "best" else ("float32" if dtype == "int8" else dtype)
 
     # Find the files, and read them.
     if registry.is_encoder(name_or_path):
         mapped_device = device_of_map(kwargs.pop("device_map", None))
         device = device or mapped_device
-        if kwargs.get("_from_pipeline"):  # which passes the configuration that it has read from this encoder
-            kwargs.pop("config", None)
         source = f"{name_or_path}@{revision}" if revision else str(name_or_path)
-        if model_class.labels_of == "video":
-            kwargs = {name: value for name, value in kwargs.items() if name not in LABEL_KEYWORDS}
-            kwargs |= {"labels_of": "video", "id2label": dict(enumerate(class_names or DEFAULT_LABELS))}
-        model, files = _load_encoder_alone(model_class, source, weight_dtype, access, kwargs)
-        info: dict[str, Any] = {
-            "missing_keys": set(),
-            "unexpected_keys": set(),
-            "mismatched_keys": set(),
-            "error_msgs": [],
-        }
+        model, files, info = _load_encoder_alone(model_class, source, class_names, weight_dtype, access, kwargs)
     else:
         selection = {name: kwargs.pop(name, None) for name in ("subfolder", "variant")}
         files = resolve(name_or_path, revision=revision, **selection, **access)
@@ -156,6 +147,7 @@ def load_model(
             dtype=weight_dtype,
             **kwargs,
         )
+        model._start_histories(stored.get("stale_heads", ()))
         model._base_classes = _stored_classes(config, stored, model_class.labels_of)
     model.name_or_path = model.config.name_or_path = os.fspath(name_or_path)  # which adapters record as their base
     model.load_report = LoadReport(
@@ -174,6 +166,7 @@ def load_model(
     if dtype == "int8":
         _quantise(model)
 
+    # Record the loaded state, which saving compares with, and apply the classes and the adapter.
     model._loaded_samples = weight_samples(model.named_children())
     if access.get("cache_dir") is not None or access.get("local_files_only"):
         model._download_options = {name: access.get(name) for name in ("cache_dir", "local_files_only")}
@@ -201,9 +194,9 @@ def _choose_labels(
     labels_of: str,
     names: Sequence[str] | None,
 ) -> tuple[str, ...]:
-    """Make `id2label` name the outputs of the class that loads; return the prefixes of stored keys that it has not.
+    """Set `id2label` for the class that is loaded, and return the prefixes of the stored keys to ignore.
 
-    A stored classifier is loaded with its own names if any of them stays. `_set_classes` then moves its rows.
+    If any class of a stored classifier is kept, it is loaded with its stored names. `_set_classes` then moves its rows.
     """
     was_video = stored.get("labels_of") == "video"
     if labels_of == "video":
@@ -235,7 +228,7 @@ def _load_files(
     ignore_mismatched_sizes: bool = False,
     **kwargs: Any,
 ) -> tuple[Any, dict[str, Any]]:
-    """Load a checkpoint's folder with transformers, which never sees an external encoder."""
+    """Load a checkpoint's folder with transformers. An external encoder is loaded separately, and added afterwards."""
     flags = config.__dict__.pop("trainable", {})
     config.__dict__.pop("stale_heads", None)
     processor = stored_processor(files.directory, config)
@@ -273,7 +266,6 @@ def _load_files(
         _attach_classifiers(model, files, shapes)
     model._weights_loaded(encoder)
     restore_flags(model, flags)
-    model._start_histories(read_object(files.directory / CONFIG).get("stale_heads", ()))
     model._choose_attention()
     model.image_processor = processor
     model.origins = origins_of(files)
@@ -303,7 +295,7 @@ def _read_config(directory: Path, kwargs: dict[str, Any]) -> tuple[MidwayConfig,
                 f"the configuration in {source} is invalid: {error}. {UPGRADE_ADVICE} Otherwise correct config.json, "
                 "or download it again"
             ) from error
-    config.check_numbers()
+    config.check_values()
     return copy.copy(config), {name: value for name, value in kwargs.items() if name not in LABEL_KEYWORDS}
 
 
@@ -338,9 +330,19 @@ def _load_encoder_of(
 
 
 def _load_encoder_alone(
-    model_class: Any, source: str, dtype: torch.dtype | str, access: Mapping[str, Any], kwargs: Mapping[str, Any]
-) -> tuple[Any, Resolved]:
-    """Make a network of another library's encoder, which has no files of its own."""
+    model_class: Any,
+    source: str,
+    class_names: Sequence[str] | None,
+    dtype: torch.dtype | str,
+    access: Mapping[str, Any],
+    kwargs: dict[str, Any],
+) -> tuple[Any, Resolved, dict[str, Any]]:
+    """Build a network around another library's encoder. Return it with its source and its loading information."""
+    if kwargs.get("_from_pipeline"):  # which passes the configuration that it has read from this encoder
+        kwargs.pop("config", None)
+    if model_class.labels_of == "video":
+        kwargs = {name: value for name, value in kwargs.items() if name not in LABEL_KEYWORDS}
+        kwargs |= {"labels_of": "video", "id2label": dict(enumerate(class_names or DEFAULT_LABELS))}
     for name in NEED_STORED_WEIGHTS:
         if kwargs.get(name):
             raise ValueError(f"{name} does not apply to the external encoder {source}; omit it")
@@ -350,9 +352,14 @@ def _load_encoder_alone(
     if dtype != "auto":
         model.to(getattr(torch, dtype) if isinstance(dtype, str) else dtype)
     encoder = FrozenEncoderConfig.of(model.config.encoder)
-    commit = encoder.revision if encoder.trained else None
-    sha256 = {"encoder": str(encoder.sha256)}
-    return model, Resolved(kind="encoder", name=str(encoder), directory=Path(), commit=commit, sha256=sha256)
+    files = Resolved(
+        kind="encoder",
+        name=str(encoder),
+        directory=Path(),
+        commit=encoder.revision if encoder.trained else None,
+        sha256={"encoder": str(encoder.sha256)},
+    )
+    return model, files, {"missing_keys": set(), "unexpected_keys": set(), "mismatched_keys": set(), "error_msgs": []}
 
 
 def _quantise(model: Any) -> None:
@@ -367,12 +374,12 @@ def _quantise(model: Any) -> None:
 
 @torch.no_grad()
 def align(model: nn.Module) -> None:
-    """Move weights that start anywhere in memory, as safetensors maps a file, to where torch's allocator puts tensors.
+    """Copy the weights that are not aligned in memory, as those of a memory-mapped safetensors file may be.
 
-    The bits stay. Kernels for vectors take the ends of a row that starts askew one by one and round them differently,
-    so that the same weights would give other results when loaded than when made.
+    Vectorised kernels round differently on unaligned rows, so a loaded network would give other results than the one
+    that was saved.
 
-    On Windows all are moved, because a mapped file could not be saved over.
+    On Windows all weights are copied, because a mapped file could not be saved over.
     """
     for tensor in (*model.parameters(), *model.buffers()):
         if tensor.device.type == "cpu" and (IS_WINDOWS or tensor.data_ptr() % ALIGNMENT):
@@ -428,7 +435,7 @@ def head_sources(heads: Any) -> list[HeadSource]:
 
 
 def requested_precision(dtype: torch.dtype | str | None, torch_dtype: torch.dtype | str | None) -> str:
-    """The precision that either of two names asks for: one of torch's, "auto", "best" or "int8"."""
+    """Return the precision that `dtype` or its older alias asks for: one of torch's, "auto", "best" or "int8"."""
     words = {"auto": "auto", "stored": "auto", "best": "best", "int8": "int8", "torch.int8": "int8"}
     asked = {
         words.get(str(value)) or checked_precision(value, name=name)
