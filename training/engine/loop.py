@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -89,13 +90,16 @@ def train(run: Run, interrupt: Interrupt | None = None) -> Outcome:
         collectives.on_rank_zero(run.on_open, slow=True)
 
         # Train, and record any failure in `run.json`.
-        loop = _Loop(run, directory, collectives, steps_done)
+        loop = None
         try:
+            loop = _Loop(run, directory, collectives, steps_done)
             return loop.start(interrupt, cleanup, has_checkpoint=has_checkpoint)
         except BaseException as error:
             if run.fabric.is_global_zero:
                 with contextlib.suppress(OSError):
-                    directory.record.end("failed", loop.steps_done, f"{type(error).__name__}: {error}")
+                    directory.record.end(
+                        "failed", loop.steps_done if loop else steps_done, f"{type(error).__name__}: {error}"
+                    )
             raise
 
 
@@ -115,9 +119,10 @@ class _Loop:
         steps_done: Number of completed optimizer steps. It starts at the step of the last checkpoint, or at 0 if there
             is none. A checkpoint of step 0 can exist; see `Run.start`.
         probes_pending: Whether a signal cancelled the probes of the last completed step.
+        saved_step: The step of the latest checkpoint, if it is up to date.
+        saved_time: When that checkpoint was saved, or else when the loop was created, by `time.monotonic`.
+        log: The open log on rank 0. It stays None on the other ranks.
     """
-
-    log: RunLog  # exists on rank 0 only
 
     def __init__(self, run: Run, directory: RunDirectory, collectives: Collectives, steps_done: int) -> None:
         self.run = run
@@ -126,19 +131,19 @@ class _Loop:
         self.steps_done = steps_done
         self.best = Best(run.keep) if run.keep else None
         self.probes_pending = False
+        self.stepper = OptimizerStep(run)
+        self.guard = Guard(run.engine, scaled=self.stepper.scaler is not None)
+        self.saved_step: int | None = None
+        self.saved_time = time.monotonic()
+        self.log: RunLog | None = None
 
     def start(self, interrupt: Interrupt, cleanup: contextlib.ExitStack, *, has_checkpoint: bool) -> Outcome:
         """Restore the state after `steps_done` steps, and train until the run finishes or is interrupted."""
         run = self.run
         settings = run.engine
-        checkpoints = self.directory.checkpoints
 
-        # Build the optimizer and load the last checkpoint.
-        self.stepper = OptimizerStep(run)
-        self.guard = Guard(settings, scaled=self.stepper.scaler is not None)
-        checkpoint = checkpoints.load(self.steps_done) if has_checkpoint else None
-        self.saved_step = None if checkpoint is None else self.steps_done
-        self.saved_time = time.monotonic()
+        # Load the last checkpoint.
+        checkpoint = self.directory.checkpoints.load(self.steps_done) if has_checkpoint else None
         if checkpoint is not None:
             self._load_training_state(checkpoint)
         if self.steps_done >= run.run_length.steps and not self.probes_pending:
@@ -167,7 +172,7 @@ class _Loop:
         return self._end(state)
 
     def _revisit(self, interrupt: Interrupt) -> None:
-        """Check a run that had already finished as a resumed one is checked, and run the probes that it lacks."""
+        """For a run that had already finished, warn about changed plugins, and run the probes that it lacks."""
         _log.info("the run had already finished at step %d, so nothing is trained", self.steps_done)
         for name in self.directory.record.changed_plugins():
             _log.warning(
@@ -188,22 +193,19 @@ class _Loop:
         save_minutes = settings.checkpoint_every_minutes
 
         # Measure the starting weights, or repeat an evaluation that a signal cancelled.
-        if not self.steps_done:
+        if not self.steps_done or self.probes_pending:
             self._run_due_probes(interrupt)
             if self.probes_pending:
                 self._save_checkpoint()
                 return "interrupted"
-        elif self.probes_pending:
-            self._run_due_probes(interrupt)
-            if self.probes_pending:
-                return "interrupted"
-            self.saved_step = None  # write the checkpoint again, with the best weights
-            self.collectives.on_rank_zero(lambda: self.log.sync())
-            self._save_checkpoint()
+            if self.steps_done:
+                self.saved_step = None  # write the checkpoint again, with the best weights
+                self._save_checkpoint()
 
         if self.steps_done < total_steps:
             self._plan_resources(feed.peek())
 
+        # Gradients are checked once, in the first step that detaches no part of the network.
         checked_step = max(self.steps_done, min(self.run.trainable.detached_steps, total_steps - 1))
         for step in range(self.steps_done, total_steps):
             # Take the step. It also shares each process's requests to stop or save with all others.
@@ -220,19 +222,19 @@ class _Loop:
             self.steps_done = step + 1
 
             # Log and evaluate.
-            if self.run.fabric.is_global_zero:
+            if self.log is not None:
                 self.log.step(self.steps_done)
                 self._record_warnings(result)
             if self.guard.is_incident(result):
                 self._record_incident(result)
             if result.means is not None:
-                self._log_means(result, result.means, feed)
+                self.collectives.on_rank_zero(partial(self._log_means, result.means, result.rates, feed.waited))
+                feed.waited = 0.0
             self._run_due_probes(interrupt, stopping=result.stop)
 
             # Save a checkpoint if one is due, and always before stopping.
             stop = self.probes_pending or (result.stop and not is_last)
             if is_last or result.save or stop or (save_steps is not None and self.steps_done % save_steps == 0):
-                self.collectives.on_rank_zero(lambda: self.log.sync())
                 self._save_checkpoint()
             if stop:
                 return "interrupted"
@@ -240,7 +242,7 @@ class _Loop:
         return "finished"
 
     def _plan_resources(self, batch: Batch) -> None:
-        """Divide the micro-batches as far as the GPU's memory needs, and say what the run needs and has."""
+        """Split the micro-batches to fit the GPU's memory, and log the resources that the run needs and has."""
         run = self.run
         data = run.values().get("data", {})
         processes = self.collectives.gather(socket.gethostname()).count(socket.gethostname())
@@ -256,7 +258,7 @@ class _Loop:
             lines.append(self._fit_on_gpu(batch))
         if run.engine.compile:
             lines.append("the first step compiles the network, which takes minutes; engine.compile=false skips that")
-        if run.fabric.is_global_zero:
+        if self.log is not None:
             self.log.loading_advice = how_to_load_faster(run.values(), cores_per_process(processes), run.fabric.device)
             for line in lines:
                 _log.info("%s", line)
@@ -302,10 +304,9 @@ class _Loop:
             if all(incident.get("warning") != warning for incident in record.facts["incidents"]):
                 record.incident("gradient", self.steps_done, {"warning": warning})
 
-    def _log_means(self, result: Step, means: dict[str, float], feed: Feed) -> None:
-        wait_seconds = feed.waited
-        feed.waited = 0.0
-        self.collectives.on_rank_zero(lambda: self.log.means(self.steps_done, means, result.rates, wait_seconds))
+    def _log_means(self, means: Mapping[str, float], rates: Mapping[str, float], wait_seconds: float) -> None:
+        assert self.log is not None
+        self.log.means(self.steps_done, means, rates, wait_seconds)
 
     def _run_due_probes(self, interrupt: Interrupt, *, stopping: bool = False) -> None:
         """Run the probes that are due on rank 0.
@@ -320,6 +321,7 @@ class _Loop:
 
     def _evaluate(self, probes: Sequence[Probe], interrupt: Interrupt) -> bool:
         """Run probes and log their results. Return False if a signal cancelled them."""
+        assert self.log is not None
         step = self.steps_done
         try:
             metrics, errors = run_probes(probes, self.run.trainable, self.run.fabric.device, interrupt=interrupt)
@@ -366,12 +368,11 @@ class _Loop:
             self.collectives.on_rank_zero(lambda: self.run.on_finish(checkpoint), slow=True)
             self.collectives.on_rank_zero(lambda: self.directory.record.set_verdict(self.run.judge()))
         self.collectives.on_rank_zero(lambda: self.directory.record.end(state, self.steps_done))
-        exit_code = EXIT_CODE if state == "interrupted" and self.run.fabric.is_global_zero else 0
         return Outcome(
             state=state,
             step=self.steps_done,
             checkpoint=checkpoint,
-            exit_code=exit_code,
+            exit_code=EXIT_CODE if state == "interrupted" and self.run.fabric.is_global_zero else 0,
         )
 
     # Saving and loading checkpoints
@@ -390,21 +391,24 @@ class _Loop:
         stepper.limit = min(filter(None, collectives.gather(stepper.limit)), default=None)
 
         def write() -> None:
+            if self.log is not None:
+                self.log.sync()  # so that the metrics on disk reach at least as far as the checkpoint
             self.directory.write_rejected(rejected)
-            scaler = stepper.scaler.state_dict() if stepper.scaler else None
-            best_metadata = self.best.facts if self.best else None
-            best_weights = self.best.network if self.best else {}
-            pending = {"probes_pending": True} if self.probes_pending else {}
-            limit = {"samples_per_pass": stepper.limit} if stepper.limit else {}
-            state = {"guard": self.guard.counts, "scaler": scaler, "best": best_metadata, **pending, **limit}
             self.directory.checkpoints.save(
                 Checkpoint(
                     step=self.steps_done,
                     network=without_published_weights(self.run.trainable.network),
                     optimizer=stepper.optimizer.state_dict(),
-                    engine=state | {"counts_whole_batch": stepper.counts_whole_batch},
+                    engine={
+                        "guard": self.guard.counts,
+                        "scaler": stepper.scaler.state_dict() if stepper.scaler else None,
+                        "best": self.best.facts if self.best else None,
+                        "probes_pending": self.probes_pending,
+                        "samples_per_pass": stepper.limit,
+                        "counts_whole_batch": stepper.counts_whole_batch,
+                    },
                     ranks=rank_states,
-                    best=best_weights,
+                    best=self.best.network if self.best else {},
                 )
             )
 
@@ -414,6 +418,7 @@ class _Loop:
 
     def _load_training_state(self, checkpoint: Checkpoint) -> None:
         """Restore the state that all processes share."""
+        self.saved_step = self.steps_done
         self.run.trainable.network.load_state_dict(checkpoint.network)
         self.stepper.optimizer.load_state_dict(checkpoint.optimizer)
         self.guard.counts |= checkpoint.engine["guard"]

@@ -208,4 +208,4 @@ def test_resume_repeats_cancelled_evaluation(job, call, lowest):
     for name in ("network.safetensors", BEST):
         assert (job.last_checkpoint / name).read_bytes() == (uninterrupted.last_checkpoint / name).read_bytes()
     assert [line["step"] for line in job.metrics() if "evaluation/score" in line] == [2, 4]
-    assert "probes_pending" not in json.loads((job.last_checkpoint / "engine.json").read_text())
+    assert json.loads((job.last_checkpoint / "engine.json").read_text())["probes_pending"] is False

@@ -124,10 +124,10 @@ def test_only_free_memory_counts(monkeypatch):
 def test_resumed_run_keeps_the_margin(gibibytes, limit, monkeypatch):
     memory = replace(PAPER, fixed=3 * GIB)  # 50 samples need 26.2 GiB
     monkeypatch.setattr(loop, "device_memory", lambda device: gibibytes * GIB)
-    stepper = SimpleNamespace(limit=50, estimate_memory=lambda batch, step: memory)
+    stepper = SimpleNamespace(limit=50, scaler=None, estimate_memory=lambda batch, step: memory)
+    monkeypatch.setattr(loop, "OptimizerStep", lambda run: stepper)
     tiny = TinyRun(Job("unused"))
     resumed = loop._Loop(tiny, None, Collectives(tiny.fabric, tiny.engine), steps_done=1)
-    resumed.stepper = stepper
     resumed._fit_on_gpu({})
     assert stepper.limit == limit
 

@@ -450,6 +450,7 @@ def test_random_state_round_trip():
 def test_groups_of_ranks_share_seeds(job, monkeypatch, alike, expected):
     seeded = []
     monkeypatch.setattr(loop, "seed_all", lambda seed, rank: seeded.append(rank))
+    monkeypatch.setattr(loop, "OptimizerStep", lambda run: SimpleNamespace(scaler=None))
     tiny = TinyRun(job)
     tiny.alike = alike
     for rank in range(4):
