@@ -40,7 +40,7 @@ from midway_hub.training.methods.losses import dino_loss, prediction_loss
 from midway_hub.training.methods.running_projection import MIN_VARIANCE, RunningStatistics
 from midway_hub.training.methods.token_augmentation import TokenAugmentation, augment_tokens, shift_frames
 
-Observer = Callable[[Motion, tuple[Tensor, ...]], None]
+ExtraLosses = Callable[[Motion, tuple[Tensor, ...]], Mapping[str, Tensor]]
 
 
 class MidwaySettings(DinoSettings):
@@ -133,25 +133,30 @@ class MidwayPretrainingNetwork(DinoNetwork):
         student_tokens = teacher_tokens if self.is_shift_only else self._tokens(self.model.student, frames)
 
         # The losses of plugins, if any, read the same tensors
-        extra_losses: dict[str, Tensor] = {}
-
-        def add_extra_losses(motion: Motion, targets: tuple[Tensor, ...]) -> None:
+        def extra_losses(motion: Motion, targets: tuple[Tensor, ...]) -> Mapping[str, Tensor]:
             step = MidwayStep(frames, student_tokens, teacher_tokens, motion, targets)
-            extra_losses.update(compute_losses(self.settings.extra_losses, step))
+            return compute_losses(self.settings.extra_losses, step)
 
         # Prediction loss at every level, in both directions of time
-        dynamics = self.model.dynamics
+        dynamics, weight = self.model.dynamics, self.settings.dynamics_weight
         if isinstance(dynamics, ProjectedDynamics):
             prediction = predict_projected(
-                dynamics, student_tokens, teacher_tokens, grid, self.settings.augmentation, observe=add_extra_losses
+                dynamics,
+                student_tokens,
+                teacher_tokens,
+                grid,
+                self.settings.augmentation,
+                weight=weight,
+                extra_losses=extra_losses,
             )
         else:
-            prediction = predict_other_frames(dynamics, student_tokens, teacher_tokens, grid, observe=add_extra_losses)
-        dynamics_losses = {name: self.settings.dynamics_weight * loss for name, loss in prediction.losses.items()}
+            prediction = predict_other_frames(
+                dynamics, student_tokens, teacher_tokens, grid, weight=weight, extra_losses=extra_losses
+            )
 
         # The engine minimises the sum of all losses. The released recipe also sums the levels; the paper averages them.
         return StepOutput(
-            losses={**dino.losses, **dynamics_losses, **extra_losses},
+            losses={**dino.losses, **prediction.losses},
             diagnostics={**dino.diagnostics, **prediction.diagnostics},
         )
 
@@ -166,8 +171,9 @@ class MidwayPretrainingNetwork(DinoNetwork):
     def teacher_tokens(self, frames: Tensor) -> dict[int, Tensor]:
         """Return the teacher's tokens (2B, 1+N, D) by block, and in training add them to the statistics."""
         tokens = self._tokens(self.model.teacher, frames)
-        for block, statistics in self.statistics.items() if self.training else ():
-            statistics.observe(tokens[int(block)])
+        if self.training:
+            for block, statistics in self.statistics.items():
+                statistics.observe(tokens[int(block)])
         return tokens
 
     def _tokens(self, encoder: nn.Module, frames: Tensor) -> dict[int, Tensor]:
@@ -200,7 +206,8 @@ def predict_other_frames(
     teacher_tokens: Mapping[int, Tensor],
     grid: tuple[int, int],
     *,
-    observe: Observer | None = None,
+    weight: float = 1.0,
+    extra_losses: ExtraLosses | None = None,
 ) -> StepOutput:
     """Predict each frame's features from the other frame of its pair, and compute the loss at every level.
 
@@ -209,27 +216,27 @@ def predict_other_frames(
         student_tokens: Tokens (2B, 1+N, D) by encoder block. Rows 2i and 2i + 1 are the two frames of pair i.
         teacher_tokens: The teacher's tokens of the same frames in the same order, without gradient.
         grid: Patch grid (h, w).
-        observe: Called with the motion, and the target of each level.
+        weight: Factor of each level's loss.
+        extra_losses: Computes further losses from the motion and the target of each level.
 
     Returns:
-        For every level, the unweighted loss `dynamics_<level>` and the diagnostic `copy_error_<level>`. The latter is
-        the loss of a baseline that assumes no motion and copies the teacher's features of the source frame.
+        For every level, the loss `dynamics_<level>` and the diagnostic `copy_error_<level>`; and the extra losses. The
+        diagnostic is the unweighted loss of a baseline that copies the teacher's features of the source frame.
     """
     # The target of each frame is the other frame of its pair, so one pass covers both directions of time.
     target_tokens = {block: swap_frames(tokens) for block, tokens in teacher_tokens.items()}
 
     # From the top level down: update the motion latents, refine the source's features, and predict the target's.
     motion = dynamics(student_tokens, target_tokens, grid)
-    if observe is not None:
-        observe(motion, tuple(target_tokens[level] for level in motion.levels))
+    extra = extra_losses(motion, tuple(target_tokens[level] for level in motion.levels)) if extra_losses else {}
 
     # 2 − 2·cos(prediction, target). The target is the teacher encoder's output, not that of the backward layers.
     losses = {}
     diagnostics = {}
     for level, predicted in zip(motion.levels, motion.predicted, strict=True):
-        losses[f"dynamics_{level}"] = prediction_loss(predicted, target_tokens[level])
+        losses[f"dynamics_{level}"] = weight * prediction_loss(predicted, target_tokens[level])
         diagnostics[f"copy_error_{level}"] = prediction_loss(teacher_tokens[level], target_tokens[level])
-    return StepOutput(losses=losses, diagnostics=diagnostics)
+    return StepOutput(losses={**losses, **extra}, diagnostics=diagnostics)
 
 
 def predict_projected(
@@ -240,7 +247,8 @@ def predict_projected(
     augmentation: TokenAugmentation,
     *,
     flip_signs: bool = True,
-    observe: Observer | None = None,
+    weight: float = 1.0,
+    extra_losses: ExtraLosses | None = None,
 ) -> StepOutput:
     """Project and augment the tokens of both encoders, and compute the losses of `predict_other_frames` on them.
 
@@ -252,7 +260,8 @@ def predict_projected(
         augmentation: The motion to add.
         flip_signs: Flip the signs of random channels where they enter the midway path, which keeps appearance out of
             the motion latents.
-        observe: As for `predict_other_frames`.
+        weight: As for `predict_other_frames`.
+        extra_losses: Likewise.
     """
     student = dynamics.project(student_tokens, grid)
     teacher = student if teacher_tokens is student_tokens else dynamics.project(teacher_tokens, grid)
@@ -269,7 +278,12 @@ def predict_projected(
     if flip_signs:
         signs = 2 * torch.randint(2, (len(stacked), 1, dynamics.feature_dim), device=stacked.device) - 1
     return predict_other_frames(
-        partial(dynamics.forward_projected, signs=signs), student, teacher, window, observe=observe
+        partial(dynamics.forward_projected, signs=signs),
+        student,
+        teacher,
+        window,
+        weight=weight,
+        extra_losses=extra_losses,
     )
 
 

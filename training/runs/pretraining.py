@@ -15,6 +15,7 @@ from midway_hub._utils.files.json import read_json, write_json
 from midway_hub._utils.files.listing import files_below
 from midway_hub.hub import WeightsNotFoundError
 from midway_hub.hub.sources import as_path
+from midway_hub.media.clip import size_of
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.data.clip import ClipSource, SampleError
 from midway_hub.training.data.examples import example_batches
@@ -71,19 +72,24 @@ class Pretraining(TrainingRun[RunConfig]):
     """A pretraining run.
 
     Attributes:
-        begun: The record of the checkpoint that the run started from; None if it started from scratch.
+        start_record: The record of the checkpoint that the run started from; None if it started from scratch.
     """
 
     kind = "pretrain"
     settings = RunConfig
     changeable = (*CLIP_LOADING_KEYS, "data.required_frame_rate", "probes", "validation.every_steps")
     how_to_measure = "`compare` scores the features beside those of the untrained network"
-    begun: WarmStart | None
-    _first_held_out: dict[str, int] | None = None
+
+    def __init__(self, config: RunConfig, directory: Path, *, longer: bool = False) -> None:
+        super().__init__(config, directory, longer=longer)
+        self.start_record: WarmStart | None = None
+        self._first_held_out: dict[str, int] | None = None  # of each video, if no cache records it
 
     def open(self) -> None:
         config = self.config
         fabric = self.fabric
+
+        # Check the inputs
         check_losses(getattr(config.method, "extra_losses", ()))
         labels = _open_labels(config, resumes=self.resumes)  # before the videos are decoded, which takes a while
         if not self.resumes:
@@ -94,9 +100,11 @@ class Pretraining(TrainingRun[RunConfig]):
             self.collectives.on_rank_zero(self._check_videos, slow=True)  # a cache scans them all
 
         # A resumed run reads the record of its warm start instead of loading the initial weights again
-        begun = WarmStart.read(self.directory) if config.start.weights is not None and self.resumes else None
+        start_record = WarmStart.read(self.directory) if config.start.weights is not None and self.resumes else None
+
+        # Fill the cache, if any, and build the data and the method
         if config.feature_cache is not None:
-            self.collectives.on_rank_zero(lambda: self._cache_features(begun), slow=True)
+            self.collectives.on_rank_zero(lambda: self._cache_features(start_record), slow=True)
         elif config.frame_cache is not None:
             self.collectives.on_rank_zero(self._cache_frames, slow=True)
         elif config.validation.held_out and config.data.source == "videos":
@@ -107,23 +115,24 @@ class Pretraining(TrainingRun[RunConfig]):
             world_size=fabric.world_size,
             device=fabric.device,
             directory=self.directory,
-            begun=begun,
+            start_record=start_record,
             first_held_out=self._first_held_out,
         )
         self.plan = parts.plan
         self.trainable = parts.method
         self.batches = parts.batches
-        self.begun = parts.begun
+        self.start_record = parts.start_record
 
-        if not self.resumes and (self.begun is None or self.begun.new):
+        # Modules that start from scratch may need statistics of the data
+        if not self.resumes and (self.start_record is None or self.start_record.new):
             source = cast(ClipBatches, self.batches).source
             count = min(STATISTICS_PAIRS, self.plan.run_length.steps * self.plan.run_length.batch_size)
             parts.method.fit_statistics(example_batches(source, config.needs, count))
 
-        if self.begun is not None:
-            self.start = self.begun.identity
+        if self.start_record is not None:
+            self.start = self.start_record.identity
             if fabric.is_global_zero:
-                for line in self.begun.told:
+                for line in self.start_record.told:
                     _log.info("%s: %s", line.name, line.value)
 
         if fabric.world_size > 1 and parts.method.shares_batch_norm:
@@ -190,7 +199,7 @@ class Pretraining(TrainingRun[RunConfig]):
         return Validation(config, parts.method, self.directory, parts.held_out)
 
     def _choose_held_out(self) -> dict[str, int]:
-        """Return the first held-out frame of each video that has any; a resumed run reads what it began with."""
+        """Return the first held-out frame of each video that has any; a resumed run reads its earlier choice."""
         file = self.directory / HELD_OUT_FRAMES
         if self.resumes and file.is_file():
             return read_json(file, "remove it to choose the frames again")
@@ -204,15 +213,14 @@ class Pretraining(TrainingRun[RunConfig]):
             frames=self.config.needs.frames,
         )
 
-    def _cache_features(self, begun: WarmStart | None) -> None:
-        plan = make_plan(self.config, items=len(open_source(self.config)), world_size=self.fabric.world_size)
-        method, _ = make_trainable(self.config, plan, begun=begun)
+    def _cache_features(self, start_record: WarmStart | None) -> None:
+        method, _ = make_trainable(
+            self.config, _plan_on_data(self.config, self.fabric.world_size), start_record=start_record
+        )
         cache_videos(self.config, method, self.directory, self.fabric.device)
 
     def _cache_frames(self) -> None:
-        length = make_plan(
-            self.config, items=len(open_source(self.config)), world_size=self.fabric.world_size
-        ).run_length
+        length = _plan_on_data(self.config, self.fabric.world_size).run_length
         cache_frames(self.config, self.directory, pairs=length.steps * length.batch_size)
 
     def inspect_data(self) -> dict[str, Any]:
@@ -228,8 +236,8 @@ class Pretraining(TrainingRun[RunConfig]):
 
     def on_open(self) -> None:
         super().on_open()
-        if self.begun is not None:
-            self.begun.write(self.directory)
+        if self.start_record is not None:
+            self.start_record.write(self.directory)
         if self._first_held_out is not None:
             write_json(self.directory / HELD_OUT_FRAMES, self._first_held_out)
         if not self.resumes:  # a failed start may have left one, of other videos
@@ -245,7 +253,7 @@ class Pretraining(TrainingRun[RunConfig]):
             self.monitor.draw(self.directory / LEARNING_IMAGES[moment])
 
     def derived(self) -> Sequence[Derived]:
-        return (*self.plan.derived, *(self.begun.told if self.begun is not None else ()))
+        return (*self.plan.derived, *(self.start_record.told if self.start_record is not None else ()))
 
     def save_samples(self, folder: Path) -> None:
         generator = np.random.default_rng(self.seed)
@@ -255,8 +263,7 @@ class Pretraining(TrainingRun[RunConfig]):
                 (clip,) = source.clips(index, 1, generator)
             except SampleError:
                 continue  # training reports unreadable items
-            height, width = clip.first.shape[:2]
-            draw = draw_views(self.config.needs, (height, width), generator)
+            draw = draw_views(self.config.needs, size_of(clip.first), generator)
             contact_sheet(clip, draw).save(folder / f"{index}.jpg", quality=85)
 
     def late_probes(self) -> list[EngineProbe]:
@@ -317,27 +324,25 @@ class Pretraining(TrainingRun[RunConfig]):
     @classmethod
     def forecast(cls, config: RunConfig) -> Plan:
         _open_labels(config)
-        plan = make_plan(config, items=len(open_source(config)), world_size=processes_wanted(config.engine))
+        plan = _plan_on_data(config, processes_wanted(config.engine))
         if config.start.weights is None:
             return plan
 
         # Add which weights would be loaded, if the checkpoint is available locally
-        summary: tuple[Derived, ...]
         try:
-            _, begun = make_trainable(config, plan, local_files_only=True)
+            _, start_record = make_trainable(config, plan, local_files_only=True)
+            summary = start_record.told if start_record is not None else ()
         except WeightsNotFoundError as error:
             if as_path(config.start.weights) is not None:
                 raise
             summary = (Derived("taken over", "known after the download", str(error)),)
-        else:
-            summary = begun.told if begun is not None else ()
         return dataclasses.replace(plan, derived=(*plan.derived, *summary))
 
     @classmethod
     def rebuild(cls, values: Mapping[str, Any], directory: Path | None = None) -> Method:
         config = validate(RunConfig, values)
-        begun = WarmStart.read(directory) if directory is not None and (directory / START).is_file() else None
-        method, _ = make_trainable(config, make_plan(config, items=1, world_size=1), begun=begun)
+        start_record = WarmStart.read(directory) if directory is not None and (directory / START).is_file() else None
+        method, _ = make_trainable(config, make_plan(config, items=1, world_size=1), start_record=start_record)
         return method
 
 
@@ -355,22 +360,22 @@ def pretrain(config: RunConfig, run_dir: Path, *, longer: bool = False) -> Outco
 class Parts(NamedTuple):
     """The components of a pretraining run in one process.
 
-    `begun` is None for a run from scratch, and `held_out` for one that trains on all of its data.
+    `start_record` is None for a run from scratch, and `held_out` for one that trains on all of its data.
     """
 
     plan: Plan
     method: Method
     batches: ClipBatches | ReplayedBatches
-    begun: WarmStart | None = None
+    start_record: WarmStart | None = None
     held_out: HeldOutFootage | None = None
 
 
 def make_trainable(
-    config: RunConfig, plan: Plan, *, begun: WarmStart | None = None, local_files_only: bool = False
+    config: RunConfig, plan: Plan, *, start_record: WarmStart | None = None, local_files_only: bool = False
 ) -> tuple[Method, WarmStart | None]:
     """Build the method, with weights initialised from the run's seed or loaded from `start.weights`.
 
-    `begun` and `local_files_only` are passed to `warm_start`.
+    `start_record` and `local_files_only` are passed to `warm_start`.
 
     Returns:
         The method, and the record of its warm start, which is None without `start.weights`.
@@ -390,7 +395,7 @@ def make_trainable(
 
     if config.start.weights is None:
         return build_method(config.model), None
-    return warm_start(config, build_method, begun=begun, local_files_only=local_files_only)
+    return warm_start(config, build_method, start_record=start_record, local_files_only=local_files_only)
 
 
 def open_source(config: RunConfig, *, directory: Path | None = None, part: str = "") -> ClipSource:
@@ -402,10 +407,19 @@ def open_source(config: RunConfig, *, directory: Path | None = None, part: str =
         part: Subfolder for the list of shards, if a run has a second source.
     """
     needs = config.needs
-    folders = {}
-    if directory is not None:
-        folders = {"index_cache": directory / VIDEO_INDEX, "shards": directory / SHARDS / part}
-    return build_source(config.data, frames=needs.frames, flow=bool(needs.flow), seed=config.seed, **folders)
+    return build_source(
+        config.data,
+        frames=needs.frames,
+        flow=bool(needs.flow),
+        seed=config.seed,
+        index_cache=None if directory is None else directory / VIDEO_INDEX,
+        shards=None if directory is None else directory / SHARDS / part,
+    )
+
+
+def _plan_on_data(config: RunConfig, world_size: int) -> Plan:
+    """Return the plan of a run, for which the data are opened to count their items."""
+    return make_plan(config, items=len(open_source(config)), world_size=world_size)
 
 
 def build_parts(
@@ -415,7 +429,7 @@ def build_parts(
     world_size: int = 1,
     device: torch.device | str = "cpu",
     directory: Path | None = None,
-    begun: WarmStart | None = None,
+    start_record: WarmStart | None = None,
     first_held_out: Mapping[str, int] | None = None,
 ) -> Parts:
     """Open the data, and build the plan, the method and the batches for one process.
@@ -426,7 +440,7 @@ def build_parts(
         world_size: Number of processes.
         device: The training device.
         directory: The run directory, which stores the frame indexes, the state of shards, and cached features.
-        begun: For a resumed run, the record of its warm start; `start.weights` is then not loaded.
+        start_record: For a resumed run, the record of its warm start; `start.weights` is then not loaded.
         first_held_out: For videos that are not cached, the frames not to train on; see `VideoSource.split`.
 
     Raises:
@@ -435,7 +449,7 @@ def build_parts(
     """
     source = open_source(config, directory=directory)
     plan = make_plan(config, items=len(source), world_size=world_size)
-    method, begun = make_trainable(config, plan, begun=begun)
+    method, start_record = make_trainable(config, plan, start_record=start_record)
     held_out = None
     if (config.feature_cache or config.frame_cache) and directory is not None:
         source, held_out = cached_sources(config, directory, source.fingerprint())
@@ -465,25 +479,24 @@ def build_parts(
             compiled=bool(config.engine.compile),
         )
 
-    # The run's own data get the visits of a step that are not replayed
+    # The visits of a step are divided between the run's own data and the replayed data
     new_visits = plan.run_length.visits_per_step - plan.replayed_visits
     new_batches = build_batches(source, with_flow_cache(config, directory), new_visits, config.seed)
-    if not plan.replayed_visits:
-        return Parts(plan=plan, method=method, batches=new_batches, begun=begun, held_out=held_out)
-
-    # The replayed data get the rest
-    replay = _replay_config(config)
-    replay_source = open_source(replay, directory=directory, part=REPLAY)
-    replay_batches = build_batches(replay_source, replay.data, plan.replayed_visits, replay.seed, REPLAY)
-    batches = ReplayedBatches(new_batches, replay_batches)
-    return Parts(plan=plan, method=method, batches=batches, begun=begun, held_out=held_out)
+    batches: ClipBatches | ReplayedBatches = new_batches
+    if plan.replayed_visits:
+        replay = _replay_config(config)
+        replay_source = open_source(replay, directory=directory, part=REPLAY)
+        batches = ReplayedBatches(
+            new_batches, build_batches(replay_source, replay.data, plan.replayed_visits, replay.seed, REPLAY)
+        )
+    return Parts(plan=plan, method=method, batches=batches, start_record=start_record, held_out=held_out)
 
 
 def _open_labels(config: RunConfig, *, resumes: bool = False) -> ProbeLabels | None:
     """Check the labelled images of a run, and return those of `validation.labels`.
 
     Raises:
-        ConfigError: They are missing or unusable. A run that `resumes` does without those of `probes.images`.
+        ConfigError: They are missing or unusable. `probes.images` is not checked for a run that `resumes`.
     """
     probes = config.probes
     if probes.images and probes.labels and probes.dense and not resumes:
@@ -500,7 +513,7 @@ def _open_labels(config: RunConfig, *, resumes: bool = False) -> ProbeLabels | N
 
 
 def _check_new_data(config: RunConfig, labels: ProbeLabels | None) -> None:
-    """Raise a ConfigError if the footage has another frame rate than it must, or includes images that are scored."""
+    """Raise a ConfigError if the footage lacks the required frame rate, or contains images that are scored."""
     _check_frame_rate(config)
 
     scored: dict[str, Iterable[Path]] = {}
@@ -513,10 +526,10 @@ def _check_new_data(config: RunConfig, labels: ProbeLabels | None) -> None:
             for image in files_below(probes.images, links_last=True)
             if (probes.labels / image.relative_to(probes.images)).with_suffix(".png").is_file()
         )
-    check_not_learned(_learned_images(config), scored, remedy="exclude them with data.pattern")
+    check_not_learned(_training_images(config), scored, remedy="exclude them with data.pattern")
 
 
-def _learned_images(config: RunConfig) -> Iterator[Path]:
+def _training_images(config: RunConfig) -> Iterator[Path]:
     for each in (config, *([_replay_config(config)] if config.replay.share else [])):
         if each.data.source == "frames":
             source = cast(FrameSource, open_source(each))

@@ -136,7 +136,7 @@ def warm_start(
     config: RunConfig,
     make: Callable[[Mapping[str, Any]], Method],
     *,
-    begun: WarmStart | None = None,
+    start_record: WarmStart | None = None,
     local_files_only: bool = False,
 ) -> tuple[Method, WarmStart]:
     """Build the method of a run and load `start.weights` into it.
@@ -144,7 +144,7 @@ def warm_start(
     Args:
         config: The run's configuration.
         make: Builds the untrained method for an architecture.
-        begun: For a resumed run, the record of its warm start; `start.weights` is then not loaded.
+        start_record: For a resumed run, the record of its warm start; `start.weights` is then not loaded.
         local_files_only: Never download anything.
 
     Returns:
@@ -154,7 +154,7 @@ def warm_start(
         ConfigError: The checkpoint does not fit the method, or contradicts the configuration.
         OSError: The checkpoint could not be loaded.
     """
-    if begun is None:
+    if start_record is None:
         # Build the method with the checkpoint's architecture, and load the weights
         checkpoint = open_checkpoint(config.start, local_files_only=local_files_only)
         if isinstance(checkpoint.network, MidwayNetwork):
@@ -173,7 +173,7 @@ def warm_start(
         else:
             warmup_steps = min(config.start.head_warmup_steps, method.run_length.steps)
 
-        begun = WarmStart(
+        start_record = WarmStart(
             identity=checkpoint.identity,
             architecture=architecture,
             new=new_parameters,
@@ -181,12 +181,12 @@ def warm_start(
             told=tuple(_explain_warm_start(checkpoint, method, match, config, warmup_steps)),
         )
     else:
-        method = make(begun.architecture)
+        method = make(start_record.architecture)
 
     if config.start.trained_blocks is not None:
         _freeze_first_blocks(method, config.start.trained_blocks)
-    method.go_on(begun.new, alone=begun.alone, layer_decay=config.start.layer_decay)
-    return method, begun
+    method.go_on(start_record.new, alone=start_record.alone, layer_decay=config.start.layer_decay)
+    return method, start_record
 
 
 def _freeze_first_blocks(method: Method, trained_blocks: int) -> None:
