@@ -140,7 +140,11 @@ def _check_keys(model: Any, config: MidwayConfig, tensors: dict[str, Tensor]) ->
         expected = tensor_shapes(own_class(config).state_dict())
     if below(tensors, f"student.{WRAPPED}") and isinstance(model.student, ExternalEncoder):
         expected |= {f"student.{WRAPPED}{key}": shape for key, shape in model.student.original_shapes.items()}
-    check_loadable(tensors, expected)
+
+    # Loading builds an encoder's `head` from its weights. Modules beside the network's parts are the caller's to load.
+    parts = tuple(f"{name}." for name in NETWORK_PARTS) if type(model) is own_class else ()
+    in_parts = {key for key in tensors if key.startswith(parts) and key.split(".")[1] != "head"}
+    check_loadable({key: tensor for key, tensor in tensors.items() if key in expected or key in in_parts}, expected)
 
 
 def _check_classifiers(model: Any) -> None:

@@ -37,16 +37,15 @@ def tensor_shapes(state: Mapping[str, Tensor]) -> dict[str, Shape]:
 
 
 def check_loadable(tensors: Mapping[str, Tensor], expected: Mapping[str, Shape]) -> None:
-    """Refuse to save tensors among which loading would not find the `expected` ones.
+    """Refuse to save other tensors than the `expected` ones, which loading would look for.
 
     Raises:
-        ValueError: A key is missing or has another shape, as after a layer was wrapped, replaced or removed.
+        ValueError: A key is missing, added or of another shape, as after a layer was wrapped, replaced or removed.
     """
     shapes = tensor_shapes(tensors)
-    if lacking := [key for key, shape in expected.items() if shapes.get(key) != shape]:
+    if differing := [key for key in {**expected, **shapes} if shapes.get(key) != expected.get(key)]:
         raise ValueError(
-            f"the saved weights would not load, so nothing was saved. The configuration needs {some_of(lacking)}, "
-            "which the model has under other names, in other shapes, or not at all. Undo what has wrapped or replaced "
-            "these layers, such as DataParallel, pruning or an adapter that is not merged, or save with "
-            "torch.save(net.state_dict(), FILE)"
+            f"the saved weights would not load, so nothing was saved. The model and its configuration differ in "
+            f"{some_of(differing)}. Undo what has wrapped, replaced or extended these layers, such as DataParallel, "
+            "pruning or an adapter that is not merged, or save with torch.save(net.state_dict(), FILE)"
         )

@@ -93,6 +93,17 @@ UNLOADABLE = {
 }
 
 
+@pytest.mark.parametrize("layer", ["student.blocks.0.attn.qkv", "dynamics.motion_proj"])
+def test_added_weights_leave_the_checkpoint(layer, tmp_path):
+    net = make_minimal_net()
+    net.save_pretrained(tmp_path)
+    before = contents(tmp_path)
+    net.get_submodule(layer).low_rank = nn.Linear(2, 2)
+    with pytest.raises(ValueError, match=rf"{layer}\.low_rank\.weight"):
+        net.save_pretrained(tmp_path)
+    assert contents(tmp_path) == before
+
+
 @pytest.mark.parametrize("change", UNLOADABLE)
 @pytest.mark.parametrize("encoder", ["student", "student.module.encoder"])
 def test_other_wrappers_leave_the_checkpoint(encoder, change, tmp_path):
