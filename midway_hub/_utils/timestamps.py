@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 _MAX_MISPLACEMENT = 3  # frames by which FFmpeg may misplace a time that MPEG-PS stores for several frames
+_MIN_STEPS = 3  # between times that are several frames apart; of fewer, the median may be a pause
 
 type Times = Sequence[float | None] | np.ndarray
 """One time per frame in display order, in any unit. A missing one is None or NaN."""
@@ -37,7 +38,8 @@ def repair_times(times: Times, period: float, decode_times: Times = ()) -> np.nd
     is_sparse_and_even = 2 * len(known) < len(stored) and (np.abs(deviations) <= _MAX_MISPLACEMENT * period).all()
     if is_sparse_and_even or not (steps > 0).any():
         return np.arange(len(stored) + 1.0) * period
-    period = float(np.median((steps / counts)[steps > 0]))
+    if (steps > 0).sum() >= _MIN_STEPS or (counts == 1).all():
+        period = float(np.median((steps / counts)[steps > 0]))
     steps = np.where(steps < 0, counts * period, steps)
 
     # The interval from each frame to the next. A pause comes after the frames whose times are missing.

@@ -17,6 +17,7 @@ from midway_hub._utils.timestamps import repair_times
         pytest.param([0, 0, 10, 10, 20, 20], [0, 5, 10, 15, 20, 25, 30], id="coarse clock"),
         pytest.param([None, 10, 20, None, 500, 510, None], [0, 10, 20, 30, 500, 510, 520, 530], id="missing"),
         pytest.param([0, None, None, 14, None], [0, 7, 14, 21, 28, 35], id="few inexact times"),
+        pytest.param([0, None, None, 99, None], [0, 7, 14, 99, 106, 113], id="pause between the only times"),
         pytest.param([100, 110, 120, 0, 140, 150], [0, 10, 20, 30, 40, 50, 60], id="early outlier"),
         pytest.param([0, 10, 999, 30, 40, 50], [0, 10, 20, 30, 40, 50, 60], id="late outlier"),
         pytest.param([0, 10, 90, 100, 0, 10, 20], [0, 10, 90, 100, 110, 120, 130, 140], id="restarted clock"),
