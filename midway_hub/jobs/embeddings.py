@@ -24,7 +24,7 @@ from midway_hub.jobs.extractors import Extractor, Settings
 from midway_hub.jobs.features import FeatureExtractor
 from midway_hub.jobs.file_job import model_of_folder, output_of
 from midway_hub.jobs.job import JobResult, RunOptions
-from midway_hub.jobs.merging import STATE, merge_outputs
+from midway_hub.jobs.merging import PARTS_SUFFIX, STATE, merge_outputs
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.checksums import BLANK, CHECKSUM
@@ -36,7 +36,6 @@ from midway_hub.migrations.result_folders import predates_checksums, table_keys
 from midway_hub.models.network import MidwayNetwork
 
 TABLE_SUFFIX = ".parquet"
-PARTS_SUFFIX = ".parts"  # of the folder beside the table, with one file per source
 VECTORS = "cls"  # the array of these files that becomes the column `vector`
 COLUMNS = ("file", "frame", "time", "vector", "path")
 ADVICE = "choose another name, or replace it with --overwrite (overwrite=True)"

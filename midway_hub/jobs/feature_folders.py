@@ -1,9 +1,10 @@
 """The job of `features` and `motion`, which keeps its folder fit to be read as one dataset."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 from midway_hub._utils.files.json import load_json
@@ -12,6 +13,7 @@ from midway_hub.inference.features.folders import KINDS, array_files, differing_
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Frames
 from midway_hub.jobs.file_job import FileTask, stored_request
+from midway_hub.jobs.merging import PARTS_SUFFIX
 from midway_hub.jobs.provenance import as_metadata
 from midway_hub.jobs.records import OutputExistsError
 from midway_hub.media.checksums import INPUT_CHECKSUM
@@ -20,8 +22,8 @@ from midway_hub.models.provenance import DYNAMICS_FINGERPRINT, ENCODER_FINGERPRI
 
 CONTENT_CHECKSUM = "content_checksum"  # key of the metadata; unlike `INPUT_CHECKSUM`, it survives renaming the input
 
-type Contents = tuple[str | None, tuple[float, float] | None, int | None, int | None]
-"""The checksum of an input, the seconds of its part, and the `start` and the `end` that it is read with."""
+type Contents = tuple[str | None, tuple[float, float] | None]
+"""The checksum of an input, and the seconds of its part."""
 
 
 class FeatureJob(ArrayJob):
@@ -30,40 +32,50 @@ class FeatureJob(ArrayJob):
     Both checks concern the folder's *other outputs*, which belong to none of the job's inputs.
     """
 
-    _stored_contents: Mapping[Contents, Path] = {}  # of the other outputs; `plan` reads them
+    # What `plan` reads of the other outputs
+    _stored: Mapping[Contents, Path] = MappingProxyType({})
+    _checksummed_names: Collection[str] = ()  # of the inputs whose only recorded checksum includes their name
 
     def plan(self, share: slice) -> list[FileTask]:
         tasks = super().plan(share)
-        if self._file is None and any(task.conflict or not task.output.exists() for task in tasks):
-            planned = as_metadata(self.request)
-            stored_contents = {}
-            for path, metadata in self._other_outputs():
-                _check_settings(path, metadata, planned)
-                stored_contents[_contents_of(path, metadata)] = path
-            self._stored_contents = stored_contents
+        if self._file is not None or not any(map(_is_new, tasks)):
+            return tasks
+
+        planned = as_metadata(self.request)
+        stored = {}
+        names = set()
+        for path, metadata in self._other_outputs():
+            _check_settings(path, metadata, planned)
+            stored[metadata.get(CONTENT_CHECKSUM) or metadata.get(INPUT_CHECKSUM), part_of(path, metadata)] = path
+            if CONTENT_CHECKSUM not in metadata:
+                names.update(load_json(metadata["source_name"]))
+        self._stored, self._checksummed_names = stored, names
         return tasks
 
     def _other_outputs(self) -> Iterator[tuple[Path, Mapping[str, str]]]:
         own = set(map(self.output_of, self.sources))
         for path in array_files(self.folder):
+            if path in own or any(each.suffix == PARTS_SUFFIX for each in path.relative_to(self.folder).parents):
+                continue  # the parts of a table of embeddings are no dataset
             metadata: Mapping[str, str] = {}
             with suppress(OSError, ValueError, TypeError):  # it is damaged, or another program's
-                metadata = {} if path in own else dict(read_metadata(path))
+                metadata = dict(read_metadata(path))
             if metadata.get("kind") in KINDS and "source_name" in metadata:
                 yield path, metadata
 
     @contextmanager
     def _open(self, task: FileTask) -> Iterator[Frames]:
-        if self._stored_contents and not task.output.exists():
+        if self._stored and _is_new(task):
             self._refuse_duplicate(task)
         with super()._open(task) as frames:
             yield frames
 
     def _refuse_duplicate(self, task: FileTask) -> None:
         """Raise a ValueError if another output has the frames of this task's input, as after that was moved."""
-        for checksum in filter(None, (task.inputs.content_checksum, task.inputs.checksum)):
-            contents = checksum, task.source.seconds, self.request.get("start"), self.request.get("end")
-            if other := self._stored_contents.get(contents):
+        inputs = task.inputs
+        checksums = inputs.content_checksum, inputs.checksum, *map(inputs.checksum_if_named, self._checksummed_names)
+        for checksum in filter(None, checksums):
+            if other := self._stored.get((checksum, task.source.seconds)):
                 raise ValueError(
                     f"{task.source} is already stored as {other}, and {task.output} would be a second copy. If you "
                     f"have moved or renamed it, or changed --format, delete {other}. To keep two copies of a video, "
@@ -83,10 +95,9 @@ class FeatureJob(ArrayJob):
         return super().metadata(task, **self._fingerprints, **more)
 
 
-def _contents_of(path: Path, metadata: Mapping[str, str]) -> Contents:
-    checksum = metadata.get(CONTENT_CHECKSUM) or metadata.get(INPUT_CHECKSUM)
-    start, end = (load_json(metadata.get(key, "null")) for key in ("start", "end"))
-    return checksum, part_of(path, metadata), start, end
+def _is_new(task: FileTask) -> bool:
+    """Return whether a task's output is missing, or is to be replaced."""
+    return bool(task.conflict) or not task.output.exists()
 
 
 def _check_settings(path: Path, stored: Mapping[str, str], planned: Mapping[str, str]) -> None:

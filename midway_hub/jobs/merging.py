@@ -25,6 +25,7 @@ from midway_hub.media.identity import InputFiles
 from midway_hub.media.sources import Source
 
 FAILED = ".failed"  # a folder among the outputs, with the reason for each source that failed
+PARTS_SUFFIX = ".parts"  # of the folder beside a table, with one file per source
 STATE = "merged"  # key of a table's metadata: a hash of the files that it was written from
 
 logger = logging.getLogger("midway_hub")

@@ -31,6 +31,13 @@ class InputFiles:
         """A hash of their names and contents; None if they cannot be read, or have changed since the `stamp`."""
         return None if self._checksums is None else hashed_name(repr(self._checksums))
 
+    def checksum_if_named(self, name: str) -> str | None:
+        """Return the `checksum` that a single file had under another name; None for several files."""
+        if self._checksums is None or len(self._checksums) != 1:
+            return None
+        ((_, size, crc),) = self._checksums
+        return hashed_name(repr([(name, size, crc)]))
+
     @property
     def content_checksum(self) -> str | None:
         """As `checksum`, but without the names, so that it recognises a renamed file."""

@@ -75,12 +75,34 @@ def test_moved_video_is_not_stored_twice(minimal_net, command, target):
 def test_moved_video_of_an_earlier_release_is_recognised(extract):
     extract("videos/train", "out")
     as_of_0_7("out")
-    assert [each.source.name for each in extract("videos", "out").failed] == ["train/a.mp4", "train/b.mp4"]
+    Path("videos/train/b.mp4").rename("videos/train/renamed.mp4")
+    assert [each.source.name for each in extract("videos", "out").failed] == ["train/a.mp4", "train/renamed.mp4"]
+
+
+def test_moved_video_does_not_replace_another(extract):
+    extract("videos", "out")
+    Path("videos/train/a.mp4").replace("videos/test/c.mp4")
+    assert [each.source.name for each in extract("videos", "out", overwrite=True).failed] == ["test/c.mp4"]
+
+
+def test_table_of_embeddings_is_no_other_output(extract, minimal_net):
+    Path("out").mkdir()
+    extract_embeddings(minimal_net, "videos", "out/table.parquet", size=48)
+    assert len(extract("videos", "out").done) == 3
+
+
+def test_weights_stay_trainable_after_inference_mode(tmp_path, monkeypatch):
+    monkeypatch.setattr(precision, "CPU_FACTS", tmp_path / "missing")
+    net = make_minimal_net().half()
+    with torch.inference_mode():
+        extract_features(net, "videos/test", "out", **SMALL)
+    net.encode(torch.randn(1, 3, 32, 32).half(), network="student").cls.sum().backward()
+    assert net.student.norm.weight.grad is not None
 
 
 def test_other_format_and_renamed_frames_are_copies(extract, minimal_net):
     extract("videos/test", "out")
-    assert len(extract("videos/test", "out", format="npz").failed) == 1
+    assert len(extract("videos/test", "out", format="npz", end=3).failed) == 1
 
     Path("frames/first").mkdir(parents=True)
     for number in range(2):

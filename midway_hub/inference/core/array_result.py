@@ -208,7 +208,7 @@ class ArrayResult(np.ndarray, metaclass=_ArrayResultType):
         has_time_axis = self.ndim > 1 and len(self) == len(self.origins)
         keeps_other_axes = all(isinstance(each, slice | EllipsisType) for each in others)
         if self._layout:  # an axis of sequences or of steps, for `rollout`
-            if index is None or (not self.origins and np.shape(selected)[-2:] == self.shape[-2:]):
+            if index is None or (not self.origins and np.shape(selected)[-1:] == self.shape[-1:]):
                 return self.of(selected, self.origins, self.model, self._layout)
             if has_time_axis and isinstance(rows, slice) and len(others) == 1 and others[0] is None:
                 return self.of(selected, self.origins[rows], self.model, replace(self._layout, ends=None))

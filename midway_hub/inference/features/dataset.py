@@ -111,7 +111,8 @@ class FeatureDataset(Dataset[dict[str, Any]]):
         # Their arrays
         first = self._files[0]
         self._is_of_frames = first.settings["kind"] == "features"
-        self.keys = tuple(dict.fromkeys(_common_keys(self._files) if keys is None else keys))
+        keys = _common_keys(self._files) if keys is None else keys
+        self.keys = tuple(key for key in dict.fromkeys(keys) if key not in ("source", "grid", "part"))  # no arrays
         index_keys = ("frame_indices" if self._is_of_frames else "pairs", "timestamps")
         self._arrays = {key: _array_name(key, self._files) for key in (*index_keys, *self.keys)}
         self._grid = _shared_grid(self._files) if any(map(_has_patches, self.keys)) else None
@@ -173,11 +174,12 @@ class FeatureDataset(Dataset[dict[str, Any]]):
                 of the command, or the `keys`, that are missing.
         """
         net.dynamics_layers()
+        has_latents = any(name.startswith(LATENTS) for name in self._arrays.values())
         for file in {id(file.settings): file for file in self._files}.values():
             origin = FeatureOrigin.of_file(file.settings)
             origin.check_encoder(net)
             dynamics = file.settings.get(DYNAMICS_FINGERPRINT)
-            if dynamics and not has_short_fingerprint(net.dynamics, dynamics):
+            if has_latents and dynamics and not has_short_fingerprint(net.dynamics, dynamics):
                 raise other_weights_error("latents", origin.encoder["model"])
             if self._is_of_frames:
                 tokens_of_features(net, PatchTable.read(file, slice(0, 1))._block_features())

@@ -86,7 +86,8 @@ def index_folder(place: Path, kind: str | None = None) -> list[ExtractedFile]:
         try:
             metadata, shapes = read_layout(path)
         except ValueError as error:
-            raise ValueError(f"{str(error).rstrip('.')}. Delete it, and run {command} again") from error
+            advice = f"Move it out of the folder. If {command} wrote it, run that command again"
+            raise ValueError(f"{str(error).rstrip('.')}. {advice}") from error
         _check_kind(path, metadata, kind)
         if files and (differing := differing_settings(metadata, files[0].settings)):
             raise ValueError(

@@ -38,14 +38,15 @@ def avoid_emulated_precision(net: Any) -> Iterator[None]:
     flags = {torch.float16: CPU_FLOAT16, torch.bfloat16: CPU_BFLOAT16}.get(net.dtype)
     is_emulated = net.device.type == "cpu" and flags is not None and not _has_cpu_flag(flags)
     tensors = [each for each in (*net.parameters(), *net.buffers()) if is_emulated and each.dtype == net.dtype]
-    dtype = net.dtype
-    for tensor in tensors:
-        tensor.data = tensor.data.float()
+    with torch.inference_mode(False):  # or the weights could not be trained afterwards
+        originals = [tensor.data for tensor in tensors]
+        for tensor in tensors:
+            tensor.data = tensor.data.float()
     try:
         yield
     finally:
-        for tensor in tensors:
-            tensor.data = tensor.data.to(dtype)
+        for tensor, original in zip(tensors, originals, strict=True):
+            tensor.data = original
 
 
 def checked_precision(name: str, called: str = "dtype") -> str:

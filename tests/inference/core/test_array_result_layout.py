@@ -28,6 +28,7 @@ def video(tmp_path_factory):
         lambda latents: np.asanyarray(latents, np.float64),
         lambda latents: latents.view(),
         lambda latents: latents.reshape(len(latents), -1),
+        lambda latents: latents.reshape(len(latents), -1)[:2],
         lambda latents: np.expand_dims(latents, 0)[0],
     ],
 )

@@ -172,7 +172,12 @@ def test_only_requested_keys_are_checked(net, videos, tmp_path):
         mh.FeatureDataset(tmp_path, keys=["last"])
     with pytest.raises(ValueError, match="--motion"):
         mh.FeatureDataset(tmp_path, keys=["latents"], sources=["b.mp4"])
-    assert mh.FeatureDataset(tmp_path, keys=["last"], sources=["a.mp4"])[0]["last"].shape == (12, 48, 2, 3)
+    assert mh.FeatureDataset(tmp_path, keys=["source", "last", "grid"], sources=["a.mp4"])[0]["last"].shape == (
+        12,
+        48,
+        2,
+        3,
+    )
 
 
 @pytest.mark.parametrize("output_format", ["grid", "tokens"])
