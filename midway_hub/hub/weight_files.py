@@ -76,14 +76,6 @@ def read_header(path: str | Path) -> Header:
         ) from error
 
 
-def check_safetensors(path: str | Path) -> dict[str, str]:
-    """Check that a safetensors file is complete, reading only its header, and return its metadata.
-
-    Errors are those of `read_header`.
-    """
-    return dict(read_header(path).metadata)
-
-
 def shapes_of(directory: Path, variant: str | None = None) -> dict[str, Shape]:
     """Return the shape of every tensor of a checkpoint folder by its name; see `read_header`."""
     paths = weight_files(directory, variant)

@@ -11,14 +11,14 @@ from hub_files import CONFIG, TINY, WEIGHTS, safetensors_bytes, sharded, write
 
 from midway_hub.checkpoints import resolve
 from midway_hub.hub import CorruptWeightsError
-from midway_hub.hub.weight_files import check_safetensors, read_header
+from midway_hub.hub.weight_files import read_header
 
 # -- safetensors files ----------------------------------------------------------------------------------------------
 
 
 def test_valid_file_returns_its_metadata(tmp_path: Path) -> None:
     write(tmp_path, {"a.safetensors": safetensors_bytes(metadata={"format": "pt"})})
-    assert check_safetensors(tmp_path / "a.safetensors") == {"format": "pt"}
+    assert read_header(tmp_path / "a.safetensors").metadata == {"format": "pt"}
 
 
 TWO = {
@@ -112,7 +112,7 @@ def test_device_as_checkpoint_is_refused(tmp_path: Path) -> None:
 def test_git_lfs_pointer_is_recognised(tmp_path: Path) -> None:
     write(tmp_path, {"a.safetensors": b"version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 5\n"})
     with pytest.raises(CorruptWeightsError, match="git lfs pull"):
-        check_safetensors(tmp_path / "a.safetensors")
+        read_header(tmp_path / "a.safetensors")
 
 
 # -- the user's own folders and files -------------------------------------------------------------------------------
