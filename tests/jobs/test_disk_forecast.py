@@ -7,6 +7,7 @@ import pytest
 from commands import run_cli
 from extraction import SMALL
 from PIL import Image
+from tiny_networks import make_net_with_heads
 from video_clips import numbered_frame, write_clip
 
 from midway_hub.jobs.features import extract_features
@@ -75,8 +76,9 @@ def test_images_are_not_taken_for_videos(tiny_net, tmp_path, set_free, caplog):
 )
 def test_names_the_options_that_apply(command, named, videos, tmp_path, set_free, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)
+    make_net_with_heads().save_pretrained("net")
     set_free(100)
-    ran = run_cli(*command.split(), "videos", "-m", "midway_pico", "--size", 48)
+    ran = run_cli(*command.split(), "videos", "-m", "./net", "--size", 48)
     assert ran.exit_code == 0
     assert caplog.text.count(WARNING) == 1
     assert re.findall(r"--[a-z-]+", caplog.text.partition("Make room")[2]) == named

@@ -142,6 +142,7 @@ def test_a_small_thing_that_shows_briefly_is_found(large, tmp_path):
     assert result.labels[20, 104, 104] == frames[20][104, 104].argmax() != result.labels[10, 104, 104]
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("first", "expected"), [(None, 7), (10, 4)])
 def test_a_folder_keeps_its_spacing(large, tmp_path, first, expected):
     write_video(tmp_path / "clip.mp4", with_square(31, 0), fps=12)
@@ -159,6 +160,7 @@ def test_a_folder_keeps_its_spacing(large, tmp_path, first, expected):
         run(15)
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_a_folder_of_adaptive_keyframes_continues(large, tmp_path, monkeypatch, is_killed):
     for name in ("a.mp4", "b.mp4"):

@@ -105,6 +105,7 @@ def test_export(tmp_path):
     assert tuple(load(tmp_path / "head.onnx").about.classes) == ("road", "animal", "other")
 
 
+@pytest.mark.whole
 @pytest.mark.parametrize(("name", "whole", "slide"), [("car", "all", None), ("vehicle", None, (140, 100))])
 def test_a_list_keeps_the_confidence(name, whole, slide):
     options = STREET | {"size": 98, "keyframes": 2, "slide": slide}
