@@ -99,14 +99,16 @@ def _single_objects(prompts: Sequence[Prompt], default_frame: int) -> list[_Sing
     """Split masks into their objects. These come before all other prompts of their own or a later frame."""
     singles: list[_SingleObject] = []
     of_masks: list[_SingleObject] = []
-    has_label_maps = any(prompt.mask is not None and prompt.id is None and prompt.mask.has_ids for prompt in prompts)
+    has_label_maps = any(
+        prompt.mask is not None and prompt.id is None and prompt.mask.numbering == "stored" for prompt in prompts
+    )
     for prompt in prompts:
         frame = default_frame if prompt.frame is None else prompt.frame
         mask = prompt.mask
         if mask is None or prompt.id is not None:
             singles.append(_SingleObject(prompt, frame))
             continue
-        has_ids = has_label_maps if mask.has_ids is None else mask.has_ids
+        has_ids = mask.numbering == "stored" or (mask.numbering == "ambiguous" and has_label_maps)
         for key in mask.ids:
             part = replace(prompt, mask=_one_object(mask, key), id=key if has_ids else None)
             of_masks.append(_SingleObject(part, frame, key, mask.names.get(key), mask.colours.get(key)))

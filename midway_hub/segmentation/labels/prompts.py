@@ -36,10 +36,14 @@ from midway_hub.segmentation.labels.shapes import parsing
 MAX_OBJECTS = IGNORE - 1
 MAX_SMALL_ID = 64  # beside values up to this, 255 means "ignore"; beside a few larger ones, it is white
 MAX_GREY_LEVELS = 16  # in a mask with one grey per object
-MIN_VISIBLE_GREY = 32
-MIN_EDGE_VALUES = 3  # that soft edges have
+MIN_VISIBLE_GREY = 32  # a mask whose values are all darker contains ids, not soft edges
+MIN_EDGE_VALUES = 3  # different values that soft edges have
 MIN_PAINTED_SHARE = 0.5  # of the pixels of a colour mask that have the pure colours; a photograph has fewer
+MIN_THIN_SHARE = 0.5  # of the values of a mask with soft edges that fill no region
+MIN_OBJECT_BRIGHTNESS = 1 / 3  # relative to the brightest value; darker regions beside soft edges are background
+MIN_WHITE_SHARE = 0.5  # of the pixels that are not 0; above it, 255 is probably the object
 CHANNELS = (1, 3, 4)
+UNNAMED = "the mask"  # in messages, for a mask that is not a file
 BINARY_OPTION = "propagate's binary_masks=True (--binary-masks)"
 
 Planes = Literal["colours", "objects"]
@@ -59,21 +63,21 @@ class ObjectMask:
     Attributes:
         labels: (H, W) uint8 object ids; 0 is the background, and 255 is unknown.
         description: How the mask was read.
-        colours: By id, where the mask has them.
-        names: By id, where they are not `object ID`.
-        doubt: If the mask could mean something else, what to do about it.
-        source: Its file, for messages.
-        has_ids: The mask itself stores the ids. Otherwise they only count its objects, so other masks have them too.
-            None if its values are 0 and 1, which can be either.
+        colours: The objects' colours by id, if the mask has colours.
+        names: The objects' names by id, for those that are not called `object ID`.
+        warning: What the user should do if the mask means something else; empty if it is unambiguous.
+        source: The mask's file, for messages.
+        numbering: `stored` if the mask stores the ids. `counted` if the ids only count its objects, so that the same id
+            in another mask may be another object. `ambiguous` if the only id is 1, which can be either.
     """
 
     labels: np.ndarray
     description: str
     colours: Mapping[int, Colour] = field(default_factory=dict)
     names: Mapping[int, str] = field(default_factory=dict)
-    doubt: str = ""
-    source: str = "the mask"
-    has_ids: bool | None = False
+    warning: str = ""
+    source: str = UNNAMED
+    numbering: Literal["stored", "counted", "ambiguous"] = "counted"
 
     @property
     def foreground(self) -> np.ndarray:
@@ -87,12 +91,12 @@ class ObjectMask:
 
 
 def read_objects(mask: Any, *, binary: bool = False, planes: Planes | None = None) -> ObjectMask:
-    """Read a mask as a viewer shows it, and log how; with a warning if it is ambiguous.
+    """Read a mask as a viewer shows it, and log how it was read. An ambiguous mask logs a warning.
 
     Args:
         mask: An image file, a `.npy` file, labelme's JSON, a PIL image, an array or a tensor with or without a channel
             axis, or the segmentation of one frame. In a list or a stack (N, H, W), each is one object.
-        binary: Read it as one object.
+        binary: Read the mask as one object. A list still has one object for each of its masks.
         planes: How to read an array of three or four planes; default: as its values suggest.
 
     Raises:
@@ -100,17 +104,17 @@ def read_objects(mask: Any, *, binary: bool = False, planes: Planes | None = Non
         ValueError: It is not a mask, or has more than 254 objects.
     """
     if isinstance(mask, ObjectMask):
-        return mask
-    if isinstance(mask, list | tuple) and mask and not any(map(_is_row, mask)):
+        return replace(_one_object(mask.foreground, "one object"), source=mask.source) if binary else mask
+    if _is_list_of_masks(mask):
         return read_objects(mask[0], binary=binary, planes=planes) if len(mask) == 1 else _join(mask)
 
-    name = os.fspath(mask) if isinstance(mask, str | os.PathLike) else ObjectMask.source
+    name = os.fspath(mask) if isinstance(mask, str | os.PathLike) else UNNAMED
     objects = _read(mask, name, binary=binary, planes=planes)
     if binary:
-        doubt = f"Pixels of the value {IGNORE} are left out." if IGNORE in objects.labels else ""
-        objects = replace(_one_object(objects.foreground, "one object"), doubt=doubt)
-    if objects.doubt:
-        logger.warning("Reading %s as %s. %s", name, objects.description, objects.doubt)
+        warning = f"Pixels of the value {IGNORE} are left out." if IGNORE in objects.labels else ""
+        objects = replace(_one_object(objects.foreground, "one object"), warning=warning)
+    if objects.warning:
+        logger.warning("Reading %s as %s. %s", name, objects.description, objects.warning)
     else:
         logger.info("Reading %s as %s.", name, objects.description)
     return replace(objects, source=name)
@@ -124,7 +128,7 @@ def read_stored_ids(mask: Any) -> ObjectMask | None:
     """
     if isinstance(mask, list | tuple) and len(mask) == 1:
         (mask,) = mask
-    name = os.fspath(mask) if isinstance(mask, str | os.PathLike) else ObjectMask.source
+    name = os.fspath(mask) if isinstance(mask, str | os.PathLike) else UNNAMED
     try:
         if isinstance(mask, str | os.PathLike):
             values = read_label_map(Path(mask).expanduser())
@@ -137,11 +141,12 @@ def read_stored_ids(mask: Any) -> ObjectMask | None:
     except OSError, TypeError, ValueError:
         return None
 
-    # The usual reading also has the palette's colours
+    # Prefer the usual reading if it gives the same ids, because it also has the palette's colours
     with suppress(ValueError):
-        if np.array_equal((objects := _read(mask, name, binary=False)).labels, labels):
+        objects = _read(mask, name, binary=False)
+        if np.array_equal(objects.labels, labels):
             return replace(objects, source=name)
-    return ObjectMask(labels, "object ids", source=name, has_ids=True)
+    return ObjectMask(labels, "object ids", source=name, numbering="stored")
 
 
 def foreground_mask(mask: Any) -> np.ndarray:
@@ -149,7 +154,8 @@ def foreground_mask(mask: Any) -> np.ndarray:
     try:
         return read_objects(mask).foreground
     except TooManyObjectsError:
-        return read_objects(mask, binary=True).foreground
+        merged = _join(mask, binary=True) if _is_list_of_masks(mask) else read_objects(mask, binary=True)
+        return merged.foreground
 
 
 # Decoding
@@ -159,7 +165,7 @@ def _read(mask: Any, name: str, *, binary: bool, planes: Planes | None = None) -
     if isinstance(mask, str | os.PathLike):
         path = Path(mask).expanduser()
         if path.suffix.lower() == ".json":
-            return _read_labelme(path)
+            return _read_labelme(path, binary=binary)
         if path.suffix.lower() == ".npy":
             return _read(read_array(path), name, binary=binary, planes=planes)
         try:
@@ -191,11 +197,11 @@ def _read(mask: Any, name: str, *, binary: bool, planes: Planes | None = None) -
     if (values != np.rint(values)).any():
         return _threshold(values, "probabilities")
     objects = _interpret(mask_of_array(values, name), name, binary=binary)
-    return replace(objects, has_ids=False) if values.dtype == bool else objects
+    return replace(objects, numbering="counted") if values.dtype == bool else objects
 
 
 def _read_result(result: Any) -> ObjectMask:
-    """Read a `SegmentationResult` of one frame. The `other` of a list becomes 0, and the classes before it move up."""
+    """Read a `SegmentationResult` of one frame. Its class `other`, if any, becomes 0; earlier classes move up by 1."""
     other = result._head.other
     ids = np.arange(IGNORE + 1, dtype=np.uint8)
     if other is not None:
@@ -203,8 +209,8 @@ def _read_result(result: Any) -> ObjectMask:
         ids[other] = 0
     names = {int(ids[label]): BACKGROUND if label == other else name for label, name in result.names.items()}
     colours = dict(zip(ids.tolist(), result.palette, strict=False))
-    doubt = "" if is_background(names[0]) else f"Class 0, {names[0]}, is the background; use .mask(NAME)."
-    return ObjectMask(ids[result.labels], "the labels of a result", colours, names, doubt, has_ids=True)
+    warning = "" if is_background(names[0]) else f"Class 0, {names[0]}, is the background; use .mask(NAME)."
+    return ObjectMask(ids[result.labels], "the labels of a result", colours, names, warning, numbering="stored")
 
 
 def _read_stack(stack: np.ndarray, name: str, *, binary: bool, planes: Planes | None) -> ObjectMask:
@@ -214,11 +220,11 @@ def _read_stack(stack: np.ndarray, name: str, *, binary: bool, planes: Planes | 
     is_ambiguous = planes is None and len(stack) in CHANNELS and stack.dtype != bool
     if planes == "colours" or (is_ambiguous and _looks_like_colours(stack)):
         objects = _read(np.moveaxis(stack, 0, 2), name, binary=binary)
-        doubt = "If it is one mask per object, pass a list, or mask_planes='objects'; 'colours' confirms it."
+        warning = "If it is one mask per object, pass a list, or mask_planes='objects'; 'colours' confirms it."
     else:
-        objects = _join([*stack])
-        doubt = "If these are colour channels, pass (H, W, C), or mask_planes='colours'; 'objects' confirms it."
-    return replace(objects, doubt=f"{objects.doubt} {doubt}".strip()) if is_ambiguous else objects
+        objects = _join([*stack], binary=binary)
+        warning = "If these are colour channels, pass (H, W, C), or mask_planes='colours'; 'objects' confirms it."
+    return replace(objects, warning=f"{objects.warning} {warning}".strip()) if is_ambiguous else objects
 
 
 def _looks_like_colours(stack: np.ndarray) -> bool:
@@ -234,8 +240,15 @@ def _looks_like_colours(stack: np.ndarray) -> bool:
     return overlaps and bool((hidden == hidden[:, :1]).all())
 
 
-def _is_row(item: Any) -> bool:
-    return isinstance(item, list | tuple | int | float) or getattr(item, "ndim", 2) < 2
+def _is_list_of_masks(mask: Any) -> bool:
+    """Return whether a value is a list of masks, rather than one mask whose rows of pixels are given as a list."""
+    return isinstance(mask, list | tuple) and len(mask) > 0 and not any(map(_is_pixel_or_row, mask))
+
+
+def _is_pixel_or_row(item: Any) -> bool:
+    if isinstance(item, np.ndarray | np.generic | Tensor):
+        return item.ndim < 2
+    return isinstance(item, list | tuple | int | float)
 
 
 def _as_array(mask: Any) -> np.ndarray:
@@ -269,7 +282,7 @@ def _channels_last(mask: Any, name: str) -> np.ndarray:
     return values[..., 0] if values.ndim == 3 and (values == values[..., :1]).all() else values
 
 
-def _read_labelme(path: Path) -> ObjectMask:
+def _read_labelme(path: Path, *, binary: bool) -> ObjectMask:
     refuse_irregular(path)
     with parsing(path):
         document = load_json(path.read_bytes())
@@ -282,19 +295,24 @@ def _read_labelme(path: Path) -> ObjectMask:
         ids: dict[tuple[str, Any], int] = {}
         for shape, entry in zip(drawing.shapes, document["shapes"], strict=True):
             if is_class(shape.name) and not is_background(shape.name):
-                shape.draw(canvas, ids.setdefault((shape.name, entry.get("group_id")), len(ids) + 1))
+                number = ids.setdefault((shape.name, entry.get("group_id")), len(ids) + 1)
+                shape.draw(canvas, 1 if binary else number)
             else:
                 shape.draw(canvas, 0 if is_class(shape.name) else IGNORE)
-    _check_count(len(ids), str(path))
+    _check_count(1 if binary else len(ids), str(path))
     names = {number: label if group is None else f"{label} {group}" for (label, group), number in ids.items()}
     return ObjectMask(np.array(canvas), "labelme's shapes, with one object per label and group", names=names)
 
 
-def _join(masks: Sequence[Any]) -> ObjectMask:
-    _check_count(len(masks), "the list")
+def _join(masks: Sequence[Any], *, binary: bool = False) -> ObjectMask:
+    """Make each mask an object, where later masks cover earlier ones. With `binary`, their union is one object."""
+    _check_count(1 if binary else len(masks), "the list")
     regions = [read_objects(mask, binary=True).foreground for mask in masks]
     if len({region.shape for region in regions}) > 1:
         raise ValueError(f"the masks must have one size, got {[region.shape for region in regions]}")
+    if binary:
+        return _one_object(np.any(regions, axis=0), "one object")
+
     labels = np.zeros(regions[0].shape, np.uint8)
     for number, region in enumerate(regions, start=1):
         labels[region] = number
@@ -313,42 +331,47 @@ def _interpret(mask: Mask, name: str, *, binary: bool) -> ObjectMask:
     if mask.palette is not None:
         palette = {index: mask.palette[index] for index in np.unique(mask.values).tolist()}
         blank = {index for index, colour in palette.items() if colour in (0, TRANSPARENT)} - {IGNORE}
-        shown = mask_of_colours(np.array(mask.palette)[mask.values])
-        if (blank and 0 not in blank) or _is_soft(shown):
-            mask = shown
-        elif shown.coloured and set(palette) != {0, IGNORE}:
+        rendered = mask_of_colours(np.array(mask.palette)[mask.values])
+        if (blank and 0 not in blank) or _is_soft(rendered):
+            mask = rendered
+        elif rendered.coloured and set(palette) != {0, IGNORE}:
             colours = {index: unpack(colour) for index, colour in palette.items() if index not in blank}
-            return ObjectMask(mask.values.astype(np.uint8), "palette indices", colours, has_ids=True)
+            return ObjectMask(mask.values.astype(np.uint8), "palette indices", colours, numbering="stored")
 
     # A cut-out, or one colour on a transparent layer
     opaque = mask.values != TRANSPARENT
     if not opaque.all() and (len(np.unique(mask.values)) <= 2 or _is_photograph(mask)):
         return _one_object(opaque, "a transparent layer whose opaque pixels are the object")
     if mask.coloured:
-        return _interpret_colours(mask, name)
+        return _interpret_colours(mask, name, binary=binary)
     return _interpret_numbers(mask.values.clip(min=0), name, binary=binary)
 
 
-def _interpret_colours(mask: Mask, name: str) -> ObjectMask:
+def _interpret_colours(mask: Mask, name: str, *, binary: bool) -> ObjectMask:
     if _is_photograph(mask):
         return _threshold(_brightness(mask), "an image without uniform regions")
     values = mask.values.clip(min=0)
     distinct, positions = np.unique(values, return_inverse=True)
-    colours = histogram_of(Mask(values, coloured=True)).painted(coloured=True) if _is_soft(mask) else distinct.tolist()
-    _check_count(len(colours) - 1, name)
+    colours = distinct.tolist()
+    if _is_soft(mask):
+        colours = histogram_of(Mask(values, coloured=True)).painted(coloured=True)
 
     # Without black, the background is the most frequent colour of the border
     border = np.concatenate([values[0], values[-1], values[:, 0], values[:, -1]])
     background = 0 if 0 in colours else max(colours, key=lambda colour: np.count_nonzero(border == colour))
+    if binary and len(colours) - 1 > MAX_OBJECTS:
+        return _one_object(values != background, "one object")
+    _check_count(len(colours) - 1, name)
     palette = [unpack(colour) for colour in sorted(colours, key=lambda colour: colour != background)]
 
     # Soft edges go to the nearest colour
-    distances = np.square(np.array([*map(unpack, distinct.tolist())])[:, None] - palette).sum(axis=2)
+    rgb = np.array([unpack(colour) for colour in distinct.tolist()])
+    distances = np.square(rgb[:, None] - palette).sum(axis=2)
     return ObjectMask(
         labels=distances.argmin(axis=1).astype(np.uint8)[positions.reshape(values.shape)],
         description=f"one object per colour, on #{background:06x}",
         colours=dict(enumerate(palette)),
-        doubt="If that is not the background, paint the background black." if background else "",
+        warning="If that is not the background, paint the background black." if background else "",
     )
 
 
@@ -360,7 +383,7 @@ def _interpret_numbers(values: np.ndarray, name: str, *, binary: bool) -> Object
     if binary and values.all() and levels[-1] > MAX_SMALL_ID:
         return _threshold(values, "light on dark")
     if _is_soft(Mask(values)):
-        greys = [level for level in levels if level >= levels[-1] / 3 and histogram.is_solid(level)]
+        greys = [level for level in levels if level >= MIN_OBJECT_BRIGHTNESS * levels[-1] and histogram.is_solid(level)]
         return _threshold(values.clip(max=min(greys, default=levels[-1])), "a mask with soft edges")
 
     if levels and levels[-1] > WHITE:
@@ -372,21 +395,26 @@ def _interpret_numbers(values: np.ndarray, name: str, *, binary: bool) -> Object
 
     labels = values.astype(np.uint8)
     if WHITE not in levels:
-        return ObjectMask(labels, "object ids", has_ids=None if levels == [1] else True)
+        return ObjectMask(labels, "object ids", numbering="ambiguous" if levels == [1] else "stored")
 
     # 255 is either white or "ignore"
     are_greys = levels[-2] > MAX_SMALL_ID and len(levels) <= MAX_GREY_LEVELS
     if are_greys and histogram.is_solid(WHITE):
-        labels[labels == WHITE] = free = max(set(range(IGNORE)) - set(levels))
-        doubt = f"If 255 marks pixels to ignore, number the objects from 1. For one object, use {BINARY_OPTION}."
-        return ObjectMask(labels, f"one object per grey; white is object {free}", doubt=doubt, has_ids=True)
-    is_mostly_white = 2 * histogram.pixels[WHITE] > np.count_nonzero(values)
+        white_id = max(set(range(IGNORE)) - set(levels))
+        labels[labels == WHITE] = white_id
+        warning = f"If 255 marks pixels to ignore, number the objects from 1. For one object, use {BINARY_OPTION}."
+        return ObjectMask(
+            labels, f"one object per grey; white is object {white_id}", warning=warning, numbering="stored"
+        )
+    is_mostly_white = histogram.pixels[WHITE] > MIN_WHITE_SHARE * np.count_nonzero(values)
     if binary and is_mostly_white:
         return _threshold(values, "white on black")
-    doubt = "If white is an object, " + (f"use {BINARY_OPTION}." if is_mostly_white else "give it an id below 255.")
-    doubt = doubt if histogram.is_solid(WHITE) else ""
+    remedy = f"use {BINARY_OPTION}" if is_mostly_white else "give it an id below 255"
     return ObjectMask(
-        labels, "object ids, with 255 ignored", doubt=doubt, has_ids=None if levels == [1, IGNORE] else True
+        labels=labels,
+        description="object ids, with 255 ignored",
+        warning=f"If white is an object, {remedy}." if histogram.is_solid(WHITE) else "",
+        numbering="ambiguous" if levels == [1, IGNORE] else "stored",
     )
 
 
@@ -397,7 +425,7 @@ def _is_soft(mask: Mask) -> bool:
     if histogram.has_blends():
         return True
     num_thin = sum(not histogram.is_solid(value) for value in histogram.pixels)
-    if num_thin < max(MIN_EDGE_VALUES, len(histogram.pixels) / 2) or values.max() < MIN_VISIBLE_GREY:
+    if num_thin < max(MIN_EDGE_VALUES, MIN_THIN_SHARE * len(histogram.pixels)) or values.max() < MIN_VISIBLE_GREY:
         return False
     return has_adjacent_bands(values)
 
@@ -417,8 +445,12 @@ def _brightness(mask: Mask) -> np.ndarray:
 
 
 def _threshold(values: np.ndarray, kind: str) -> ObjectMask:
-    objects = _one_object(values > max(0, values.max() / 2), f"{kind}, whose bright part is one object")
-    return replace(objects, doubt=f"For several objects, pass one mask each; {BINARY_OPTION} confirms one.")
+    """Read the pixels that are more than half as bright as the brightest as one object."""
+    return ObjectMask(
+        labels=(values > max(0, values.max() / 2)).astype(np.uint8),
+        description=f"{kind}, whose bright part is one object",
+        warning=f"For several objects, pass one mask each; {BINARY_OPTION} confirms one.",
+    )
 
 
 def _one_object(region: np.ndarray, description: str) -> ObjectMask:
@@ -428,5 +460,6 @@ def _one_object(region: np.ndarray, description: str) -> ObjectMask:
 def _check_count(count: int, name: str) -> None:
     if count > MAX_OBJECTS:
         raise TooManyObjectsError(
-            f"{name} has {count} objects; pass at most {MAX_OBJECTS} at a time, or use {BINARY_OPTION}"
+            f"{name} has {count} objects; pass at most {MAX_OBJECTS} at a time. To read an image, a stack or a labelme "
+            f"file as one object, use {BINARY_OPTION}"
         )

@@ -91,6 +91,38 @@ def test_many_objects():
         read_objects(tiles)
 
 
+@pytest.mark.parametrize("form", ["stack", "colours", "labelme"])
+def test_too_many_objects_can_be_read_as_one(form, tmp_path):
+    ids = np.zeros((16, 4800), int)
+    ids[:12] = np.kron(np.arange(1, 301), [1] * 12 + [0] * 4)
+    if form == "stack":
+        mask = ids == np.arange(1, 301)[:, None, None]
+    elif form == "colours":
+        mask = np.uint8(40 * np.dstack(np.unravel_index(ids, (7, 7, 7))))
+    else:
+        shapes = [
+            {"label": "dog", "group_id": x, "shape_type": "rectangle", "points": [[x, 0], [x + 11, 11]]}
+            for x in range(0, 4800, 16)
+        ]
+        mask = tmp_path / "frame.json"
+        mask.write_text(json.dumps({"shapes": shapes, "imagePath": "frame.png", "imageWidth": 4800, "imageHeight": 16}))
+
+    with pytest.raises(ValueError, match=r"300.*binary_masks"):
+        read_objects(mask)
+    assert np.array_equal(read_objects(mask, binary=True).labels, ids > 0)
+    assert np.array_equal(foreground_mask(mask), ids > 0)
+
+
+def test_foreground_of_a_long_list():
+    masks = np.eye(400, dtype=bool).reshape(400, 20, 20)[:300]
+    assert np.array_equal(foreground_mask([*masks]), masks.any(axis=0))
+
+
+def test_binary_merges_objects_but_not_lists():
+    assert np.array_equal(read_objects(read_objects(IDS), binary=True).labels, IDS > 0)
+    assert np.array_equal(read_objects([LEFT, RIGHT], binary=True).labels, IDS)
+
+
 def test_one_object_per_mask():
     assert np.array_equal(read_objects([Image.fromarray(LEFT), 7 * RIGHT]).labels, IDS)
     assert np.array_equal(read_objects(IDS.tolist()).labels, IDS)
