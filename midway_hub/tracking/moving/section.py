@@ -26,17 +26,20 @@ from midway_hub.tracking.moving.travelling import TravelCues, camera_travels, ha
 from midway_hub.tracking.regions import resize_image
 
 FLOW_SIDE = 240  # short side in pixels at which flow is estimated
-REPEATED = 0.015  # largest difference of two frames' cells, of 1, below which they are the same frame
-CLEAR_CHANGE = 0.06  # the same, from which flow is worth estimating
-MAX_GAP = 4  # frames that flow spans to reach such a change
-PROBES = 7  # frames in which subtraction is compared with the flow
-MIN_EXPLAINED = 0.5  # share of the moving cells that it must find
-WELL_EXPLAINED = 0.85  # the same, unless the features show that the subjects move on
-MAX_LINGERING = 0.25  # share of their area that is then covered in most frames
-MODEL_FRAMES = 48  # that one `MovingObjectModel` serves
-FITTED_FRAMES = 13  # of these, with flow
-TRAVEL_PROBES = 7  # of these, which say whether the camera travels
-PARALLAX = 0.025  # short sides of `TravelCues.parallax` that flow should span, so that slow things exceed its noise
+MAX_REPEAT_CHANGE = 0.015  # two frames are the same if no cell's mean colour, from 0 to 1, differs by more
+MIN_FLOW_CHANGE = 0.06  # flow between two frames is worth estimating if a cell's mean colour differs by more
+MAX_GAP = 4  # the most frames that flow spans to reach such a change
+PROBES = 7  # number of frames in which subtraction is compared with the flow
+MIN_SALIENCY = 0.5  # of a cell that counts as moving in that comparison
+MIN_EXPLAINED = 0.5  # subtraction is rejected if it finds a smaller share of the moving cells
+WELL_EXPLAINED = 0.85  # below this share, it is also rejected if the subjects linger
+MASK_THRESHOLD = 0.5  # a soft mask covers the pixels above this value
+MEDIAN_SHARE = 0.5  # what covers a pixel in a larger share of the frames is part of the median frame
+MAX_LINGERING = 0.25  # the subjects linger if a larger share of their area is part of the median frame
+MODEL_FRAMES = 48  # the most frames that one `MovingObjectModel` segments
+FITTED_FRAMES = 13  # number of a model's frames that it is fitted to, with their flow
+TRAVEL_PROBES = 7  # number of the fitted frames that decide whether the camera travels
+MIN_PARALLAX = 0.025  # parallax that flow should span, as a share of the short side, so that slow objects exceed noise
 
 Span = tuple[Sequence[Tensor], Tensor, Tensor]
 """Consecutive frames, and the masks of the first and of the last."""
@@ -53,8 +56,9 @@ class Refinement(NamedTuple):
 
 class _Fit(NamedTuple):
     model: MovingObjectModel
-    appearances: dict[int, Appearance]  # by position, of the frames that it was fitted to
+    appearances: dict[int, Appearance]  # of the frames that the model was fitted to, by position
     camera_travels: bool
+    is_doubtful: bool  # the model may confuse motion with the parallax of a travelling camera
 
 
 class MovingSection:
@@ -72,13 +76,14 @@ class MovingSection:
 
     Attributes:
         distinct: The positions of the frames that do not repeat the one before.
-        cues: By position, for the frames whose flow has been estimated.
+        cues: The motion cues of the frames whose flow has been estimated, by position.
         is_doubtful: Whether the masks so far may confuse motion with the parallax of a travelling camera.
     """
 
     def __init__(
         self,
         frames: Sequence[Tensor],
+        *,
         net: MidwayNetwork,
         input_size: tuple[int, int],
         batcher: Batcher,
@@ -104,12 +109,11 @@ class MovingSection:
         self._thumbnails = [F.avg_pool2d(resize_image(each, self._flow_size), CELL, ceil_mode=True) for each in frames]
 
         self.cues: dict[int, MotionCues] = {}
-        self._min_gap = 1  # frames that flow spans
-        self._paired: dict[int, list[int]] = {}  # the frames that the flows of `cues` lead to
+        self._flow_targets: dict[int, list[int]] = {}  # the positions that the flows of `cues` lead to
         self.is_doubtful = False
         self.distinct = [0]
         for position in range(1, len(frames)):
-            if self._change(self.distinct[-1], position) > REPEATED:
+            if self._change(self.distinct[-1], position) > MAX_REPEAT_CHANGE:
                 self.distinct.append(position)
 
     def masks(self) -> Iterator[Tensor]:
@@ -140,52 +144,58 @@ class MovingSection:
         moving = explained = 0
         probes = self._cues_of(self.distinct, PROBES)
         for cues, mask in zip(probes.values(), self._map(subtract, probes), strict=True):
-            cells = cues.confirmed & (cues.saliency > 0.5)
-            moving += int(cells.sum())
-            explained += int(F.adaptive_max_pool2d(mask, cells.shape)[0, 0, cells].sum())
+            is_moving = cues.confirmed & (cues.saliency > MIN_SALIENCY)
+            subtracted = F.adaptive_max_pool2d(mask, is_moving.shape)[0, 0]
+            moving += int(is_moving.sum())
+            explained += int(subtracted[is_moving].sum())
         if explained < MIN_EXPLAINED * moving or (explained < WELL_EXPLAINED * moving and self._subjects_linger()):
             return None
         return self._map(subtract, self.distinct)
 
     def _subjects_linger(self) -> bool:
         """Return whether what moves stays in one place, so that it is part of the median frame."""
-        model, appearances, _ = self._fit(self._cues_of(self.distinct, PROBES))
-        self.is_doubtful = False  # these masks are only a trial
-        masks = torch.cat([*map(model.soft_mask, appearances.values())]) > 0.5
-        is_covered = masks.float().mean(0) > 0.5
+        fit = self._fit(self._cues_of(self.distinct, PROBES))
+        masks = torch.cat([*map(fit.model.soft_mask, fit.appearances.values())]) > MASK_THRESHOLD
+        is_covered = masks.float().mean(0) > MEDIAN_SHARE
         return bool((masks & is_covered).sum() > MAX_LINGERING * masks.sum())
 
     def _by_features(self) -> Iterator[Tensor]:
         """Yield the masks of the distinct frames. A model serves few of them, so that it sees brief events."""
-        for positions in np.array_split(self.distinct, math.ceil(len(self.distinct) / MODEL_FRAMES)):
-            fitted = evenly_spaced(len(positions), FITTED_FRAMES)
-            travels = self._choose_gap(int(positions[fitted[len(fitted) // 2]]))
-            cues = self._cues_of(positions.tolist(), FITTED_FRAMES)
+        for part in np.array_split(self.distinct, math.ceil(len(self.distinct) / MODEL_FRAMES)):
+            positions = part.tolist()
+            fitted = _spread(positions, FITTED_FRAMES)
+            middle = fitted[len(fitted) // 2]
+
+            # If the camera travels slowly, let the flows span more frames
+            probe = TravelCues.of(self._cues_of([middle], 1)[middle], self._flow_frame(middle))
+            travels = camera_travels([probe])
+            min_gap = self._gap_for(probe.parallax) if travels else 1
+            if min_gap > 1:
+                del self.cues[middle]
+
+            cues = self._cues_of(positions, FITTED_FRAMES, min_gap)
             if not (travels or any(each.saliency.any() for each in cues.values())):
                 yield from [torch.zeros(1, 1, 1, 1, dtype=torch.float32, device="cpu")] * len(positions)
                 continue
-            if self._refinement is None:
-                yield from self._carried(positions.tolist(), self._fit(cues))
-            else:
-                yield from self._refined(positions.tolist(), self._fit(cues), self._refinement)
 
-    def _choose_gap(self, position: int) -> bool:
-        """Return whether the camera travels at a frame. If it does so slowly, let the next flows span more frames."""
-        self._min_gap = 1
-        probe = TravelCues.of(self._cues_of([position], 1)[position], self._flow_frame(position))
-        if not camera_travels([probe]):
-            return False
-        self._min_gap = min(MAX_GAP, max(1, int(PARALLAX * min(self._flow_size) / max(probe.parallax, 1))))
-        if self._min_gap > 1:
-            del self.cues[position]
-        return True
+            fit = self._fit(cues)
+            self.is_doubtful |= fit.is_doubtful
+            if self._refinement is None:
+                yield from self._carried(positions, fit)
+            else:
+                yield from self._refined(positions, fit, self._refinement, min_gap)
+
+    def _gap_for(self, parallax: float) -> int:
+        """Return the number of frames over which a parallax, in pixels per frame, adds up to `MIN_PARALLAX`."""
+        gap = int(MIN_PARALLAX * min(self._flow_size) / max(parallax, 1))
+        return min(max(gap, 1), MAX_GAP)
 
     def _keyframes(self, positions: list[int], fitted: Iterable[int]) -> list[int]:
         """Return the keyframes as indices of `positions`. They include the fitted frames, and so the first and last."""
         bounds = [*map(positions.index, fitted), len(positions)]
         return [index for start, end in pairwise(bounds) for index in range(start, end, self._interval)]
 
-    def _refined(self, positions: list[int], fit: _Fit, refinement: Refinement) -> list[Tensor]:
+    def _refined(self, positions: list[int], fit: _Fit, refinement: Refinement, min_gap: int) -> list[Tensor]:
         """Return a model's masks, completed on keyframes and averaged along the flow."""
 
         def masks_at(indices: Iterable[int]) -> list[Tensor]:
@@ -193,7 +203,7 @@ class MovingSection:
             masks = [*self._map(fit.model.rough_mask, self._appearances(chosen, fit))]
             frames = [self._frames[each] for each in chosen]
             if not fit.camera_travels:
-                return refinement.complete(frames, masks, [*self._cues_of(chosen, len(chosen)).values()])
+                return refinement.complete(frames, masks, [*self._cues_of(chosen, len(chosen), min_gap).values()])
 
             # A travelling camera finds only small pieces of what moves, so none of them is given up
             completed = refinement.complete(frames, masks)
@@ -222,6 +232,7 @@ class MovingSection:
         yield keyframes[0][1]
         for (start, _), (end, last) in pairwise(keyframes):
             if end - start > 1:
+                # Where carrying fails, the model segments every frame
                 yield from next(carried) or masks_at(range(start + 1, end))
             yield last
 
@@ -239,10 +250,10 @@ class MovingSection:
             return TravelCues.of(cues[position], self._flow_frame(position), appearances[position].classes, names)
 
         def travel_saliency(position: int) -> Tensor:
-            neighbours = torch.stack([*map(self._flow_frame, self._paired[position])])
+            neighbours = torch.stack([*map(self._flow_frame, self._flow_targets[position])])
             return travel_cues(position).saliency(self._flow_frame(position), neighbours)
 
-        probes = [*self._map(travel_cues, [[*cues][index] for index in evenly_spaced(len(cues), TRAVEL_PROBES)])]
+        probes = [*self._map(travel_cues, _spread([*cues], TRAVEL_PROBES))]
         travels = camera_travels(probes)
         saliencies = [*self._map(travel_saliency, cues)] if travels else [each.saliency for each in cues.values()]
         model = MovingObjectModel.fit([*appearances.values()], saliencies)
@@ -251,14 +262,14 @@ class MovingSection:
         if model.threshold == math.inf and not travels:
             model = MovingObjectModel.fit([*appearances.values()], [*self._map(travel_saliency, cues)])
 
-        is_unchecked = is_ambiguous(probes) and (travels or not names)
-        self.is_doubtful |= has_parallax(probes) and (is_unchecked or model.threshold == math.inf)
-        return _Fit(model, appearances, travels)
+        is_unresolved = is_ambiguous(probes) and (travels or not names)
+        is_doubtful = has_parallax(probes) and (is_unresolved or model.threshold == math.inf)
+        return _Fit(model=model, appearances=appearances, camera_travels=travels, is_doubtful=is_doubtful)
 
     def _appearances(self, positions: Sequence[int], fit: _Fit) -> Iterator[Appearance]:
-        """Do as `_encode`, except for the frames that a model was fitted to, which it has kept."""
+        """Yield the appearances of frames in order. Only those that the fit does not contain are encoded."""
         encoded = self._encode(position for position in positions if position not in fit.appearances)
-        return (fit.appearances.get(position) or next(encoded) for position in positions)
+        return (fit.appearances[position] if position in fit.appearances else next(encoded) for position in positions)
 
     def _encode(self, positions: Iterable[int]) -> Iterator[Appearance]:
         def encode(batch: list[int]) -> list[Appearance]:
@@ -272,16 +283,21 @@ class MovingSection:
     def _map[T, R](self, function: Callable[[T], R], items: Iterable[T]) -> Iterator[R]:
         return map_on_host(function, items, self._net.device)
 
-    def _cues_of(self, positions: Sequence[int], count: int) -> dict[int, MotionCues]:
-        """Estimate the flow of up to `count` evenly spaced frames among some."""
-        chosen = [positions[index] for index in evenly_spaced(len(positions), count)]
+    def _cues_of(self, positions: Sequence[int], count: int, min_gap: int = 1) -> dict[int, MotionCues]:
+        """Return the cues of up to `count` evenly spaced positions.
+
+        New flows span at least `min_gap` distinct frames, where the section has that many. A position that is already
+        in `cues` keeps its flows, whatever gap they span.
+        """
+        chosen = _spread(positions, count)
         missing = [position for position in chosen if position not in self.cues]
-        self._paired |= {position: [*self._neighbours(position)] for position in missing}
-        images = [[*map(self._flow_frame, (position, *self._paired[position]))] for position in missing]
-        flows = self._estimate_flows((frame, neighbour) for frame, *neighbours in images for neighbour in neighbours)
+        self._flow_targets |= {position: [*self._neighbours(position, min_gap)] for position in missing}
+
+        # Estimate the flows from each frame to its neighbours in one stream, and then group them by frame
+        groups = [(self._flow_frame(each), [*map(self._flow_frame, self._flow_targets[each])]) for each in missing]
+        flows = self._estimate_flows((frame, target) for frame, targets in groups for target in targets)
         arguments = (
-            (frame, torch.stack(neighbours), torch.stack([*islice(flows, len(neighbours))]))
-            for frame, *neighbours in images
+            (frame, torch.stack(targets), torch.stack([*islice(flows, len(targets))])) for frame, targets in groups
         )
         for index, cues in enumerate(self._map(lambda each: MotionCues.of(*each), arguments)):
             self.cues[missing[index]] = cues
@@ -292,18 +308,23 @@ class MovingSection:
         """Return a frame (3, h, w) in [0, 1] at the size of the flow."""
         return resize_image(self._frames[position], self._flow_size)[0].clamp(0, 1)
 
-    def _neighbours(self, position: int) -> Iterator[int]:
+    def _neighbours(self, position: int, min_gap: int) -> Iterator[int]:
         """Yield the nearest frame that clearly differs on either side, as compressed repeats and slow motion do not."""
         index = self.distinct.index(position)
         for side in (self.distinct[:index][::-1][:MAX_GAP], self.distinct[index + 1 :][:MAX_GAP]):
             if side:
                 yield next(
-                    (other for other in side[self._min_gap - 1 :] if self._change(position, other) > CLEAR_CHANGE),
+                    (other for other in side[min_gap - 1 :] if self._change(position, other) > MIN_FLOW_CHANGE),
                     side[-1],
                 )
 
     def _change(self, first: int, second: int) -> float:
         return float((self._thumbnails[first] - self._thumbnails[second]).abs().max())
+
+
+def _spread(positions: Sequence[int], count: int) -> list[int]:
+    """Return up to `count` evenly spaced positions."""
+    return [positions[index] for index in evenly_spaced(len(positions), count)]
 
 
 def patch_aligned_size(frame: tuple[int, int], short_side: int, patch_size: int) -> tuple[int, int]:
