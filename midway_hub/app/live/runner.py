@@ -41,7 +41,7 @@ class View:
         return replace(self, frame=np.empty((0, 0, 3), np.uint8), predictions=predictions)
 
 
-class Live(FrameSource):
+class Live(FrameSource[View]):
     """Runs pipelines on a source in a background thread, and closes the source at the end.
 
     The next frame is processed only after the previous view has been taken, so at most one view waits and none is

@@ -6,21 +6,20 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from fractions import Fraction
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 import av
 import numpy as np
+from av.container import InputContainer
 from PIL import Image
 
 from midway_hub._utils.urls import is_url, server_of
 from midway_hub.media.video import open_video
 from midway_hub.media.video.colour import rgb_graph
-from midway_hub.media.video.container import FilterGraph
 from midway_hub.media.video.writer import SQUARE
 
 DEVICES = {"linux": ("v4l2", "/dev/video{}"), "darwin": ("avfoundation", "{}:none")}
@@ -47,17 +46,17 @@ class TimedFrame:
     pixel_aspect: Fraction = SQUARE  # width over height at which players show a pixel
 
 
-class FrameSource:
+class FrameSource[T = TimedFrame]:
     """A thread-safe queue of length one: a new frame replaces the waiting one, and no frame is returned twice."""
 
     def __init__(self, name: str) -> None:
         self.name = name  # shown to users
         self._condition = threading.Condition()
-        self._latest: Any = None
+        self._latest: T | None = None
         self._ended = False
         self._error: BaseException | None = None
 
-    def take(self, timeout: float | None = None) -> Any:
+    def take(self, timeout: float | None = None) -> T | None:
         """Wait for a frame that has not been returned yet.
 
         Args:
@@ -78,7 +77,7 @@ class FrameSource:
                 raise self._error
             return frame
 
-    def put(self, frame: Any, patience: float | None = 0.0) -> bool:
+    def put(self, frame: T, patience: float | None = 0.0) -> bool:
         """Replace the waiting frame, and wait until the new one is taken.
 
         Args:
@@ -152,19 +151,21 @@ class PushedFrames(FrameSource):
     _first_push: tuple[float, int] | None = None  # arrival time and number of the first frame
 
     def push(self, number: int, encoded: bytes) -> None:
-        """Push an encoded JPEG, PNG or WebP image. Waits briefly until it is taken, which limits the sender's rate."""
+        """Push an encoded JPEG, PNG or WebP image. Waits briefly until it is taken, which limits the sender's rate.
+
+        An image that cannot be decoded ends the source, and `take` raises the error.
+        """
         now = time.monotonic()
         self._first_push = self._first_push or (now, number)
         first_time, first_number = self._first_push
-        self.put((number - first_number, now - first_time, encoded), PUSH_TIMEOUT)
-
-    def take(self, timeout: float | None = None) -> TimedFrame | None:
-        pushed = super().take(timeout)
-        if pushed is None:
-            return None
-        number, seconds, encoded = pushed
-        with Image.open(io.BytesIO(encoded), formats=("JPEG", "PNG", "WEBP")) as image:
-            return TimedFrame(number, seconds, np.asarray(image.convert("RGB")))
+        try:
+            # The lock bounds the memory: one image is decoded at a time, however many are pushed at once.
+            with self._condition, Image.open(io.BytesIO(encoded), formats=("JPEG", "PNG", "WEBP")) as image:
+                frame = np.asarray(image.convert("RGB"))
+        except Exception as error:
+            self.end(error)
+        else:
+            self.put(TimedFrame(number - first_number, now - first_time, frame), PUSH_TIMEOUT)
 
 
 def play_video(
@@ -237,19 +238,20 @@ def open_camera(camera: str) -> ThreadedSource:
     def frames(stopped: threading.Event) -> Generator[TimedFrame]:
         with _open_container(description, address, input_format) as container:
             started = time.monotonic()
-            graphs: dict[tuple, FilterGraph] = {}
+            graph_layout = None
             for number, frame in enumerate(_decode_frames(name, container)):
-                key = (frame.width, frame.height, frame.format.name, frame.colorspace)
-                if key not in graphs:
+                layout = (frame.width, frame.height, frame.format.name, frame.colorspace)
+                if layout != graph_layout:  # a stream can change its size or format at any frame
                     tags = container.streams.video[0].codec_context
                     size = (frame.width, frame.height)
-                    graphs = {key: rgb_graph(frame, tags.color_trc, size, "rgb24", tags.color_primaries)}
-                yield TimedFrame(number, time.monotonic() - started, graphs[key](frame).to_ndarray())
+                    to_rgb = rgb_graph(frame, tags.color_trc, size, "rgb24", tags.color_primaries)
+                    graph_layout = layout
+                yield TimedFrame(number, time.monotonic() - started, to_rgb(frame).to_ndarray())
 
     return ThreadedSource(name, frames)
 
 
-def _open_container(name: str, address: str, input_format: str | None) -> Any:
+def _open_container(name: str, address: str, input_format: str | None) -> InputContainer:
     """Open a stream, or a camera in the first mode that it supports."""
     if input_format == "v4l2" and not Path(address).exists():
         devices = sorted(str(path) for path in Path("/dev").glob("video*"))
@@ -266,21 +268,21 @@ def _open_container(name: str, address: str, input_format: str | None) -> Any:
     raise OSError(f"{name} cannot be opened: {_describe_error(failure)}")
 
 
-def _decode_frames(name: str, container: Any) -> Iterator[Any]:
-    """Yield a camera's frames and skip corrupt ones, which many webcams and streams start with."""
-    packets = container.demux(video=0)
-    while True:
-        try:
-            yield from next(packets).decode()
-        except av.error.InvalidDataError:
-            continue
-        except StopIteration:
-            return
-        except av.error.FFmpegError as error:
-            raise OSError(f"{name} stopped sending frames: {_describe_error(error)}") from None
+def _decode_frames(name: str, container: InputContainer) -> Iterator[av.VideoFrame]:
+    """Yield a camera's frames and skip corrupt ones, which many webcams and streams start with.
+
+    Raises:
+        OSError: The stream cannot be read any further.
+    """
+    try:
+        for packet in container.demux(container.streams.video[0]):
+            with suppress(av.error.InvalidDataError):
+                yield from packet.decode()
+    except av.error.FFmpegError as error:
+        raise OSError(f"{name} stopped sending frames: {_describe_error(error)}") from None
 
 
-def _describe_error(failure: Any) -> str:
+def _describe_error(failure: av.error.FFmpegError) -> str:
     timed_out = isinstance(failure, av.error.ExitError)
     return f"timed out after {TIMEOUT:g} s" if timed_out else ERROR_HINTS.get(failure.errno, failure.strerror)
 

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import av
 import numpy as np
 import pytest
-from PIL import Image
+from PIL import Image, UnidentifiedImageError
 
 from midway_hub.app.live import PushedFrames, SharedSource, open_camera, play_video, sources
 from midway_hub.media.video.writer import write_video
@@ -149,6 +149,14 @@ def test_corrupt_camera_frames_are_skipped(tmp_path):
     assert shades == pytest.approx([20 * number for number in range(12) if number not in (0, 5)], abs=4)
 
 
+def test_damaged_stream_is_reported(tmp_path):
+    frames = (b"FRAME\n" + bytes(64 * 48 * 3 // 2)) * 5
+    path = tmp_path / "camera.y4m"
+    path.write_bytes(b"YUV4MPEG2 W64 H48 F30:1 Ip C420\n" + frames + b"BROKEN\n" + frames)
+    with av.open(str(path)) as container, pytest.raises(OSError, match=r"camera 0.*Invalid data"):
+        list(sources._decode_frames("camera 0", container))
+
+
 @pytest.mark.whole
 def test_silent_camera_times_out(monkeypatch):
     monkeypatch.setattr(sources, "TIMEOUT", 2.0)
@@ -179,6 +187,13 @@ def test_camera_open_errors_are_explained(monkeypatch, number, says):
     monkeypatch.setattr(sources.av, "open", refuse)
     with pytest.raises(OSError, match=rf"camera 0 cannot be opened: {says}"):
         open_camera("0")
+
+
+def test_damaged_pushed_frame_ends_the_source():
+    source = PushedFrames("yours")
+    source.push(0, b"no image")
+    with pytest.raises(UnidentifiedImageError):
+        source.take()
 
 
 def test_pushed_frames_are_decoded(tmp_path):
