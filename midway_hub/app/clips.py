@@ -19,27 +19,23 @@ from midway_hub._utils.files.deletion import delete_tree
 from midway_hub._utils.progress import Progress
 from midway_hub.media.finding import kind_of
 from midway_hub.media.picture_files import read_picture
-from midway_hub.media.samples import sample_clip
 from midway_hub.media.tiff import is_tiff_stack
 from midway_hub.media.video import VideoError, open_images, open_video
 from midway_hub.media.video.depth import evenly_spaced
 from midway_hub.media.video.images import ImageReader
 from midway_hub.media.video.sound import Sound
-from midway_hub.media.video.writer import write_video
+from midway_hub.media.video.writer import SQUARE, write_video
 
 SHORT_SIDE = 720  # larger frames are reduced to this short side in pixels
-MAX_RATIO = 4
+MAX_RATIO = 4  # of a frame's long side to its short side
 PROBES = 12  # positions at which a video's motion is measured
-THUMBNAIL = (48, 48)  # size in pixels of the frames for that
-CUT = 40  # mean difference of their grey levels that counts as a cut
+PROBE_RATE = 10  # frames per second at which the motion is measured
+THUMBNAIL = (48, 48)  # size in pixels of the frames in which the motion is measured
+CUT_THRESHOLD = 40  # two thumbnails are from different shots if their mean difference, from 0 to 255, is larger
+MOTION_QUANTILE = 0.75  # of the probes' motion, at which a part is chosen for display
 PREVIEW_SIDE = 360  # short side in pixels of the copy of a video that browsers cannot play
-PLAYED = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": "webm"}
+BROWSER_CONTAINERS = {"h264": "mp4", "av1": "mp4", "libdav1d": "mp4", "vp8": "webm", "vp9": "webm"}
 """Codecs that browsers play, and their containers."""
-
-# What the demo and the web app show of the sample clip: one shot, in which a man cycles between cars.
-SAMPLE_START = 30
-SAMPLE_TARGET_GAP = 4  # frames
-SAMPLE_QUERIES = ((0.455, 0.16), (0.48, 0.42), (0.36, 0.75), (0.15, 0.6))  # face, shoulder, jacket and a car
 
 UNREADABLE_ADVICE = (
     "If the file is damaged, get a new copy from the camera or program that made it. An MP4 or MOV file whose "
@@ -60,34 +56,55 @@ class DamagedVideoError(VideoError):
         self.repair = shlex.join(["ffmpeg", "-i", f"./{name}", f"./{Path(name).stem}_repaired.mp4"])
 
 
+@dataclass(frozen=True)
+class Moment:
+    """The frames and points of a clip that are shown first."""
+
+    source: int = 0  # the first frame
+    gap: int = 1  # frames from one to the next for optical flow
+    target_gap: int = 1  # frames from the source to the target for correspondence
+    queries: Sequence[tuple[float, float]] = ()  # points to track and match, as fractions of the width and height
+
+
+SAMPLE_MOMENT = Moment(source=30, target_gap=4, queries=((0.455, 0.16), (0.48, 0.42), (0.36, 0.75), (0.15, 0.6)))
+"""A shot of the sample clip in which a man cycles between cars. The points are his face, shoulder, jacket and a car."""
+
+
 class Clip:
     """Frames in order.
 
     Attributes:
         files: The names of the files that it was read from.
         times: When each frame is shown, and when the last one ends, in seconds.
-        own_size: Width and height of the frames in pixels.
+        original_size: Width and height of the frames in pixels.
         size: Width and height that they are reduced to.
-        source: First frame to show.
-        gap: Frames from one to the next for optical flow.
-        far: Frames to a target for correspondence.
-        queries: Points of frame `source` to track and match, as fractions of the width and height; may be empty.
+        moment: What is shown first. Whoever opens the clip may replace it, as with that of `choose_moment`.
         stretched: Frames of more than 8 bits use a narrow range, which is stretched to show them.
         note: Where a damaged video ends; usually empty.
         pixel_aspect: Width over height at which players show a pixel.
     """
 
-    source, gap, far = 0, 1, 1
-    queries: Sequence[tuple[float, float]] = ()
-    stretched = False
-    note = ""
-    pixel_aspect = Fraction(1)
-
-    def __init__(self, name: str, times: Sequence[float], own_size: tuple[int, int]) -> None:
-        self.name, self.times, self.own_size = name, times, own_size
-        self.files = [name]
-        scale = min(1.0, SHORT_SIDE / min(own_size))
-        self.size = (max(1, round(own_size[0] * scale)), max(1, round(own_size[1] * scale)))
+    def __init__(
+        self,
+        name: str,
+        times: Sequence[float],
+        original_size: tuple[int, int],
+        *,
+        files: Sequence[str] = (),
+        stretched: bool = False,
+        note: str = "",
+        pixel_aspect: Fraction = SQUARE,
+    ) -> None:
+        self.name = name
+        self.files = list(files) or [name]
+        self.times = times
+        self.original_size = original_size
+        scale = min(1.0, SHORT_SIDE / min(original_size))
+        self.size = (max(1, round(original_size[0] * scale)), max(1, round(original_size[1] * scale)))
+        self.moment = Moment()
+        self.stretched = stretched
+        self.note = note
+        self.pixel_aspect = pixel_aspect
 
     def times_of(self, numbers: range) -> list[float]:
         """Return when each of some frames is shown, and when the last one ends, in seconds."""
@@ -106,7 +123,7 @@ class Clip:
         return len(self.times) - 1
 
     def originals(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
-        """Return frames at their `own_size`."""
+        """Return frames at their `original_size`."""
         raise NotImplementedError
 
     def frames(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
@@ -120,25 +137,27 @@ class Clip:
 class VideoClip(Clip):
     """A video, a folder of frames or a TIFF stack, which every call opens, since a reader belongs to one thread."""
 
-    is_sample = False
-
     def __init__(self, path: Path, name: str) -> None:
         with open_video(path) as video:
             if len(video) < 2:
                 raise ValueError(f"{name} has only {len(video)} frame; use a video with at least 2 frames")
-            times = [*map(float, video.timestamps), video.duration]
-            super().__init__(name, times, (video.width, video.height))
-            self.fps, self.stretched = video.fps, video.has_narrow_range()
-            self.pixel_aspect = video.index.pixel_aspect
+            cut = video.index.cut
+            super().__init__(
+                name,
+                times=[*map(float, video.timestamps), video.duration],
+                original_size=(video.width, video.height),
+                stretched=video.has_narrow_range(),
+                note=f"{name}: only the first {len(video)} frames can be read: {cut}." if cut else "",
+                pixel_aspect=video.index.pixel_aspect,
+            )
+            self.fps = video.fps
             self._start_time = None if isinstance(video, ImageReader) else video.start_time
-            if video.index.cut:
-                self.note = f"{name}: only the first {len(video)} frames can be read: {video.index.cut}."
         self.path = path
 
     def originals(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
         with open_video(self.path, stretch=self.stretched) as video:
             if isinstance(numbers, range):
-                batches = (some for _, some in video.iterate(numbers.start, numbers.stop, numbers.step, batch=4))
+                batches = (batch for _, batch in video.iterate(numbers.start, numbers.stop, numbers.step, batch=4))
             else:
                 batches = (video.get_frames([number]) for number in numbers)
             try:
@@ -155,44 +174,42 @@ class VideoClip(Clip):
         start, *_, end = self.times_of(numbers)
         return Sound(self.path, start=self._start_time + start, duration=end - start)
 
-    def liveliest(self, length: int) -> int:
+    def find_motion(self, length: int) -> int:
         """Return the start of a part of `length` frames with much motion, though not the most, and no cut inside."""
         starts = evenly_spaced(max(1, len(self) - length + 1), PROBES)
-        step, found = max(1, round(self.fps / 10)), []
-        for start in starts:
-            inside = min(length, len(self)) - 1
-            numbers = [start, start + inside // 2, start + min(inside, inside // 2 + step), start + inside]
-            first, middle, after, last = (np.asarray(each.resize(THUMBNAIL), float) for each in self.frames(numbers))
-            cut = max(np.abs(middle - first).mean(), np.abs(last - after).mean()) > CUT
-            found.append((0.0 if cut else float(np.abs(after - middle).mean()), start))
-        return sorted(found)[3 * len(found) // 4][1]
+        ranked = sorted(starts, key=lambda start: self._motion(start, min(start + length, len(self)) - 1))
+        return ranked[int(MOTION_QUANTILE * len(ranked))]
+
+    def _motion(self, start: int, last: int) -> float:
+        """Return the mean difference of two thumbnails in the middle of a part; 0 if the part contains a cut."""
+        middle = (start + last) // 2
+        after_middle = min(middle + max(1, round(self.fps / PROBE_RATE)), last)
+        thumbnails = [frame.resize(THUMBNAIL) for frame in self.frames([start, middle, after_middle, last])]
+        before, motion, after = np.abs(np.diff(np.array(thumbnails, float), axis=0)).mean(axis=(1, 2, 3))
+        return 0.0 if max(before, after) > CUT_THRESHOLD else float(motion)
 
 
-def open_sample(path: Path | None = None) -> VideoClip:
-    """Open the sample clip, or a copy of it at `path`, at the shot that is shown first."""
-    path = path or sample_clip()
-    clip = VideoClip(path, path.name)
-    clip.is_sample = True
-    clip.source = SAMPLE_START
-    clip.far = SAMPLE_TARGET_GAP
-    clip.queries = SAMPLE_QUERIES
-    return clip
+class SampleClip(VideoClip):
+    """The sample clip, or a copy of it at `path`."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, path.name)
+        self.moment = SAMPLE_MOMENT
 
 
 class FramePair(Clip):
-    """Two images as consecutive frames."""
+    """Two images as consecutive frames. They are kept in memory, so their files are not needed afterwards."""
 
     def __init__(self, paths: Sequence[Path], names: Sequence[str]) -> None:
-        images = [Image.fromarray(read_picture(path, name)) for path, name in zip(paths, names, strict=True)]
-        if images[0].size != images[1].size:
-            seen = " and ".join(
-                f"{name} {image.width}×{image.height}" for name, image in zip(names, images, strict=True)
+        first, second = (Image.fromarray(read_picture(path, name)) for path, name in zip(paths, names, strict=True))
+        if first.size != second.size:
+            raise ValueError(
+                f"The two images must have the same size, got {names[0]} {first.width}×{first.height} and "
+                f"{names[1]} {second.width}×{second.height}. Resize one of them."
             )
-            raise ValueError(f"The two images must have the same size, got {seen}. Resize one of them.")
-        super().__init__(" → ".join(names), (0.0, 1.0, 2.0), images[0].size)
-        self.files = list(names)
         with open_images(paths) as pair:
-            self.stretched = pair.stretch = pair.has_narrow_range()
+            pair.stretch = pair.has_narrow_range()
+            super().__init__(" → ".join(names), (0.0, 1.0, 2.0), first.size, files=names, stretched=pair.stretch)
             self._images = [Image.fromarray(frame) for frame in pair.get_frames([0, 1])]
 
     def originals(self, numbers: Sequence[int]) -> Iterator[Image.Image]:
@@ -232,10 +249,14 @@ class Uploads:
     def __init__(self, folder: Path, limits: Limits) -> None:
         self.folder = folder
         self.limits = limits
-        self._names: dict[Path, str] = {}  # of the uploaded files, by their paths here without the extension
+        self._names: dict[Path, str] = {}  # the original name of each upload, by its path here without extension
 
     def take(self, files: Sequence[str | Path], progress: Progress) -> tuple[Clip, Path | None]:
-        """Move uploaded files here and open them as a clip; they are deleted if that fails."""
+        """Move uploaded files here and open them as a clip; they are deleted if that fails.
+
+        Returns:
+            The clip, and a video of it that browsers play; None for two images.
+        """
         kept = self.folder / uuid4().hex
         try:
             kept.mkdir(parents=True)
@@ -251,14 +272,15 @@ class Uploads:
             raise
 
     def discard(self, clip: Clip) -> None:
-        """Delete the files of a clip that `take` returned."""
+        """Delete the files of a clip that `take` returned. Those of two images were deleted once they were read."""
         if isinstance(clip, VideoClip):
             delete_tree(clip.path.parent, own_root=self.folder)
 
     def with_names(self, message: str) -> str:
         """Call the uploaded files in a message by the names that their user knows."""
         for path, name in [*self._names.items()]:
-            message = name.join(re.split(re.escape(str(path)) + r"\.\w+", message))
+            # The extension may have changed. In a replacement, backslashes must be escaped.
+            message = re.sub(rf"{re.escape(str(path))}\.\w+", name.replace("\\", r"\\"), message)
             message = message.replace(f"{name} ({name})", name)  # readers give an image's path after its name
         return message
 
@@ -292,7 +314,10 @@ class Uploads:
             kind_of(name) == "image" and not is_tiff_stack(path) for name, path in zip(names, paths, strict=True)
         ]
         if len(paths) == 2 and all(pictures):
-            return _checked(FramePair(paths, names)), None
+            pair = FramePair(paths, names)
+            _check_ratio(pair)
+            delete_tree(paths[0].parent, own_root=self.folder)
+            return pair, None
         if len(paths) != 1 or any(pictures):
             raise ValueError(f"Upload one video, or select two images together; got {', '.join(names) or 'nothing'}.")
         try:
@@ -304,44 +329,45 @@ class Uploads:
                 f"{clip.name} is {clip.times[-1]:.1f} s long, and the limit is {self.limits.seconds:g} s. "
                 "Upload a shorter video, or start the web app with a higher --max-seconds."
             )
-        return _checked(clip), playable(clip, progress)
+        _check_ratio(clip)
+
+        # Browsers play the upload itself if its codec suits them, but only under its container's extension.
+        if extension := _browser_extension(clip.path):
+            clip.path = clip.path.rename(clip.path.with_suffix(f".{extension}"))
+            return clip, clip.path
+        return clip, _write_preview(clip, progress)
 
 
-def _checked(clip: Clip) -> Clip:
-    width, height = clip.own_size
+def _check_ratio(clip: Clip) -> None:
+    width, height = clip.original_size
     if max(width, height) > MAX_RATIO * min(width, height):
         raise ValueError(
             f"{clip.name} is {width}×{height} pixels, and the maximum aspect ratio is {MAX_RATIO}:1. "
             "Crop it and upload it again."
         )
-    return clip
 
 
-def playable(clip: VideoClip, progress: Progress) -> Path:
-    """Return a file that browsers play: the clip's own, renamed, or a small copy beside it."""
-    if kind := _played_container(clip.path):
-        clip.path = clip.path.rename(clip.path.with_suffix(f".{kind}"))
-        return clip.path
+def _write_preview(clip: VideoClip, progress: Progress) -> Path:
+    """Write a small copy of a video beside it, in a format that browsers play."""
     scale = min(1.0, PREVIEW_SIDE / min(clip.size))
-    size, out = (round(clip.size[0] * scale), round(clip.size[1] * scale)), clip.path.with_name("plays.mp4")
-    small = (np.asarray(frame.resize(size)) for frame in clip.frames(range(len(clip))))
-    count = len(clip)
+    size = (round(clip.size[0] * scale), round(clip.size[1] * scale))
+    out = clip.path.with_name("plays.mp4")
     write_video(
         out,
-        small,
+        (np.asarray(frame.resize(size)) for frame in clip.frames(range(len(clip)))),
         fps=clip.fps,
         shown_at=clip.times,
         pixel_aspect=clip.pixel_aspect,
-        progress=lambda done: progress("converting for playback", done, count),
+        progress=lambda done: progress("converting for playback", done, len(clip)),
     )
     return out
 
 
-def _played_container(path: Path) -> str | None:
+def _browser_extension(path: Path) -> str | None:
     """Return the extension under which browsers play a file as it is, if they do."""
     if is_tiff_stack(path):
         return None
     with av.open(str(path)) as container:
         stream = container.streams.video[0].codec_context
-        kind = PLAYED.get(stream.name)
-        return kind if stream.pix_fmt == "yuv420p" and kind in container.format.name.split(",") else None
+        extension = BROWSER_CONTAINERS.get(stream.name)
+        return extension if stream.pix_fmt == "yuv420p" and extension in container.format.name.split(",") else None

@@ -132,7 +132,7 @@ def classes_text(classes: ClassSelection) -> str | None:
 
 def points_text(clip: Clip, points: Sequence[figures.Place]) -> str:
     """Return the value of --points or --at."""
-    return ";".join(_coordinates(figures.to_pixels(points, clip.own_size)))
+    return ";".join(_coordinates(figures.to_pixels(points, clip.original_size)))
 
 
 def clicks_text(prompt: Prompt) -> str:

@@ -18,10 +18,11 @@ from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.threads import OrderedPool
 from midway_hub.app import figures, overview, pages
-from midway_hub.app.clips import VideoClip, open_sample
+from midway_hub.app.clips import SampleClip, VideoClip
 from midway_hub.app.session import Model
 from midway_hub.media.drawing import strip
 from midway_hub.media.own_outputs import DEMO_FILES, DEMO_PAGE, has_demo
+from midway_hub.media.samples import sample_clip
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
 
@@ -81,14 +82,14 @@ def run_demo(
     with no_empty_folder(out), Backup(out) as backup:
         started = time.perf_counter()
         out.mkdir(parents=True, exist_ok=True)
-        clip = open_sample() if video is None else VideoClip(video, video.name)
+        clip = SampleClip(sample_clip()) if video is None else VideoClip(video, video.name)
 
         chosen = Model.load(model, device, offline=offline)
         net, name = chosen.net, chosen.name
         loaded(name)
 
         if video is not None:
-            figures.choose_moment(net, clip)
+            clip.moment = figures.choose_moment(net, clip)
         is_rerun = has_demo(out)
         for file in [file for file in out.iterdir() if DEMO_FILES.fullmatch(file.name)]:
             if video is not None and file.resolve() == video.resolve():
@@ -128,7 +129,7 @@ def _setup(model: str, video: Path | None) -> str:
 def _details(net: MidwayNetwork, model: str, clip: VideoClip, seconds: float) -> Markup:
     millions = sum(parameter.numel() for parameter in net.parameters()) / 1e6
     digests = {} if net.load_report is None else net.load_report.sha256
-    width, height = clip.own_size
+    width, height = clip.original_size
     rows = [
         ("model", f"{model} ({millions:.1f} M parameters)"),
         ("weights", [f"{file} sha256 {digest}" for file, digest in digests.items()]),
@@ -156,7 +157,7 @@ class _Results:
         self.out = out
         self.draws = draws
         self.progress = progress
-        self.numbers = figures.film_numbers(clip, clip.source, clip.gap)
+        self.numbers = figures.film_numbers(clip, clip.moment.source, clip.moment.gap)
         self.examples: list[Example] = []
         self.files: list[str] = []
         self.description = ""
@@ -176,7 +177,8 @@ class _Results:
                 self.files += [path.name for paths in pool.remaining() for path in paths]
 
         if self.net.config.dynamics:
-            numbers = range(self.clip.source, self.clip.source + self.clip.far + 1, self.clip.far)
+            moment = self.clip.moment
+            numbers = range(moment.source, moment.source + moment.target_gap + 1, moment.target_gap)
             self._latents(numbers)
             self._correspondence(numbers)
         self._features(feature_frames)
@@ -214,7 +216,7 @@ class _Results:
             f"The motion of every pixel from frame {self.numbers[0]} to frame {self.numbers[1]}. Hue shows the "
             f"direction, and saturation the speed. {figures.unreliable_note(result.reliable[:1])}"
         )
-        size = figures.FILM_SIDE if min(self.clip.own_size) > figures.FILM_SIDE else None
+        size = figures.FILM_SIDE if min(self.clip.original_size) > figures.FILM_SIDE else None
         self._add_example("Optical flow", "flow.png", caption, "flow", **_slice(self.numbers[:2]), size=size)
 
     def _tracks(self, result: mh.TrackResult, frames: list[Image.Image]) -> None:
@@ -224,7 +226,7 @@ class _Results:
         # Halfway through the shot, a fast subject is usually still in view.
         numbers = self.numbers[: len(self.numbers) // 2 + 1]
         caption = f"Points of frame {numbers[0]}, followed to frame {numbers[-1]}. A faint cross marks a hidden point."
-        points = overview.query_points(self.net, frames, self.clip.own_size)
+        points = overview.query_points(self.net, frames, self.clip.original_size)
         query = {"grid": points} if isinstance(points, int) else {"points": _rounded(points)}
         size = min(overview.TRACKING_SIDE, *frames[0].size)
         self._add_example("Point tracks", "tracks.png", caption, "track", **query, **_slice(numbers), size=size)
@@ -242,13 +244,13 @@ class _Results:
         self._add_example("Motion latents", "latents.png", caption, "motion", **options)
 
     def _correspondence(self, numbers: range) -> None:
-        places = self.clip.queries or figures.corners(*self.clip.frames(numbers), grid=(2, 2))
+        places = self.clip.moment.queries or figures.corners(*self.clip.frames(numbers), grid=(2, 2))
         caption = (
             f"Frames {numbers[0]} and {numbers[1]}, one over the other. Each box is a small part of the first frame. "
             "Its ring marks where the network expects that part in the second. "
             f"{figures.synthetic_note(self.model)}"
         )
-        points = _rounded(figures.to_pixels(places, self.clip.own_size))
+        points = _rounded(figures.to_pixels(places, self.clip.original_size))
         draws = None if self.net.config.has_warp_dynamics else self.draws  # their response is exact
         options = {"at": points, "pair": tuple(numbers), "size": figures.INPUT_SIDE, "draws": draws}
         options["level"] = "all" if len(self.net.config.levels) > 1 else None
@@ -257,7 +259,9 @@ class _Results:
             self._save(replace(result, _queries=(query,)).plot(heatmaps=True), f"correspondence_{number}.png")
 
     def _features(self, count: int) -> None:
-        part = figures.film_numbers(self.clip, self.clip.source, self.clip.gap, max(figures.FILM_FRAMES, count - 1))
+        part = figures.film_numbers(
+            self.clip, self.clip.moment.source, self.clip.moment.gap, max(figures.FILM_FRAMES, count - 1)
+        )
         rows = figures.features(self.net, self.clip, part, count, self.progress)
         for number, panels in enumerate(rows):
             self._save(strip(panels), f"features_{number}.png")

@@ -15,7 +15,7 @@ import midway_hub as mh
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.analysis.coarse_flow import coarse_flow
 from midway_hub.analysis.perturbation import perturbation_heatmaps
-from midway_hub.app.clips import Clip, VideoClip
+from midway_hub.app.clips import Clip, Moment, VideoClip
 from midway_hub.inference.flow.drawing import ColourScale, common_length
 from midway_hub.media.clip import Reading
 from midway_hub.media.image_clips import ImageClip
@@ -85,26 +85,23 @@ def synthetic_note(model: str) -> str:
 
 
 # -- which frames ------------------------------------------------------------------------------------------------------
-def choose_moment(net: MidwayNetwork, clip: Clip) -> None:
-    """Set a clip's first frame and gaps, so that motion is visible, but not too large for the network.
+def choose_moment(net: MidwayNetwork, clip: VideoClip) -> Moment:
+    """Choose a clip's first frame and gaps, so that motion is visible, but not too large for the network.
 
     Flow is shown between neighbouring frames, or up to 0.2 s apart where these differ by less than 1% of the short
     side; correspondence at a displacement of about 20%, at most 0.4 s apart.
     """
-    if not isinstance(clip, VideoClip):
-        return
     last = len(clip) - 1
-    clip.source = clip.liveliest(FILM_FRAMES + 1)
+    source = clip.find_motion(FILM_FRAMES + 1)
     near, far = (min(max(1, round(seconds * clip.fps)), last) for seconds in (0.2, 0.4))
     if has_flow(net):
-        frames = [reduced(frame, 240) for frame in clip.frames(range(clip.source, clip.source + 2))]
+        frames = [reduced(frame, 240) for frame in clip.frames(range(source, source + 2))]
         flow = mh.flow(*frames, model=net, progress=no_progress).flow
         moved = max(common_length(flow) / min(frames[0].size), 1e-4)
         near, far = min(near, math.ceil(0.01 / moved)), min(far, math.ceil(0.2 / moved))
-    clip.gap, clip.far = near, far
     if near > 1:
-        clip.source = clip.liveliest(FILM_FRAMES * near + 1)
-    clip.source = max(0, min(clip.source, last - far))
+        source = clip.find_motion(FILM_FRAMES * near + 1)
+    return Moment(source=max(0, min(source, last - far)), gap=near, target_gap=far)
 
 
 def reduced(frame: Image.Image, side: int | None = None) -> Image.Image:

@@ -10,7 +10,7 @@ import gradio as gr
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub._utils.warnings import collect_warnings
 from midway_hub.app import html, results, tabs
-from midway_hub.app.clips import VideoClip, open_sample
+from midway_hub.app.clips import SampleClip
 from midway_hub.app.session import UPLOAD, Model, Models, PageOptions, Session, Sessions, StoppedError
 from midway_hub.app.tabs import Context, clamped, steps
 from midway_hub.media.samples import sample_clip
@@ -230,13 +230,13 @@ def _player_time(session: Session) -> float:
 
 
 def _film(session: Session) -> str:
-    clip, (width, height) = session.clip, session.clip.own_size
+    clip, (width, height) = session.clip, session.clip.original_size
     if session.film is None:
         return html.grid([(f"{clip.name}: two images of {width}×{height}{clip.remark}", next(clip.frames([0])))])
     facts = f"{clip.name}: {len(clip)} frames of {width}×{height}, {clip.times[-1]:.2f} s{clip.remark}"
     player = html.video(session.film, f"The clip, {facts}", seconds=_player_time(session))
     caption = f'<span class="mw-caption">{html.escape(facts)}</span>'
-    if isinstance(clip, VideoClip) and clip.is_sample and clip.files == [clip.name]:
+    if isinstance(clip, SampleClip) and clip.files == [clip.name]:
         caption += html.downloads({"the clip that the commands name": clip.path})
     return player + caption
 
@@ -251,7 +251,7 @@ def build_page(
         folder: Folder of all uploads and results, which the page may serve.
         progress: Called while the result that the page opens with is computed.
     """
-    sample = open_sample(Path(shutil.copy(sample_clip(), folder)))
+    sample = SampleClip(Path(shutil.copy(sample_clip(), folder)))
     if options.any_model:  # its users are on this machine, so their commands can name the installed file
         sample.files = [str(sample_clip())]
     sessions = Sessions(sample, lambda: first, folder, options.limits)

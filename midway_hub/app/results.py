@@ -120,15 +120,15 @@ def tracks(session: Session, progress: Progress, method: str | None, length: flo
     with session.uploads.result_folder("tracks") as folder:
         video = folder / "tracks.mp4"
         table = folder / "tracks.csv"
-        if not points and numbers.start == clip.source:
-            points = list(clip.queries)
+        if not points and numbers.start == clip.moment.source:
+            points = list(clip.moment.queries)
         points = points or figures.corners(*clip.frames(numbers[:2]))
         chosen = METHODS.get(method or "")
         frames = figures.excerpt(clip, numbers)
         size = frames.size[::-1]
         result = mh.track(frames, figures.to_pixels(points, size), model=model.net, method=chosen, progress=progress)
         figures.write_film(video, figures.draw_tracks(result), clip, numbers)
-        scale = np.divide(clip.own_size, size, dtype=np.float32)
+        scale = np.divide(clip.original_size, size, dtype=np.float32)
         replace(result, tracks=(result.tracks + 0.5) * scale - 0.5).save(table)  # in pixels of the original clip
 
     used = TRACKED_BY[result._about["options"]["method"]]
@@ -183,7 +183,7 @@ def objects(session: Session, progress: Progress, length: float) -> str:
     lost = {object_id: number for object_id, number in last_visible.items() if number != numbers[-1]}
     words = f"Objects visible at the end of {len(numbers)} frames: {len(masks) - len(lost)} of {len(masks)}. "
     words += f"{figures.describe_frames(numbers)} "
-    words += "The cut-out, boxes and masks have the clip's size, {}×{}. ".format(*clip.own_size)
+    words += "The cut-out, boxes and masks have the clip's size, {}×{}. ".format(*clip.original_size)
     words += figures.synthetic_note(model.name)
     lines = settings.command("propagate", points=[*map(clicks_text, prompts)], cutout=True)
     files = {"Video": video, "Cut-out": cutout, **files}
@@ -247,7 +247,7 @@ def correspondence(session: Session, progress: Progress) -> str:
 
     with session.uploads.result_folder("correspondence") as folder:
         frames = figures.excerpt(settings.clip, [settings.start, target], reduce=False)
-        point = figures.to_pixels([place], settings.clip.own_size).round()
+        point = figures.to_pixels([place], settings.clip.original_size).round()
         options: dict[str, Any] = {"size": figures.INPUT_SIDE, "level": level, "draws": figures.DRAWS}
         result = mh.perturb(
             frames, pair=(settings.start, target), at=point, model=model.net, progress=progress, **options
@@ -275,7 +275,9 @@ def correspondence(session: Session, progress: Progress) -> str:
     last = ", the clip's last" if target == len(settings.clip) - 1 else ""
     words += f"From frame {settings.start} to frame {target}{last}, "
     words += f"the response has its peak at {x + right}, {y + down}. "
-    words += "Coordinates are x and y in the clip's {}×{} pixels, from the top left. ".format(*settings.clip.own_size)
+    words += "Coordinates are x and y in the clip's {}×{} pixels, from the top left. ".format(
+        *settings.clip.original_size
+    )
     words += f"The colour shows the response ({quantity}), from grey for 0 to the brightest for {answer.score:.2f}. "
     words += "The confidence is 1 if the peak leads back to your patch. "
     words += figures.synthetic_note(model.name)
@@ -360,9 +362,9 @@ def _result(model: str, words: str, body: str, files: dict[str, Path], lines: Se
 
 def _reduction(clip: Clip, size: tuple[int, int]) -> str:
     """Return a sentence if a result was computed on frames of another height and width than the clip's."""
-    if size[::-1] == clip.own_size:
+    if size[::-1] == clip.original_size:
         return ""
-    return "The frames were reduced from {}×{} to {}×{} for this preview. ".format(*clip.own_size, *size[::-1])
+    return "The frames were reduced from {}×{} to {}×{} for this preview. ".format(*clip.original_size, *size[::-1])
 
 
 def _save(image: Image.Image, path: Path) -> Path:

@@ -274,7 +274,7 @@ class Session:
         film: A file of the clip that browsers play, if any.
         lock: Held during changes, which are quick.
         works: Running computations on the current clip, frames and model; changing these cancels them.
-        far: Frames from the source frame to the target of the correspondence.
+        target_gap: Frames from the source frame to the target of the correspondence.
         place: Query point of the correspondence, as shares of the frame's width and height.
         points: Query points of the tracks.
         selection: The objects that were clicked in the source frame, if any.
@@ -334,7 +334,8 @@ class Session:
         with self._opening:
             clip, film = self.uploads.take(files, progress)
             try:
-                choose_moment(self.model.net, clip)
+                if isinstance(clip, VideoClip):
+                    clip.moment = choose_moment(self.model.net, clip)
             except BaseException:
                 self.uploads.discard(clip)
                 raise
@@ -361,7 +362,7 @@ class Session:
 
     def choose_distance(self, frames: float) -> None:
         """Choose how many frames after the source frame the correspondence looks, within the clip."""
-        self.far = min(max(1, int(frames)), len(self.clip) - 1)
+        self.target_gap = min(max(1, int(frames)), len(self.clip) - 1)
 
     def choose_level(self, level: int | None) -> None:
         self._level = level
@@ -388,13 +389,13 @@ class Session:
     @property
     def target(self) -> int:
         """The number of the frame that correspondence looks for the query point in."""
-        return min(self.source + self.far, len(self.clip) - 1)
+        return min(self.source + self.target_gap, len(self.clip) - 1)
 
     def _open(self, clip: Clip, film: Path | None) -> None:
         self.works.stop(but=UPLOAD)
         self.clip, self.film = clip, film
-        self.source, self.gap, self.far = clip.source, clip.gap, clip.far
-        self.place = clip.queries[0] if clip.queries else (0.5, 0.5)
+        self.source, self.gap, self.target_gap = clip.moment.source, clip.moment.gap, clip.moment.target_gap
+        self.place = clip.moment.queries[0] if clip.moment.queries else (0.5, 0.5)
         self.points: list[Place] = []
         self.selection = None
         self.shown.clear()  # the files of earlier results are deleted with their clip

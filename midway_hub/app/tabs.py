@@ -263,7 +263,7 @@ def _picker(
 def _correspondence(context: Context, tab: gr.Tab, start: Session) -> None:
     def distance_slider(session: Session) -> dict[str, Any]:
         last = len(session.clip) - 1
-        return {"maximum": max(2, last), "value": session.far, "interactive": last > 1}
+        return {"maximum": max(2, last), "value": session.target_gap, "interactive": last > 1}
 
     def adapt(request: gr.Request) -> gr.Slider:
         """Show the distance of the user's clip."""

@@ -67,6 +67,13 @@ def session(video, uploads, pico):
     return Session(VideoClip(video("bundled.mp4"), "bundled"), Model(TOY_MODEL, pico), uploads)
 
 
+class ShortSample(VideoClip):
+    """A sample clip that starts at its first frame."""
+
+    def __init__(self, path):
+        super().__init__(path, "sample")
+
+
 @pytest.fixture(scope="module")
 def built_page(tmp_path_factory):
     folder = tmp_path_factory.mktemp("page")
@@ -79,7 +86,7 @@ def built_page(tmp_path_factory):
         from midway_hub.app import page
 
         patch.setattr(page, "sample_clip", lambda: folder / "sample.mp4")
-        patch.setattr(page, "open_sample", lambda path: VideoClip(path, "sample"))
+        patch.setattr(page, "SampleClip", ShortSample)
         models = Models("cpu", offline=True)
         blocks, sessions = page.build_page(PageOptions(), models, models.load_default(FLOW_MODEL), folder / "kept")
         yield blocks, sessions

@@ -58,6 +58,13 @@ def test_two_pictures_are_two_frames(uploads, picture):
     assert film is None
 
 
+def test_discard_leaves_no_files(uploads, video, picture):
+    for files in ([video()], [picture("a.png"), picture("b.png")]):
+        clip, _ = uploads.take(files, no_progress)
+        uploads.discard(clip)
+        assert list(uploads.folder.iterdir()) == []
+
+
 @pytest.mark.parametrize(
     ("make", "says"),
     [

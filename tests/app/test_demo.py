@@ -1,6 +1,7 @@
 """`midway-hub demo`: what the page shows, in which order, and what it says of itself."""
 
 import re
+from dataclasses import replace
 from html import unescape
 
 import numpy as np
@@ -92,7 +93,7 @@ def test_the_page_needs_nothing_from_elsewhere_and_advises_no_option(page):
 def test_untrained_weights_are_labelled_as_such(tmp_path, monkeypatch):
     shrink_demo(monkeypatch)
     monkeypatch.setattr(figures, "FILM_FRAMES", 1)
-    monkeypatch.setattr(clips, "SAMPLE_QUERIES", [(0.5, 0.5)])
+    monkeypatch.setattr(clips, "SAMPLE_MOMENT", replace(clips.SAMPLE_MOMENT, queries=[(0.5, 0.5)]))
     monkeypatch.setattr(figures, "corners", lambda *frames, **options: [(0.5, 0.5)])
     page = run_demo(out=tmp_path, frames=2, draws=1, model="midway_pico_untrained")
     html = page.read_text()

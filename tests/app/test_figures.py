@@ -31,16 +31,16 @@ def test_large_frames_are_reduced_and_small_ones_kept(own, size):
 def test_neighbouring_frames_are_shown_unless_motion_is_too_slow_to_see(pico, tmp_path, speed, gap, far):
     write_video(tmp_path / "clip.mp4", textures([speed * n for n in range(30)]), fps=10)
     clip = VideoClip(tmp_path / "clip.mp4", "clip")
-    choose_moment(pico, clip)
-    assert clip.gap == gap
-    assert far[0] <= clip.far <= far[1]
-    assert clip.source + clip.far < len(clip)
+    moment = choose_moment(pico, clip)
+    assert moment.gap == gap
+    assert far[0] <= moment.target_gap <= far[1]
+    assert moment.source + moment.target_gap < len(clip)
 
 
 def test_the_part_that_is_shown_moves_and_has_no_cut(tmp_path):
     still, moving = textures([0] * 30), textures(range(0, 90, 3))
     write_video(tmp_path / "clip.mp4", [*(255 - frame for frame in still), *moving], fps=10)
-    assert 30 <= VideoClip(tmp_path / "clip.mp4", "clip").liveliest(8) <= 52
+    assert 30 <= VideoClip(tmp_path / "clip.mp4", "clip").find_motion(8) <= 52
 
 
 def test_a_film_ends_with_its_clip():

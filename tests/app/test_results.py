@@ -329,7 +329,7 @@ def test_objects_follow_the_clicks_of_the_start_frame(with_heads, squares):
     assert [row.split(",")[-1] for row in rows[:3]] == ["area", "128", "64"]
     assert films(session) == {"objects.mp4": 2}
     cutout = VideoClip(*session.uploads.folder.rglob("cutout.webm"), "cut-out")
-    assert (len(cutout), cutout.own_size) == (2, SIZE)
+    assert (len(cutout), cutout.original_size) == (2, SIZE)
     session.choose_frames(session.source + 1, 1)
     assert session.selection is None
 

@@ -12,7 +12,7 @@ from tiny_networks import make_minimal_net, make_tiny_net
 
 from midway_hub._utils.device_lock import device_lock
 from midway_hub._utils.progress import no_progress
-from midway_hub.app.clips import Limits, VideoClip
+from midway_hub.app.clips import Limits, Moment, VideoClip
 from midway_hub.app.session import UPLOAD, Model, Models, Session, Sessions, StoppedError, Works, stoppable
 from midway_hub.inference.core.models import get_model
 from midway_hub.models.network import MidwayNetwork
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.usefixtures("small_inputs")
 
 def test_a_session_starts_as_its_clip_says(video, uploads, pico):
     clip = VideoClip(video("bundled.mp4"), "bundled")
-    clip.source, clip.gap, clip.far = 3, 1, 4
+    clip.moment = Moment(source=3, gap=1, target_gap=4)
     session = Session(clip, Model(TOY_MODEL, pico), uploads)
     assert (session.source, session.gap) == (3, 1)
     assert session.target == 7
