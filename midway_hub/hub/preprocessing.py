@@ -1,8 +1,8 @@
 """Find the preprocessing settings of a checkpoint without its weights."""
 
 import os
-from pathlib import Path
-from typing import Any
+from pathlib import Path, PurePosixPath
+from typing import Any, NamedTuple
 
 from midway_hub.hub.errors import WeightsNotFoundError
 from midway_hub.hub.published import repository_of
@@ -14,41 +14,55 @@ from midway_hub.registry import RegistryEntry, bundled_folder, get_entry
 PATCH_SIZE = 16  # the default of `MidwayConfig`
 
 
-def find_preprocessor(
-    name_or_path: str | os.PathLike[str], revision: str | None, **access: Any
-) -> tuple[Path | None, int | None, RegistryEntry | None]:
+class Preprocessing(NamedTuple):
+    """What is known of a checkpoint's preprocessing."""
+
+    file: Path | None  # its `preprocessor_config.json`, if it has one
+    patch_size: int | None  # None unless it is a Midway Network
+    entry: RegistryEntry | None  # None unless it is registered; for a composition, the entry of its base
+
+
+def find_preprocessor(name_or_path: str | os.PathLike[str], revision: str | None, **access: Any) -> Preprocessing:
     """Find the settings of a checkpoint, or of a processor that was saved on its own; arguments are as for `locate`.
 
-    Returns:
-        The `preprocessor_config.json`, the network's patch size, and the registry entry; each is None if there is none.
+    Raises:
+        WeightsNotFoundError: A folder contains neither a processor nor a network. The errors of `locate` and of
+            `Repository.fetch` are passed on.
     """
     source = locate(name_or_path, revision, **access)
-    entry = source if isinstance(source, RegistryEntry) else None
-    while entry is not None and entry.base is not None:
-        entry = get_entry(entry.base)
-
-    subfolder = ""
-    if entry is not None and is_pickle(str(entry.filename)):  # the authors' files have no settings
-        return None, entry.architecture.get("patch_size", PATCH_SIZE), entry
-    if entry is not None:
-        source = bundled_folder(entry) if entry.bundled else repository_of(entry, **access)
-        subfolder = "".join(str(entry.filename).rpartition("/")[:2])
-
+    if isinstance(source, Path):
+        return _find_on_disk(source)
     if isinstance(source, Repository):
-        file = source.fetch_if_published(subfolder + PREPROCESSOR)
-        fetch = source.fetch if file is None else source.pinned_to(file).fetch_if_published
-        return file, _patch_size(fetch(subfolder + CONFIG)), entry
+        return _find_in_repository(source)
 
-    assert isinstance(source, Path)
-    folder = source if source.is_dir() else source.parent
-    file = source if source.is_file() and source.suffix == ".json" else folder / PREPROCESSOR
+    while source.base is not None:
+        source = get_entry(source.base)
+    if is_pickle(str(source.filename)):  # the authors' files have no settings
+        return Preprocessing(file=None, patch_size=source.architecture.get("patch_size", PATCH_SIZE), entry=source)
+    if source.bundled:
+        return _find_on_disk(bundled_folder(source), source)
+    return _find_in_repository(repository_of(source, **access), source)
+
+
+def _find_in_repository(repository: Repository, entry: RegistryEntry | None = None) -> Preprocessing:
+    """Fetch the settings beside an entry's weights, or else from the repository's root, both from one commit."""
+    folder = PurePosixPath() if entry is None else PurePosixPath(str(entry.filename)).parent
+    file = repository.fetch_if_published(str(folder / PREPROCESSOR))
+    fetch = repository.fetch if file is None else repository.pinned_to(file).fetch_if_published
+    return Preprocessing(file=file, patch_size=_patch_size(fetch(str(folder / CONFIG))), entry=entry)
+
+
+def _find_on_disk(path: Path, entry: RegistryEntry | None = None) -> Preprocessing:
+    """Find the settings in a folder, in a JSON file, or beside a file of weights."""
+    folder = path if path.is_dir() else path.parent
+    file = path if path.is_file() and path.suffix == ".json" else folder / PREPROCESSOR
     if not file.is_file() and not (folder / CONFIG).is_file():
         contents = ", ".join(sorted(path.name for path in folder.iterdir())) or "nothing"
         raise WeightsNotFoundError(
             f"{folder} is not a saved processor or network: it has neither {PREPROCESSOR} nor {CONFIG}. It contains: "
             f"{contents}. Pass the folder that save_pretrained() wrote."
         )
-    return file if file.is_file() else None, _patch_size(folder / CONFIG), entry
+    return Preprocessing(file=file if file.is_file() else None, patch_size=_patch_size(folder / CONFIG), entry=entry)
 
 
 def _patch_size(file: Path | None) -> int | None:
