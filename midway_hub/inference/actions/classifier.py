@@ -252,7 +252,7 @@ def _source_of(net: MidwayNetwork) -> str:
 
 
 def _hashes(net: MidwayNetwork) -> dict[str, list[str]]:
-    return Trunk.of_network(net).hashes("flow", ("encoder", "dynamics"))  # like flow, it reads both frames' encoders
+    return Trunk.of_network(net).signature("flow", ("encoder", "dynamics"))  # like flow, it reads both frames' encoders
 
 
 def _accuracy(confusion: np.ndarray, classes: np.ndarray) -> float | None:

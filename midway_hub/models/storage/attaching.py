@@ -90,7 +90,7 @@ def write_head(net: Any, task: str, directory: Path) -> None:
         "model": auxiliary_of(net).full_model if report is None or report.is_local else without_folders(report.name),
         f"{task}_head": settings,
         "head_normalisation": {task: trunk.head_normalisation(task).to_dict()},
-        "reads": trunk.hashes(task, head.config.requires),
+        "reads": trunk.signature(task, head.config.requires),
         **({"resizing": resizing} if resizing else {}),
     }
     weights = {f"{task}_head.{key}": value.cpu().contiguous() for key, value in head.state_dict().items()}

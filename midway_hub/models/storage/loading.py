@@ -45,7 +45,7 @@ from midway_hub.models.storage.own_classes import (
 )
 from midway_hub.models.storage.parts import map_tensors, stored_processor
 from midway_hub.models.storage.resolving import resolve, resolve_part
-from midway_hub.models.storage.states import below, restore_flags, weight_samples
+from midway_hub.models.storage.states import restore_flags, submodule_state, weight_samples
 from midway_hub.models.storage.weight_checks import StoredWeights, WeightsMismatchError, check_keys
 from midway_hub.registry import HeadSource
 
@@ -276,7 +276,7 @@ def _attach_classifiers(model: nn.Module, files: Resolved, keys: Container[str])
     """Restore a linear layer that was saved as an encoder's `head`, where timm and DINOv2 keep theirs."""
     for name, encoder in model.named_children():
         if f"{name}.head.weight" in keys:
-            state = below(map_tensors(files), f"{name}.head.")
+            state = submodule_state(map_tensors(files), f"{name}.head.")
             encoder.num_classes = len(state["weight"])
             head = nn.Linear(encoder.embed_dim, encoder.num_classes, bias="bias" in state, device="meta")
             encoder.head = head.to_empty(device=model.device).to(model.dtype).eval()
@@ -320,7 +320,7 @@ def _load_encoder_of(
 
     if any(key.startswith("student.") for key in shapes):
         try:
-            encoder.load_state_dict(below(map_tensors(files), "student."))
+            encoder.load_state_dict(submodule_state(map_tensors(files), "student."))
         except RuntimeError as error:
             raise WeightsMismatchError(
                 f"the encoder's weights from {files.source} do not fit {encoder.config}. Merge adapters before "

@@ -4,7 +4,7 @@ A saved head is a folder with `model.safetensors`, whose keys are those of a who
 
 - `flow_head` or `segmentation_head`: the head's configuration;
 - `head_normalisation`: the mean and standard deviation of the frames that it was trained on;
-- `reads`: the hashes of the encoder, dynamics and decoder whose features it reads; empty for a pixel-only head;
+- `reads`: the signature of the features that it reads, as from `Trunk.signature`; empty for a pixel-only head;
 - `resizing`: the processor's settings for the size of a segmentation head's frames, if it has one;
 - `model`: the checkpoint that runs it unless another is named.
 """
@@ -42,11 +42,11 @@ from midway_hub.models.encoders.importing import includes_encoder
 from midway_hub.models.heads.base import Head, build_head, head_config
 from midway_hub.models.heads.staleness import IncompatibleHeadError, stale_head_error
 from midway_hub.models.processing import MidwayImageProcessor, Normalisation, read_processor
-from midway_hub.models.storage.states import below, stored_form
+from midway_hub.models.storage.states import stored_form, submodule_state
 from midway_hub.models.storage.wrappers import tensor_shapes
 from midway_hub.registry import HEAD_TASKS, HeadSource
 
-HASHED_IN = (torch.float16, torch.bfloat16)
+HASH_DTYPES = (torch.float16, torch.bfloat16)
 """Weights are hashed after rounding to each of these, so that a network is recognised in any precision."""
 
 RESIZING_SETTINGS = ("fit", "size", "multiple", "resample")  # of a processor
@@ -81,22 +81,23 @@ class Trunk:
 
     def head_normalisation(self, task: str) -> Normalisation:
         """Return the normalisation that the network's head was trained with."""
-        own = (self.config.head_normalisation or {}).get(task)
-        return self.normalisation if own is None else Normalisation.of_transformers(own)
+        stored = (self.config.head_normalisation or {}).get(task)
+        return self.normalisation if stored is None else Normalisation.of_transformers(stored)
 
-    def hashes(self, task: str, requires: Iterable[str]) -> dict[str, list[str]]:
-        """Hash the modules that a head reads.
+    def signature(self, task: str, requires: Iterable[str]) -> dict[str, list[str]]:
+        """Identify the features that a head reads, in the form that saved heads and classifiers store.
 
         Encoders are hashed by their role, not by their name: a head that was trained on a frozen copy of the teacher
         fits the network that the copy was taken from.
 
         Args:
             task: The head's task. Only a flow head reads the encoder of source frames.
-            requires: What its configuration says that it reads.
+            requires: The modules that the head's configuration requires.
 
         Returns:
-            For each module, one sha256 per precision of `HASHED_IN`; empty for a pixel-only head. A built-in encoder
-            also has its setting `position_resizing`.
+            The values that identify each part; two signatures agree on a part if they share a value. A module has one
+            sha256 per dtype of `HASH_DTYPES`. The part `position_resizing`, of a built-in encoder with learned
+            positions, has the value of that setting. A pixel-only head has no parts.
         """
         requires = set(requires)
         if not requires:
@@ -109,24 +110,24 @@ class Trunk:
             encoder_settings = [config.encoder["sha256"] or config.encoder["source"]]
         encoder_settings.append(self.normalisation.to_dict())
 
-        hashes = {"encoder": self._hash("student." if config.has_one_encoder else "teacher.", encoder_settings)}
+        signature = {"encoder": self._hash("student." if config.has_one_encoder else "teacher.", encoder_settings)}
         if task == "flow":
-            hashes["source encoder"] = (
-                hashes["encoder"] if config.has_one_encoder else self._hash("student.", encoder_settings)
+            signature["source encoder"] = (
+                signature["encoder"] if config.has_one_encoder else self._hash("student.", encoder_settings)
             )
         if config.encoder is None and config.positions == "learned":
-            hashes[RESIZING] = [config.position_resizing]
+            signature[RESIZING] = [config.position_resizing]
         if "dynamics" in requires:
-            hashes["dynamics"] = self._hash("dynamics.", [getattr(config, name) for name in _DYNAMICS_SETTINGS])
+            signature["dynamics"] = self._hash("dynamics.", [getattr(config, name) for name in _DYNAMICS_SETTINGS])
         if "decoder" in requires:
-            hashes["decoder"] = self._hash("pair_decoder.", [config.pair_decoder])
-        return hashes
+            signature["decoder"] = self._hash("pair_decoder.", [config.pair_decoder])
+        return signature
 
     def _hash(self, prefix: str, settings: Sequence[Any]) -> list[str]:
-        digests = [hashlib.sha256(json.dumps(settings, sort_keys=True).encode()) for _ in HASHED_IN]
-        for name, tensor in sorted(below(self.tensors, prefix).items()):
+        digests = [hashlib.sha256(json.dumps(settings, sort_keys=True).encode()) for _ in HASH_DTYPES]
+        for name, tensor in sorted(submodule_state(self.tensors, prefix).items()):
             values = tensor.detach().cpu().flatten()
-            for digest, dtype in zip(digests, HASHED_IN, strict=True):
+            for digest, dtype in zip(digests, HASH_DTYPES, strict=True):
                 digest.update(f"{name} {tuple(tensor.shape)}".encode())
                 digest.update(values.to(dtype).view(torch.uint8).numpy().tobytes())
         return [digest.hexdigest() for digest in digests]
@@ -141,7 +142,7 @@ class StoredHead:
     config: Mapping[str, Any]  # as stored, without the source's settings
     weights: Mapping[str, Tensor]
     normalisation: Normalisation  # of the frames that it was trained on
-    reads: Mapping[str, Sequence[str]]  # as from `Trunk.hashes`
+    signature: Mapping[str, Sequence[str]]  # as from `Trunk.signature`
     resizing: Mapping[str, Any] | None  # as from `head_resizing`
 
     @property
@@ -173,11 +174,12 @@ def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
     """
     config = read_object(files.directory / CONFIG)
     tasks = source.tasks([task for task in HEAD_TASKS if config.get(f"{task}_head") is not None])
+    head_configs = {}
     for task in tasks:
         if task in config.get("stale_heads", ()):
             raise stale_head_error(task, os.fspath(source.name))
         try:
-            head_config(task, config[f"{task}_head"])
+            head_configs[task] = head_config(task, config[f"{task}_head"])
         except ValueError as error:
             error.args = (f"The {task} head of {source.name} is invalid: {error}. {UPGRADE_ADVICE}",)
             raise
@@ -193,9 +195,9 @@ def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
             source=source,
             task=task,
             config=config[f"{task}_head"],
-            weights=below(trunk.tensors, f"{task}_head."),
+            weights=submodule_state(trunk.tensors, f"{task}_head."),
             normalisation=trunk.head_normalisation(task),
-            reads=trunk.hashes(task, head_config(task, config[f"{task}_head"]).requires),
+            signature=trunk.signature(task, head_configs[task].requires),
             resizing=head_resizing(task, processor),
         )
         for task in tasks
@@ -205,7 +207,7 @@ def read_heads(source: HeadSource, files: Resolved) -> list[StoredHead]:
 def _read_saved_head(source: HeadSource, task: str, config: Mapping[str, Any], files: Resolved) -> StoredHead:
     try:
         normalisation = MidwayImageProcessor(**config["head_normalisation"][task]).normalisation
-        reads = {module: list(hashes) for module, hashes in config["reads"].items()}
+        signature = {part: list(values) for part, values in config["reads"].items()}
         stored = dict(config[f"{task}_head"])
         resizing = head_resizing(task, MidwayImageProcessor(**config.get("resizing", {})))
     except (AttributeError, KeyError, TypeError, ValueError) as error:
@@ -217,9 +219,9 @@ def _read_saved_head(source: HeadSource, task: str, config: Mapping[str, Any], f
         source=source,
         task=task,
         config=stored,
-        weights=below(map_tensors(files), f"{task}_head."),
+        weights=submodule_state(map_tensors(files), f"{task}_head."),
         normalisation=normalisation,
-        reads=reads,
+        signature=signature,
         resizing=resizing,
     )
 
@@ -241,55 +243,58 @@ def record_normalisation(config: MidwayConfig, stored: StoredHead, trunk: Trunk)
         config.head_normalisation = {**(config.head_normalisation or {}), stored.task: stored.normalisation.to_dict()}
 
 
-def mismatches(hashes: Mapping[str, list[str]], recorded: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
-    """Return the entries of `Trunk.hashes` that differ from those that a head or a classifier has recorded."""
-    recorded = upgrade_reads(recorded, hashes)
-    return {name: hashes[name] for name in hashes if set(hashes[name]).isdisjoint(recorded.get(name, ()))}
+def mismatches(signature: Mapping[str, list[str]], recorded: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the parts in which a `Trunk.signature` differs from the one that a head or a classifier has recorded."""
+    recorded = upgrade_reads(recorded, signature)
+    return [part for part, values in signature.items() if set(values).isdisjoint(recorded.get(part, ()))]
 
 
-def _check_features(stored: StoredHead, trunk: Trunk) -> None:
-    """Refuse a head that reads features of other weights than the trunk's."""
-    requires = head_config(stored.task, stored.config).requires
-    for module, hashes in mismatches(trunk.hashes(stored.task, requires), stored.reads).items():
-        recorded = stored.reads.get(module) or ["not recorded"]
-        if module == RESIZING:
-            raise IncompatibleHeadError(
-                f"Cannot attach {stored.name}: it was trained with {RESIZING}={recorded[0]!r}, but this network has "
-                f"{hashes[0]!r}. Load the network with the head's value."
-            )
-        if module == "source encoder" and not trunk.config.has_one_encoder:
-            advice = (
-                'If it was trained with one encoder for both frames, attach it to net.with_shared_encoder("teacher").'
-            )
-        else:
-            advice = "Attach it to the network that it was trained on, or train a head on this one."
-        raise IncompatibleHeadError(
-            f"Cannot attach {stored.name}: it was trained on the features of another {module} (sha256 "
-            f"{str(recorded[0])[:12]}; this network's is {hashes[0][:12]}). {advice}"
+def _mismatch_error(stored: StoredHead, trunk: Trunk, part: str, actual: str) -> IncompatibleHeadError:
+    """Explain that a head was trained with another value than `actual` for one part of its signature."""
+    recorded = str((stored.signature.get(part) or ["not recorded"])[0])
+    if part == RESIZING:
+        return IncompatibleHeadError(
+            f"Cannot attach {stored.name}: it was trained with {RESIZING}={recorded!r}, but this network has "
+            f"{actual!r}. Load the network with the head's value."
         )
+    advice = "Attach it to the network that it was trained on, or train a head on this one."
+    if part == "source encoder" and not trunk.config.has_one_encoder:
+        advice = 'If it was trained with one encoder for both frames, attach it to net.with_shared_encoder("teacher").'
+    return IncompatibleHeadError(
+        f"Cannot attach {stored.name}: it was trained on the features of another {part} (sha256 {recorded[:12]}; this "
+        f"network's is {actual[:12]}). {advice}"
+    )
 
 
 def load_head(stored: StoredHead, trunk: Trunk) -> Head:
-    """Check that a head fits a trunk, build it with the source's settings, and load its weights."""
-    _check_features(stored, trunk)
-    network = trunk.config
+    """Check that a head fits a trunk, build it with the source's settings, and load its weights.
+
+    Raises:
+        IncompatibleHeadError: The head was trained on other features than the trunk's.
+        ValueError: The settings change which features the head reads, or its weights do not match its configuration.
+    """
+    signature = trunk.signature(stored.task, head_config(stored.task, stored.config).requires)
+    if parts := mismatches(signature, stored.signature):
+        raise _mismatch_error(stored, trunk, parts[0], signature[parts[0]][0])
+
+    feature_info = trunk.config.feature_info
     settings = stored.source.settings
     with torch.random.fork_rng(devices=()):  # the drawn weights are replaced; the caller's random state stays
-        head = build_head(stored.task, {**stored.config, **settings}, network.feature_info)
+        head = build_head(stored.task, {**stored.config, **settings}, feature_info)
 
     if settings:
         with torch.device("meta"):
-            original = build_head(stored.task, stored.config, network.feature_info)
+            original = build_head(stored.task, stored.config, feature_info)
         if (head.layers, head.config.requires) != (original.layers, original.config.requires):
             raise ValueError(f"The settings {dict(settings)} change which features {stored.name} reads.")
 
     expected = tensor_shapes(head.state_dict())
     actual = tensor_shapes(stored.weights)
-    if wrong := sorted(key for key in expected.keys() | actual.keys() if expected.get(key) != actual.get(key)):
+    if mismatched := sorted(key for key in expected.keys() | actual.keys() if expected.get(key) != actual.get(key)):
         cause = f"the settings {dict(settings)}" if settings else "its configuration"
         raise ValueError(
             f"The weights of {stored.name} do not match {cause}; keys that are missing, unexpected or have the wrong "
-            f"shape: {some_of(wrong)}."
+            f"shape: {some_of(mismatched)}."
         )
     head.load_state_dict(stored.weights)
     return head

@@ -29,7 +29,7 @@ from midway_hub.models.layers.initialisation import SkipMetaInitialisation
 from midway_hub.models.storage.adapters import write_tags
 from midway_hub.models.storage.cards import renew_card
 from midway_hub.models.storage.parts import stored_processor
-from midway_hub.models.storage.states import below, flags_to_store, stored_form
+from midway_hub.models.storage.states import flags_to_store, stored_form, submodule_state
 from midway_hub.models.storage.weight_checks import NETWORK_PARTS, StoredWeights
 from midway_hub.models.storage.wrappers import check_loadable, tensor_shapes, unwrapped_keys
 
@@ -90,7 +90,7 @@ def save_model(
     # Credit the publisher of the encoder, if the files have weights that derive from it.
     source = config.encoder_source
     if config.encoder is not None:
-        source = config.encoder["source"] if below(tensors, "student.") else None
+        source = config.encoder["source"] if submodule_state(tensors, "student.") else None
     write_credits(directory, merged(model.origins, [encoder_origin(source)] if source else []))
     if is_adapter:
         write_tags(model, directory)
@@ -138,7 +138,7 @@ def _check_keys(model: Any, config: MidwayConfig, tensors: dict[str, Tensor]) ->
     own_class = next(each for each in type(model).__mro__ if each.__module__.startswith("midway_hub.models."))
     with torch.device("meta"), SkipMetaInitialisation():
         expected = tensor_shapes(own_class(config).state_dict())
-    if below(tensors, f"student.{WRAPPED}") and isinstance(model.student, ExternalEncoder):
+    if submodule_state(tensors, f"student.{WRAPPED}") and isinstance(model.student, ExternalEncoder):
         expected |= {f"student.{WRAPPED}{key}": shape for key, shape in model.student.original_shapes.items()}
 
     # Loading builds an encoder's `head` from its weights. Modules beside the network's parts are the caller's to load.

@@ -25,7 +25,7 @@ def without_published_weights(module: nn.Module, state: Mapping[str, Tensor] | N
     for name, part in module.named_modules():
         if isinstance(part, PublishedMixin) and part.published is not None:
             prefix = f"{name}." if name else ""
-            if part.published.matches(below(kept, prefix)):
+            if part.published.matches(submodule_state(kept, prefix)):
                 kept = {key: value for key, value in kept.items() if not key.startswith(prefix)}
     return kept
 
@@ -39,7 +39,7 @@ def stored_form(net: Any, state: Mapping[str, Tensor] | None = None) -> tuple[Mi
     net = unwrapped(net)
     config = net.config
     state = without_published_weights(net, None if state is None else unwrapped_keys(state))
-    if config.encoder is None or not below(state, "student."):
+    if config.encoder is None or not submodule_state(state, "student."):
         return config, state
     if isinstance(net.student, MidwayEncoder):
         config = copy.deepcopy(config)
@@ -51,8 +51,8 @@ def stored_form(net: Any, state: Mapping[str, Tensor] | None = None) -> tuple[Mi
 
 def complete_encoders(net: Any, state: dict[str, Tensor], prefix: str) -> None:
     """Adapt a state dict of another stage of finetuning to a network's encoders, in place."""
-    student = below(state, f"{prefix}student.")
-    teacher = below(state, f"{prefix}teacher.")
+    student = submodule_state(state, f"{prefix}student.")
+    teacher = submodule_state(state, f"{prefix}teacher.")
     config = net.config
 
     if teacher and net.kept_teacher:
@@ -62,7 +62,7 @@ def complete_encoders(net: Any, state: dict[str, Tensor], prefix: str) -> None:
     elif not config.has_one_encoder:
         if not teacher and (_has_other_parts(net, state, prefix) or any("lora_" in key for key in student)):
             state.update({f"{prefix}teacher.{key}": value for key, value in student.items()})
-    elif len({key.partition(".")[0] for key in below(state, prefix)}) > 1:
+    elif len({key.partition(".")[0] for key in submodule_state(state, prefix)}) > 1:
         # The state of a network's only head looks whole too. There, only `strict=True` says that it is.
         state.update(omitted_encoder(net, state, prefix))
 
@@ -89,7 +89,7 @@ def _has_other_parts(net: nn.Module, state: Mapping[str, Tensor], prefix: str) -
     )
 
 
-def below(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+def submodule_state(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
     """Return the tensors whose keys start with a prefix, without it."""
     return {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
 

@@ -16,7 +16,7 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.devices import checked_device
 from midway_hub.models.storage.loading import check_config_keywords, device_of_map
 from midway_hub.models.storage.own_classes import requested_classes, set_classes
-from midway_hub.models.storage.states import below
+from midway_hub.models.storage.states import submodule_state
 from midway_hub.registry import RegistryEntry, config_of, head_configs
 
 logger = logging.getLogger("midway_hub")
@@ -95,7 +95,7 @@ def _complete_state(
     if published is not None:
         if "student" not in parts:
             state.update(load_published(published).state_dict(prefix=f"{prefix}student."))
-        if "student" not in parts or published_weights(published).matches(below(state, f"{prefix}student.")):
+        if "student" not in parts or published_weights(published).matches(submodule_state(state, f"{prefix}student.")):
             net.config.encoder_source = published.source
             if not net.student.is_unfrozen:
                 net.student.requires_grad_(False)  # as in the network that the state comes from

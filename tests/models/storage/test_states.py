@@ -165,7 +165,7 @@ def test_saving(stages, tmp_path):
         assert_close(features(loaded), features(expected))
         assert loaded.state_dict().keys() == expected.state_dict().keys()
         assert weights_digest(loaded) == weights_digest(expected)
-        assert len({str(Trunk.of_network(net).hashes("flow", ["encoder"])) for net in (loaded, expected)}) == 1
+        assert len({str(Trunk.of_network(net).signature("flow", ["encoder"])) for net in (loaded, expected)}) == 1
 
     with pytest.warns(UserWarning, match="restored"):
         loaded.load_state_dict(without_published_weights(stages["frozen"]))

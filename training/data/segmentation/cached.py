@@ -95,7 +95,7 @@ class CachedExamples:
     def encode(self, net: MidwayNetwork, folder: Path) -> None:
         """Encode every view, or load it from `folder` if it is already cached there, and compute the loss weights."""
         head = net.segmentation_head.config
-        trunk_hashes = Trunk.of_network(net).hashes("segmentation", head.requires)
+        trunk_hashes = Trunk.of_network(net).signature("segmentation", head.requires)
         encoder_key = json.dumps([trunk_hashes, head.features, head.layers])
         folder.mkdir(parents=True, exist_ok=True)
 

@@ -68,7 +68,7 @@ class FrameCache:
         self._sides = sorted(max(1, round(side / net.patch_size)) * net.patch_size for side in size)
 
         head = net.segmentation_head.config
-        encoder = Trunk.of_network(net).hashes("segmentation", head.requires)
+        encoder = Trunk.of_network(net).signature("segmentation", head.requires)
         normalisation = net.image_processor.normalisation.to_dict()
         self._models = json.dumps([encoder, head.layers, normalisation, flow.fingerprint()], sort_keys=True)
 
