@@ -21,7 +21,7 @@ app.add_typer(comparing.app)
 app.add_typer(evaluating.app, name="evaluate", rich_help_panel="Results")
 app.add_typer(data.app)
 app.add_typer(evaluating.writing)
-app.add_typer(running.more)
+app.add_typer(running.more_app)
 
 
 def main() -> None:

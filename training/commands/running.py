@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from midway_hub.training.runs.run import TrainingRun
 
 app = typer.Typer()
-more = typer.Typer()  # the commands that --help lists last
+more_app = typer.Typer()  # the commands that --help lists last
 
 Scale = Annotated[
     str | None, typer.Option(help="Size of a chain's run: cpu for two cores, or smoke for two steps per stage.")
@@ -70,15 +70,19 @@ def recipes(
         from midway_hub.training.recipes.configuration import shown
 
         kind = kind_of(show)
-        text = shown(settings_of(kind), read_recipe(show, kind=kind))
-        text = text if "\nkind: " in text else f"kind: {kind}\n{text}"
+        settings = settings_of(kind)
+        heading = "" if "kind" in settings.model_fields else f"kind: {kind}\n"
+        text = heading + shown(settings, read_recipe(show, kind=kind))
         if as_json:
             console.print_json(parse_yaml(text, show))
         else:
             console.say(text.rstrip())
         return
-    found = [(kind, name) for kind in KINDS for name in list_recipes(kind)]
-    rows = [(name, kind, " ".join(read_recipe(name, kind=kind).get("description", "").split())) for kind, name in found]
+
+    def description(name: str, kind: str) -> str:
+        return " ".join(read_recipe(name, kind=kind).get("description", "").split())
+
+    rows = [(name, kind, description(name, kind)) for kind in KINDS for name in list_recipes(kind)]
     if as_json:
         console.print_json({name: {"kind": kind, "description": text} for name, kind, text in rows})
         return
@@ -99,7 +103,7 @@ def recipes(
     console.say("`recipes --show NAME` explains every key of a recipe.")
 
 
-def _trains(name: str, kind: str, text: str) -> None:
+def _add_training_command(name: str, kind: str, help_text: str) -> None:
     """Add the command that starts runs of a kind, or resumes them."""
 
     @exit_on_signal()
@@ -128,11 +132,11 @@ def _trains(name: str, kind: str, text: str) -> None:
         with suggesting_a_command(run, name, recipe, overrides or ()):
             _run_and_report(run)
 
-    start.__doc__ = text
+    start.__doc__ = help_text
     command(app, panel="Train", name=name)(start)
 
 
-_trains(
+_add_training_command(
     "pretrain",
     "pretrain",
     """Pretrain a network on videos or synthetic scenes, without labels.
@@ -147,7 +151,7 @@ _trains(
     pretrain paper/bdd_vits data.path=/data/bdd100k/videos/train --dry-run
     """,
 )
-_trains(
+_add_training_command(
     "flow",
     "flow",
     """Finetune a network for optical flow.
@@ -161,7 +165,7 @@ _trains(
     data.roots.chairs=/data/FlyingChairs data.roots.tartanair=/data/tartanair --dry-run
     """,
 )
-_trains(
+_add_training_command(
     "segmentation",
     "segmentation",
     """Train a segmentation head on frozen features, or finetune the whole network.
@@ -171,7 +175,7 @@ _trains(
     segmentation paper/segmentation_bdd_linear_vits data.root=/data/bdd100k --dry-run
     """,
 )
-_trains(
+_add_training_command(
     "segment-motion",
     "moving_objects",
     """Learn from videos, without labels, to find moving things in single images.
@@ -245,14 +249,14 @@ def reproduce(
         _show_forecast(chain, folder, scale, overrides or ())
         return
 
-    made = chains.reproduce(
+    export_dir = chains.reproduce(
         chain, folder, scale=scale, overrides=overrides or (), progress=partial(_report_stage, folder)
     )
-    if made is None:  # not the first process
+    if export_dir is None:  # not the first process
         return
     if any(stage.benchmarks for stage in chain.stages):
         _show_results(folder)
-    console.say(f"{made}: load it with MidwayNetwork.from_pretrained({str(made)!r})")
+    console.say(f"{export_dir}: load it with MidwayNetwork.from_pretrained({str(export_dir)!r})")
 
 
 def _show_results(folder: Path) -> None:
@@ -304,7 +308,8 @@ def complete(
     from midway_hub.training.runs.run import last_values
 
     path = Path(checkpoint).absolute()
-    folder = out or Path("runs") / f"{path.parent.name if path.name == 'export' else path.stem}-complete"
+    name = path.parent.name if path.name == "export" else path.stem  # an export is named after its run
+    folder = out or Path("runs") / f"{name}-complete"
     with console.download_lines():
         completion = Completion(checkpoint, folder, overrides or ())
 
@@ -312,37 +317,46 @@ def complete(
         given = {override.partition("=")[0] for override in overrides or ()}
         manifests = [str(entry.prepared) for key, entry in completion.chain.inputs.items() if key not in given]
         try:
-            if (missing := prepare_manifests(manifests, data, coco)) > MAX_MISSING_IMAGES:
-                raise OSError(f"{missing} images could not be prepared; run the command again, or pass --coco FOLDER")
+            _prepare_images(manifests, data, coco)
         except OSError as error:
             if not completion.use_earlier_data(data):
                 raise
             console.warning(f"Training a head for only the 27 groups, on the images that are in {data}: {error}")
 
-    made = completion.run(data, partial(_report_stage, folder))
-    if made is None:  # not the first process
+    export_dir = completion.run(data, partial(_report_stage, folder))
+    if export_dir is None:  # not the first process
         return
     scores = last_values(folder / "segmentation", "evaluation/segmentation/")
     if scores:
         console.say(f"held-out images: {scores['miou']:.1f} mIoU, {scores['accuracy']:.1f} % of the pixels correct")
     if completion.name is not None:
-        console.say(f"{completion.name} now loads a copy in {install_completed(completion.name, made)}")
-    console.say(f"{made}: load it with MidwayNetwork.from_pretrained({completion.name or str(made)!r})")
+        console.say(f"{completion.name} now loads a copy in {install_completed(completion.name, export_dir)}")
+    console.say(f"{export_dir}: load it with MidwayNetwork.from_pretrained({completion.name or str(export_dir)!r})")
+
+
+def _prepare_images(manifests: Sequence[str], data: Path, coco: Path | None) -> None:
+    """Prepare the images of `complete`.
+
+    Raises:
+        OSError: They cannot be written, or more than `MAX_MISSING_IMAGES` are missing.
+    """
+    if (missing := prepare_manifests(manifests, data, coco)) > MAX_MISSING_IMAGES:
+        raise OSError(f"{missing} images could not be prepared; run the command again, or pass --coco FOLDER")
 
 
 def _report_stage(folder: Path, stage: Stage, state: str) -> None:
     if state == "scored":
-        from midway_hub.training.report.results import Results
+        from midway_hub.training.report.results import METRIC_NAMES, Results
 
-        for _, dataset, metric, value, *_ in Results.read(folder).of_stage(stage.name).rows():
-            console.say(f"{stage.name}: {dataset}, {metric}: {value}")
+        for score in Results.read(folder).of_stage(stage.name).scores:
+            console.say(f"{stage.name}: {score.dataset_text}, {METRIC_NAMES[score.metric]}: {score.value_text}")
         return
     console.say(f"{stage.name}: {state} ({stage.kind} {stage.recipe}, {folder / stage.name})")
     if state == "interrupted":  # only the first process is told; an error code of another would end it unsaved
         raise typer.Exit(EXIT_CODE)
 
 
-@command(more, panel="More")
+@command(more_app, panel="More")
 def reproduce_tracker(
     photographs: Annotated[Path, typer.Option(help="Folder of photographs.")] = Path("data/photographs"),
     things: Annotated[
@@ -377,7 +391,7 @@ def reproduce_tracker(
     console.say(f"{out / WEIGHTS}: to track with it, copy it to midway_hub/{release.point_tracker}")
 
 
-@command(more, panel="More")
+@command(more_app, panel="More")
 def reproduce_refiner(
     data: Annotated[
         list[Path] | None,
@@ -413,7 +427,7 @@ def _exit_if_interrupted(outcome: Outcome | None) -> None:
         raise typer.Exit(outcome.exit_code)
 
 
-@command(more, panel="More")
+@command(more_app, panel="More")
 def trace(recipe: Recipe, overrides: Overrides = None) -> None:
     """Run one pretraining step on the CPU and print its shapes, losses and parameter groups."""
     from midway_hub.training.runs.preparation import trace_run
@@ -451,7 +465,9 @@ def _summary(run: TrainingRun) -> dict[str, str | None]:
 
 def _show_plan(plan: Plan, *, as_json: bool) -> None:
     def text(value: object) -> str:
-        return f"{value:,}" if isinstance(value, int) else f"{value:g}" if isinstance(value, float) else str(value)
+        if isinstance(value, int):
+            return f"{value:,}"
+        return f"{value:g}" if isinstance(value, float) else str(value)
 
     if as_json:
         console.print_json({derived.name: derived.value for derived in plan.derived})
@@ -459,7 +475,7 @@ def _show_plan(plan: Plan, *, as_json: bool) -> None:
         console.table(
             "Training plan",
             ["quantity", "value", "derived from"],
-            [(d.name, text(d.value), d.reason) for d in plan.derived],
+            [(derived.name, text(derived.value), derived.reason) for derived in plan.derived],
         )
 
 
@@ -542,22 +558,23 @@ def submit(
     submit paper/bdd_vits data.path=/data/bdd100k/videos/train --nodes 2 --processes 4 -o runs/bdd
     """
     from midway_hub.training.recipes import command_of, kind_of
+    from midway_hub.training.runs import run as runs
     from midway_hub.training.runs import submit as jobs
     from midway_hub.training.runs.chain_config import read_chain, recipe_name
     from midway_hub.training.runs.chain_forecast import chain_needs
     from midway_hub.training.runs.forecast import host_needs
-    from midway_hub.training.runs.run import kind
     from midway_hub.training.runs.stages import TrainingStage
 
     # Report errors now, and not after the wait in the queue.
-    name = kind_of(recipe_name(recipe))
-    wanted = [*(overrides or ()), f"engine.devices={processes}", f"engine.nodes={nodes}"]
-    if name == "chain":
-        needs = chain_needs(read_chain(recipe), run_dir, scale, wanted, gpus=gpus)
+    kind = kind_of(recipe_name(recipe))
+    job_overrides = [*(overrides or ()), f"engine.devices={processes}", f"engine.nodes={nodes}"]
+    if kind == "chain":
+        needs = chain_needs(read_chain(recipe), run_dir, scale, job_overrides, gpus=gpus)
     elif scale is not None:
-        raise ValueError(f"--scale {scale} needs a chain, but {recipe} is a recipe of kind {name}; use steps=N")
+        raise ValueError(f"--scale {scale} needs a chain, but {recipe} is a recipe of kind {kind}; use steps=N")
     else:
-        run = kind(name)(kind(name).load(recipe, wanted), run_dir)
+        run_class = runs.kind(kind)
+        run = run_class(run_class.load(recipe, job_overrides), run_dir)
         needs = host_needs(run.config, gpus=gpus)
         TrainingStage(run, follows=False).check(with_data=False)
 
@@ -581,12 +598,13 @@ def submit(
     if dry_run:
         console.say(jobs.sbatch_script(run_dir, resources))
         return
-    arguments = (command_of(name), recipe, *wanted, *(["--scale", scale] if scale else []), "--out", str(run_dir))
+    scale_option = ["--scale", scale] if scale else []
+    arguments = (command_of(kind), recipe, *job_overrides, *scale_option, "--out", str(run_dir))
     job = jobs.submit(arguments, run_dir=run_dir, resources=resources, cluster=cluster)  # type: ignore[arg-type]
     console.say(f"submitted job {job.job_id}; log: {job.paths.stdout}")
 
 
-@command(more, panel="More")
+@command(more_app, panel="More")
 def init(
     recipe: Annotated[
         str, typer.Argument(help="A recipe of kind init, or a pretraining recipe for its initial weights.")

@@ -42,13 +42,19 @@ class Score:
     evaluation: str  # the folder with all metrics and the protocol, relative to the chain's
     note: str
 
+    @property
+    def dataset_text(self) -> str:
+        return self.dataset if self.scored_on == self.dataset else f"synthetic, for {self.dataset}"
+
+    @property
+    def value_text(self) -> str:
+        return "not scored" if self.value is None else f"{self.value:.2f}"
+
     def cells(self) -> tuple[str, ...]:
         """Return its row of the table; see `HEADER`."""
-        dataset = self.dataset if self.scored_on == self.dataset else f"synthetic, for {self.dataset}"
-        value = "not scored" if self.value is None else f"{self.value:.2f}"
         paper = "-" if self.paper is None else f"{self.paper:.1f}"
         verdict = "yes" if self.comparable else "not comparable" if self.differences else "-"
-        return self.stage, dataset, METRIC_NAMES[self.metric], value, paper, verdict
+        return self.stage, self.dataset_text, METRIC_NAMES[self.metric], self.value_text, paper, verdict
 
 
 @dataclass(frozen=True)
