@@ -4,11 +4,11 @@ import hashlib
 import json
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, is_dataclass
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Protocol, TypedDict, Unpack
+from typing import Any, Protocol, TypedDict, Unpack, runtime_checkable
 
 import numpy as np
 from PIL import Image
@@ -22,6 +22,7 @@ from midway_hub._utils.files.json import damaged, need_keys, write_json
 from midway_hub._utils.files.names import fitting
 from midway_hub._utils.files.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.files.shared_paths import with_relative_paths
+from midway_hub._utils.messages import some_of
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.arrays import frame_tensor
 from midway_hub.media.identity import files_identity
@@ -34,6 +35,8 @@ from midway_hub.training.migrations import SupersededMethods, recorded_name, upg
 
 CONFIGURATION = "configuration.json"
 RESULTS = "results.json"
+DEFAULT_PREVIEWS = 8  # items for which a preview image is saved
+MAX_PREVIEW_NAME = 120  # characters, without the extension
 _PREVIEWS = f"pictures/{'[0-9]' * 6}*.png"  # as `picture_file` names them
 _RESTART_ADVICE = "remove the folder or choose another one to evaluate again"
 
@@ -50,8 +53,7 @@ logger = logging.getLogger("midway_hub")
 class Dataset[T](Protocol):
     """An evaluation dataset. Every item has a `name`, and its files are opened on access.
 
-    A dataset that reads files also has a method `item_files(index)`, which returns the files and folders of images that
-    an item depends on. An evaluation is not resumed after their contents have changed.
+    It may also implement `FileDataset` and `PublishedDataset`.
     """
 
     @property
@@ -64,6 +66,21 @@ class Dataset[T](Protocol):
 
     def fingerprint(self) -> Mapping[str, Any]:
         """Return a JSON-serialisable description of the data, which must match when an evaluation is resumed."""
+
+
+@runtime_checkable
+class FileDataset(Protocol):
+    """A dataset that reads files. An evaluation is not resumed after their contents have changed."""
+
+    def item_files(self, index: int) -> list[Path]:
+        """Return the files and the folders of images that an item depends on."""
+
+
+@runtime_checkable
+class PublishedDataset(Protocol):
+    """A copy of a published dataset. An evaluation warns if it is incomplete."""
+
+    expected: int | None  # number of items in the published dataset, if known
 
 
 class Options(TypedDict, total=False):
@@ -87,14 +104,14 @@ class FolderLayout:
     """Layout of a task's output folder. File names match earlier releases, so that their folders can be resumed.
 
     Attributes:
-        items: Name of the items in progress reports.
+        unit: Name of the items in progress reports.
         file: JSONL file with one line per method and item.
         named: The names that follow the item's index in the file name of a preview: `item`, `method`, both or neither.
         redrawn: Whether an item is cheap enough to evaluate again only to draw a missing preview.
         version: Protocol version. Increase it whenever the same prediction would get a different score.
     """
 
-    items: str
+    unit: str
     file: str
     named: tuple[str, ...] = ()
     redrawn: bool = False
@@ -107,15 +124,15 @@ class FolderLayout:
 
 
 LAYOUTS = {
-    "flow": FolderLayout(items="pairs", file="per_pair.jsonl", named=("method",), redrawn=True),
-    "point_flow": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
-    "perturbation": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
-    "dynamics": FolderLayout(items="pairs", file="per_pair.jsonl", named=("method",), redrawn=True),
-    "segmentation": FolderLayout(items="pictures", file="per_picture.jsonl", redrawn=True),
-    "motion": FolderLayout(items="videos", file="per_video.jsonl", named=("item",)),
-    "objects": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
-    "tapvid": FolderLayout(items="videos", file="per_video.jsonl", named=("item", "method")),
-    "propagation": FolderLayout(items="videos", file="per_sequence.jsonl", named=("item",)),
+    "flow": FolderLayout(unit="pairs", file="per_pair.jsonl", named=("method",), redrawn=True),
+    "point_flow": FolderLayout(unit="videos", file="per_video.jsonl", named=("item", "method")),
+    "perturbation": FolderLayout(unit="videos", file="per_video.jsonl", named=("item", "method")),
+    "dynamics": FolderLayout(unit="pairs", file="per_pair.jsonl", named=("method",), redrawn=True),
+    "segmentation": FolderLayout(unit="pictures", file="per_picture.jsonl", redrawn=True),
+    "motion": FolderLayout(unit="videos", file="per_video.jsonl", named=("item",)),
+    "objects": FolderLayout(unit="videos", file="per_video.jsonl", named=("item", "method")),
+    "tapvid": FolderLayout(unit="videos", file="per_video.jsonl", named=("item", "method")),
+    "propagation": FolderLayout(unit="videos", file="per_sequence.jsonl", named=("item",)),
 }
 
 
@@ -156,16 +173,15 @@ def evaluate[T](
     files = {} if out is None else _item_identities(dataset, indices)
     protocol = {**shared, **(protocol or {})}
     names = {method: recorded_name(method, out) for method in methods}
-    measured = {names[method]: settings for method, settings in methods.items()}
-    record = EvaluationRecord(out, layout.file, protocol=protocol, measured=measured, files=files, indices=indices)
+    settings = {names[method]: methods[method] for method in methods}
+    record = EvaluationRecord(out, layout.file, protocol=protocol, methods=settings, files=files, indices=indices)
     folder = out or Path()
-    preview_indices: set[int] = set()
-    if out is not None:
-        preview_indices = {indices[position] for position in spread(len(indices), options.get("pictures", 8))}
+    num_previews = 0 if out is None else options.get("pictures", DEFAULT_PREVIEWS)
+    preview_indices = {indices[position] for position in spread(len(indices), num_previews)}
 
     # Evaluate every method on every item. An item is loaded at most once, and only if a method needs it.
     for done, index in enumerate(indices):
-        progress(layout.items, done, len(indices))
+        progress(layout.unit, done, len(indices))
         item = None
         for method, name in names.items():
             is_recorded = (name, index) in record
@@ -183,7 +199,7 @@ def evaluate[T](
                 preview.save(layout.preview_file(folder, index, method=name, item=item.name), compress_level=1)
             if not is_recorded:
                 record.add(name, index, name=item.name, **metrics)
-    progress(layout.items, len(indices), len(indices))
+    progress(layout.unit, len(indices), len(indices))
 
     # Aggregate the stored and the new results.
     result = gather({method: [record[names[method], index] for index in indices] for method in methods})
@@ -231,24 +247,21 @@ def select_items(dataset: Dataset[Any], limit: int | None = None) -> list[int]:
     if limit is not None and limit < 1:
         raise ValueError(f"limit must be at least 1, got {limit}")
 
-    missing = dataset.missing()
-    if missing:
-        more = [f"and {len(missing) - 5} more"] if len(missing) > 5 else []
+    if missing := dataset.missing():
         heading = f"{dataset.name} is missing {len(missing)} file{'s' * (len(missing) > 1)}:"
-        raise FileNotFoundError("\n  ".join([heading, *missing[:5], *more]))
+        raise FileNotFoundError(f"{heading}\n  " + some_of(missing, separator="\n  "))
     if not len(dataset):
         raise ValueError(f"{dataset.name} contains no samples; check --root")
 
-    published_size = getattr(dataset, "expected", None) or getattr(dataset, "published", None)
-    if published_size not in (None, len(dataset)):
+    if isinstance(dataset, PublishedDataset) and dataset.expected not in (None, len(dataset)):
         message = "%s has %d of the %d published samples; results will not be comparable with published ones"
-        logger.warning(message, dataset.name, len(dataset), published_size)
+        logger.warning(message, dataset.name, len(dataset), dataset.expected)
     return spread(len(dataset), limit)
 
 
 def _item_identities(dataset: Dataset[Any], indices: Sequence[int]) -> dict[int, str]:
     """Return a hash of the files of each item, if the dataset lists its files."""
-    if not hasattr(dataset, "item_files"):
+    if not isinstance(dataset, FileDataset):
         return {}
     identify = cache(lambda path: files_identity([path]))  # many items may share one large file
     joined = {index: "".join(map(identify, dataset.item_files(index))) for index in indices}
@@ -277,7 +290,7 @@ def first_items(dataset: Dataset[Any], limit: int | None) -> range:
 def picture_file(folder: Path, index: int, *names: str) -> Path:
     """Return the path `INDEX_NAME_NAME.png` of a preview image, sanitised and shortened for any file system."""
     safe_names = ["".join(char if char.isalnum() or char in "-." else "_" for char in name) for name in names]
-    return folder / fitting("_".join([f"{index:06d}", *safe_names])[:120], ".png", folder)
+    return folder / fitting("_".join([f"{index:06d}", *safe_names])[:MAX_PREVIEW_NAME], ".png", folder)
 
 
 def inputs_of(network: MidwayNetwork, *frames: np.ndarray) -> list[Tensor]:
@@ -296,13 +309,13 @@ class RecordMismatchError(ValueError):
 class EvaluationRecord:
     """Per-item results, appended to a JSONL file so that they survive an interruption.
 
-    Results are indexed by (method name, item index).
+    Results are indexed by (method name, item index). In the files, the key for methods is `measured`.
 
     Args:
         folder: Created if it does not exist. With None, results are only kept in memory.
-        items: Name of the JSONL file, such as `per_pair.jsonl`.
+        file_name: Name of the JSONL file, such as `per_pair.jsonl`.
         protocol: Settings that all results in the folder share: task, data, version.
-        measured: Settings by method name. A later run may add other methods to the folder.
+        methods: Settings by method name. A later run may add other methods to the folder.
         files: A hash of the files of each item to evaluate, by index.
         indices: The items to evaluate.
 
@@ -314,28 +327,28 @@ class EvaluationRecord:
     def __init__(
         self,
         folder: Path | None,
-        items: str,
+        file_name: str,
         *,
         protocol: Mapping[str, Any],
-        measured: Mapping[str, Mapping[str, Any]],
+        methods: Mapping[str, Mapping[str, Any]],
         files: Mapping[int, str] | None = None,
         indices: Sequence[int] = (),
     ) -> None:
         self.folder = folder
         self.protocol = plain(protocol)
-        self.measured = plain(measured)
+        self.methods = plain(methods)
         if folder is not None:
             self.protocol = with_relative_paths(self.protocol, folder)
-            self.measured = {name: with_relative_paths(settings, folder) for name, settings in self.measured.items()}
-        self._lines_file = None if folder is None else folder / items
+            self.methods = {name: with_relative_paths(settings, folder) for name, settings in self.methods.items()}
+        self._lines_file = None if folder is None else folder / file_name
         self._lines: dict[tuple[str, int], dict[str, Any]] = {}
-        self._superseded = SupersededMethods(folder, self.measured)
+        self._superseded = SupersededMethods(folder, self.methods)
         if folder is not None:
             if not (folder / CONFIGURATION).exists():
-                refuse_existing([folder / items, folder / RESULTS, *sorted(folder.glob(_PREVIEWS))])
-            self._lines = {(line["measured"], line["index"]): line for line in self._read_lines(folder / items)}
+                refuse_existing([folder / file_name, folder / RESULTS, *sorted(folder.glob(_PREVIEWS))])
+            self._lines = self._read_lines(folder / file_name)
             self._claim(folder / CONFIGURATION, files or {})
-            self._lines = self._superseded.upgrade_results(folder / items, self._lines, indices)
+            self._lines = self._superseded.upgrade_results(folder / file_name, self._lines, indices)
             (folder / "pictures").mkdir(exist_ok=True)
 
     def __contains__(self, key: tuple[str, int]) -> bool:
@@ -344,10 +357,10 @@ class EvaluationRecord:
     def __getitem__(self, key: tuple[str, int]) -> dict[str, Any]:
         return self._lines[key]
 
-    def add(self, measured: str, index: int, **values: Any) -> None:
-        """Store the JSON-serialisable metrics of the method named `measured` on one item."""
-        line = {"measured": measured, "index": index, **plain(values)}
-        self._lines[measured, index] = line
+    def add(self, method: str, index: int, /, **values: Any) -> None:
+        """Store the JSON-serialisable metrics of one method on one item."""
+        line = {"measured": method, "index": index, **plain(values)}
+        self._lines[method, index] = line
         if self._lines_file is not None:
             with self._lines_file.open("a", encoding="utf-8") as file:
                 file.write(json.dumps(line, allow_nan=False) + "\n")
@@ -363,7 +376,7 @@ class EvaluationRecord:
         identity = {"files": {f"item {index}": digest for index, digest in files.items()}}
         claim(
             file,
-            {"protocol": self.protocol, "measured": self.measured | self._superseded.settings, IDENTITY: identity},
+            {"protocol": self.protocol, "measured": self.methods | self._superseded.settings, IDENTITY: identity},
             error=RecordMismatchError,
             advice=_RESTART_ADVICE,
             compare=partial(_configuration_changes, file),
@@ -371,20 +384,21 @@ class EvaluationRecord:
         )
 
     @staticmethod
-    def _read_lines(file: Path) -> Iterator[dict[str, Any]]:
-        """Yield the stored results. An incomplete last line, left by an interruption, is removed from the file."""
+    def _read_lines(file: Path) -> dict[tuple[str, int], dict[str, Any]]:
+        """Read the stored results. An incomplete last line, left by an interruption, is removed from the file."""
         text = file.read_text(encoding="utf-8") if file.is_file() else ""
         complete = text[: text.rfind("\n") + 1]
         if complete != text:
             write_text(file, complete)
 
+        entries = {}
         for number, line in enumerate(complete.splitlines(), 1):
             try:
                 entry = json.loads(line)
-                entry["measured"], entry["index"]  # raises unless the line is a mapping with both keys
+                entries[entry["measured"], entry["index"]] = entry
             except ValueError, KeyError, TypeError, RecursionError:
                 raise damaged(file, f"line {number} is not a valid result", _RESTART_ADVICE) from None
-            yield entry
+        return entries
 
 
 def write_results(folder: Path, results: Mapping[str, Any]) -> None:
@@ -434,9 +448,9 @@ class Rows:
     rows: list[list[str]]
 
 
-def part(measured: int, of: int, what: str) -> str:
+def part(count: int, total: int, unit: str) -> str:
     """Format how much of a dataset was evaluated: `2 of 4 pairs`, or `4 pairs` for all of it."""
-    return f"{measured} {what}" if measured == of else f"{measured} of {of} {what}"
+    return f"{count} {unit}" if count == total else f"{count} of {total} {unit}"
 
 
 def shown(value: float) -> str:

@@ -9,7 +9,7 @@ from midway_hub.training.evaluation.loop import EvaluationRecord
 
 
 def opened(folder):
-    return EvaluationRecord(folder, "per_pair.jsonl", protocol={"data": "x"}, measured={"zero": {"name": "zero"}})
+    return EvaluationRecord(folder, "per_pair.jsonl", protocol={"data": "x"}, methods={"zero": {"name": "zero"}})
 
 
 @pytest.fixture

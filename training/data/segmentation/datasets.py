@@ -81,7 +81,7 @@ def check_segmentation_dataset(dataset: SegmentationDataset) -> None:
             f"{some_of(missing)}; complete the dataset, or remove the incomplete samples"
         )
 
-    published = getattr(dataset, "published", None)
+    published = getattr(dataset, "expected", None)
     if published not in (None, len(dataset)):
         mismatch = f"{len(dataset)} images, but the published dataset has {published}"
         logger.warning("%s has %s: results cannot be compared with published ones", dataset.name, mismatch)
@@ -150,7 +150,7 @@ class LabelledFolder:
 
     Args:
         encoding: Converts the values in the label maps to class indices.
-        published: Number of images in the complete dataset, if known.
+        expected: Number of images in the complete dataset, if known.
     """
 
     def __init__(
@@ -160,12 +160,12 @@ class LabelledFolder:
         classes: ClassList,
         encoding: Encoding,
         *,
-        published: int | None = None,
+        expected: int | None = None,
     ) -> None:
         self.name = name
         self.files = tuple(files)
         self.encoding = encoding
-        self.published = published
+        self.expected = expected
         self.classes = classes.names
         self.palette = classes.palette
 
@@ -483,7 +483,7 @@ def build_segmentation_dataset(
         files = without_held_out(files, splits_of_folders([Path(file.name).parent for file in files]), images)
     else:
         warn_of_splits(images, f"options images={layout.images}/SPLIT and labels={layout.labels}/SPLIT")
-    return LabelledFolder(name, files, classes, encoding, published=layout.published)
+    return LabelledFolder(name, files, classes, encoding, expected=layout.published)
 
 
 def is_export(name: str, root: Path, options: Mapping[str, Any]) -> bool:
