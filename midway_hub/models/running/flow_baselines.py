@@ -2,7 +2,6 @@
 
 import copy
 import threading
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -21,6 +20,8 @@ from midway_hub.registry import FLOW_BASELINES
 
 DIS_PRESETS = ("ultrafast", "fast", "medium")
 RAFT_SIZES = ("large", "small")
+RAFTS = tuple(f"raft_{size}" for size in RAFT_SIZES)
+RAFT_UPDATES = 12  # iterations by default, as in torchvision
 RAFT_LEAST_SIDE = 128  # below, its coarsest correlation map has no two rows
 RAFT_MULTIPLE = 8
 SEED = 0
@@ -56,18 +57,23 @@ def make_peer(text: str, *, device: torch.device | str = "cpu", download: bool =
     authors' licence. An ImportError names a package that is missing.
     """
     name, _, weights = text.partition("=")
+    return build_peer(name, weights=weights, device=device, download=download)
+
+
+def build_peer(
+    name: str, *, weights: str, device: torch.device | str, download: bool, updates: int = RAFT_UPDATES
+) -> FlowPeer:
+    """Do as `make_peer`, given the name and the weights separately. `updates` is the number of RAFT's iterations."""
     if name.startswith(PTLFLOW):
         return PtlFlow(name.removeprefix(PTLFLOW), weights=Path(weights) if weights else None, device=device)
-    makers: dict[str, Callable[[], FlowPeer]] = {
-        "dis": DIS,
-        "raft_large": lambda: RAFT("large", weights=raft_weights("large", weights, download=download), device=device),
-        "raft_small": lambda: RAFT("small", weights=raft_weights("small", weights, download=download), device=device),
-    }
-    if name not in makers:
+    if name in RAFTS:
+        size = name.removeprefix("raft_")
+        return RAFT(size, weights=raft_weights(size, weights, download=download), updates=updates, device=device)
+    if name != "dis":
         raise ValueError(f"unknown flow estimator {name!r}; choose from {', '.join(PEERS)}")
-    if weights and name == "dis":
-        raise ValueError(f"dis has no weights, got {text!r}; use 'dis'")
-    return makers[name]()
+    if weights:
+        raise ValueError(f"dis has no weights, got 'dis={weights}'; use 'dis'")
+    return DIS()
 
 
 class DIS:
@@ -127,7 +133,12 @@ class RAFT:
     """
 
     def __init__(
-        self, size: str = "large", *, weights: Path | None = None, updates: int = 12, device: torch.device | str = "cpu"
+        self,
+        size: str = "large",
+        *,
+        weights: Path | None = None,
+        updates: int = RAFT_UPDATES,
+        device: torch.device | str = "cpu",
     ) -> None:
         if size not in RAFT_SIZES:
             raise ValueError(f"the RAFT size must be one of {', '.join(RAFT_SIZES)}, got {size!r}")

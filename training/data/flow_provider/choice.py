@@ -1,12 +1,13 @@
 """Settings of the flow provider, and the function that creates it from them."""
 
 from pathlib import Path
-from typing import Literal
+from typing import Literal, cast
 
 import torch
 from pydantic import Field, model_validator
 
-from midway_hub.models.running.flow_baselines import PEERS, PTLFLOW, RAFT, make_peer
+from midway_hub.models.running.flow_baselines import PEERS, PTLFLOW, RAFT, RAFT_UPDATES, RAFTS, build_peer
+from midway_hub.registry import FLOW_BASELINES
 from midway_hub.training.configuration.settings import Settings, did_you_mean, from_home
 from midway_hub.training.data.flow_provider.providers import (
     FILES,
@@ -20,7 +21,6 @@ from midway_hub.training.data.flow_provider.providers import (
     RaftFlow,
 )
 
-RAFTS = ("raft_large", "raft_small")
 FLOWE_PIXELS = 3.54  # maximum forward-backward error in pixels, as in PooDLe's port of FlowE
 DDFLOW_SLOPE = 0.1  # alpha 1 of DDFlow's occlusion test, as in PooDLe
 DDFLOW_OFFSET = 0.5  # alpha 2, in squared pixels
@@ -75,13 +75,10 @@ class FlowProviderSettings(Settings):
     def _check_provider(self) -> FlowProviderSettings:
         prefixes = (PTLFLOW, MIDWAY)
         names_model = any(self.provider.startswith(prefix) and self.provider != prefix for prefix in prefixes)
-        if not names_model and self.provider not in (WORLD, "dis", *RAFTS, FILES):
+        if not names_model and self.provider not in (WORLD, *FLOW_BASELINES, FILES):
             known = (WORLD, *PEERS, f"{MIDWAY}NAME_OR_FOLDER", FILES)
             raise ValueError(f"unknown flow provider {self.provider!r}{did_you_mean(self.provider, known)}")
-        return self
 
-    @model_validator(mode="after")
-    def _check_options(self) -> FlowProviderSettings:
         name = f"provider={self.provider}"
         if (self.provider == FILES) != (self.path is not None):
             raise ValueError(
@@ -109,21 +106,23 @@ def open_flow_provider(settings: FlowProviderSettings, *, device: torch.device |
         ValueError: The model or its weights cannot be loaded, or the cache belongs to another provider.
     """
     name = settings.provider
-    provider: FlowProvider | None = None
+    if name == WORLD:
+        return None
+    if name == FILES:
+        return FilesFlow(cast(Path, settings.path))  # the settings require a path for this provider
+
+    provider: FlowProvider
     if name.startswith(MIDWAY):
         provider = MidwayFlow(name.removeprefix(MIDWAY), updates=settings.updates, device=device)
-    elif settings.path is not None:
-        provider = FilesFlow(settings.path)
-    elif name != WORLD:
-        weights = "" if settings.weights is None else f"={from_home(Path(settings.weights))}"
+    else:
+        weights = "" if settings.weights is None else str(from_home(Path(settings.weights)))
+        updates = settings.updates or RAFT_UPDATES
         try:
-            peer = make_peer(f"{name}{weights}", device=device, download=True)
+            peer = build_peer(name, weights=weights, device=device, download=True, updates=updates)
         except ValueError as error:
             raise ValueError(f"{error}. In a recipe, set the weights with data.flow.weights") from error
-        if isinstance(peer, RAFT) and settings.updates is not None:
-            peer.updates = peer.settings["updates"] = settings.updates
-        provider = (RaftFlow if isinstance(peer, RAFT) else PeerFlow)(peer, device)
+        provider = RaftFlow(peer, device) if isinstance(peer, RAFT) else PeerFlow(peer, device)
 
-    if provider is None or settings.cache is None:
+    if settings.cache is None:
         return provider
     return CachedFlow(provider, settings.cache, int(settings.cache_gib * 2**30))
