@@ -1,10 +1,10 @@
 """The default model's speed over that of transformers' DINOv2-small, which has the same encoder.
 
-    python benchmarks/speed/against_transformers.py                   # encoding, preprocessing, loading, clips
+    python benchmarks/speed/against_transformers.py                   # encoding, preprocessing, loading
     python benchmarks/speed/against_transformers.py --videos FOLDER   # also `features`, over a script with PyAV
 
 Both run in float32 at the same size, in turn. Figures are medians. Only `from_pretrained` includes loading the models,
-from the cache. A clip with its motion is compared with transformers' encoding of its frames.
+from the cache.
 """
 
 import argparse
@@ -31,7 +31,6 @@ SHAPES = ((1, 3, 224, 224), (4, 3, 224, 406), (1, 3, 336, 588))
 FRAME_SHAPES = ((1, 1080, 1920, 3), (8, 1080, 1920, 3), (1, 240, 320, 3), (8, 240, 320, 3))  # for the processor
 SHORT_SIDE = 224  # pixels that the processors resize to
 PROCESSOR_ROUNDS = 51
-CLIP_SHAPE = (1, 8, 3, 224, 392)
 NUM_VIDEOS = 20
 BATCH_SIZE = 8  # frames, of the script
 
@@ -81,10 +80,6 @@ def comparisons(options: argparse.Namespace) -> Iterator[tuple[str, dict[str, Ca
     }
     yield "from_pretrained", cases, options.rounds
 
-    clip = torch.randn(CLIP_SHAPE)
-    cases = {"ours": partial(net, clip), "baseline": partial(baseline, clip[0])}
-    yield f"clip, {CLIP_SHAPE[1]} of {CLIP_SHAPE[3]}×{CLIP_SHAPE[4]}", cases, options.rounds
-
     if options.videos:
         videos = sorted(options.videos.rglob("*.mp4"))[:NUM_VIDEOS]
         yield f"features, {len(videos)} videos", feature_cases(net, baseline, videos, options.every), 1
@@ -95,7 +90,7 @@ def main() -> None:
     parser.add_argument("--videos", type=Path, help=f"a folder, whose first {NUM_VIDEOS} MP4 files are read")
     parser.add_argument("--every", type=int, default=5, help="read every n-th frame")
     parser.add_argument("--threads", type=int, nargs="+", default=[1, 2])
-    parser.add_argument("--rounds", type=int, default=7, help="of net.encode, from_pretrained and the clip")
+    parser.add_argument("--rounds", type=int, default=7, help="of net.encode and from_pretrained")
     parser.add_argument("--cpu-time", action="store_true", help="measure CPU time, as on a busy machine")
     options = parser.parse_args()
     clock = time.process_time if options.cpu_time else time.perf_counter
