@@ -114,10 +114,6 @@ class FolderCheck:
     videos: tuple[Found, ...]
     remarks: tuple[str, ...] = ()
 
-    @property
-    def complete(self) -> bool:
-        return not self.remarks and all(not video.remarks for video in self.videos)
-
     def __str__(self) -> str:
         rows = [video.cells() for video in self.videos]
         table = text_table(("video", "minutes", "pixels", "fps", "readable", "remarks"), rows)

@@ -21,7 +21,7 @@ from midway_hub.training.methods import Method, MethodSettings, method_class
 from midway_hub.training.methods.base import all_methods, find_method
 from midway_hub.training.migrations import upgrade_recipe
 from midway_hub.training.recipes.configuration import Configuration, load_configuration, validate
-from midway_hub.training.tasks.base import MANAGED_MODEL_KEYS, ContinuedSettings, StartSettings
+from midway_hub.training.tasks.base import MANAGED_MODEL_KEYS, ContinuedSettings
 
 RELEASED_REPEATS = 5  # pairs per video that the released recipe always assumes when it scales the learning rate
 
@@ -309,8 +309,3 @@ def _explain_plan(config: RunConfig, plan: Plan, items: int, world_size: int) ->
         reason = "compat.epochs_advance_by_repeats: once per pass"
         yield Derived("epoch counter", f"moves by {run_length.epoch_stride}", reason)
     yield Derived("compat switches on", ", ".join(config.compat.switched_on()) or "none", "compat.*")
-
-
-def check_architecture(keywords: Mapping[str, Any]) -> None:
-    """Raise a ConfigError for keywords that `MidwayConfig` does not take, or that do not work together."""
-    validate(StartSettings, {"model": dict(keywords)}, "invalid architecture")

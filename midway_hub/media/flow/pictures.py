@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import numpy as np
 from PIL import Image, ImageDraw, ImageFont
 
-from midway_hub.media.drawing import INK, PAPER, heat_colours, scale_bar
+from midway_hub.media.drawing import INK, PAPER, heat_colours
 from midway_hub.media.flow.formats import FlowField
 
 UNKNOWN_GREY = 128
@@ -110,11 +110,6 @@ def error_picture(error: np.ndarray, *, valid: np.ndarray | None = None, largest
     field = FlowField.of(np.stack([error, np.zeros_like(error)], axis=-1), valid)
     colours = heat_colours(field.flow[..., 0], top=_positive("largest", largest))
     return Image.fromarray(np.where(field.valid[..., None], colours, np.uint8(UNKNOWN_GREY)))
-
-
-def error_legend(largest: float) -> Image.Image:
-    """Draw the scale of `error_picture`, from 0 to `largest` pixels."""
-    return scale_bar(f"{_positive('largest', largest):.3g} px or more")
 
 
 def longest_flow(field: FlowField) -> float:

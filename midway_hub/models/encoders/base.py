@@ -1,8 +1,8 @@
-"""What a network expects of an encoder, and what heads know about the features that they read."""
+"""What one pass of an encoder computes, and what heads know about the features that they read."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -13,26 +13,12 @@ class Trace(NamedTuple):
     Attributes:
         hidden_states: (B, 1+N, D) of the embeddings, and then of the output of each block, without the final norm.
         attentions: (B, heads, L, L) of each block, if they were asked for. L also counts register tokens.
-        tokens: Returns what `Encoder.tokens` does for one block.
+        tokens: Returns what `MidwayEncoder.tokens` does for one block.
     """
 
     hidden_states: tuple[Tensor, ...]
     attentions: tuple[Tensor, ...] | None
     tokens: Callable[[int], Tensor]
-
-
-class Encoder(Protocol):
-    """A vision transformer whose tokens can be read after any block."""
-
-    @property
-    def reads_clips(self) -> bool:
-        """Whether tokens span frames, so that `tokens` takes whole clips (B, T, 3, H, W)."""
-
-    def tokens(self, images: Tensor, layers: Sequence[int]) -> tuple[Tensor, ...]:
-        """Map normalised images (B, 3, H, W) to one (B, 1+N, D) per layer, CLS first, through the final norm."""
-
-    def trace(self, images: Tensor, *, attentions: bool) -> Trace:
-        """Encode normalised images (B, 3, H, W), and keep what every block computes."""
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ import torch
 from PIL import Image
 
 from midway_hub.media.drawing import heat_colours, inset
-from midway_hub.media.flow import draw_arrows, error_legend, error_picture, flow_picture, flow_wheel
+from midway_hub.media.flow import draw_arrows, error_picture, flow_picture, flow_wheel
 from midway_hub.media.labels import class_legend, label_map, most_common, overlay_labels
 
 PALETTE = ((128, 64, 128), (244, 35, 232), (70, 70, 70))
@@ -119,7 +119,6 @@ def test_errors_run_from_dark_to_bright_and_are_grey_where_the_truth_is_unknown(
     assert (seen[:3] == heat_colours(np.array([[0.0, 0.5, 1.0]]), top=1.0)[0]).all()
     assert (seen[3] == seen[2]).all()
     assert (seen[4:] == GREY).all()
-    assert error_legend(5.0).width > 100
 
 
 @pytest.mark.parametrize("largest", [0, -1, math.nan, math.inf])

@@ -34,7 +34,6 @@ def test_empty_folder_misses_every_tour(tmp_path):
     check = check_walking_tours(tmp_path)
     assert [video.name for video in check.videos] == [tour.name for tour in TOURS]
     assert {video.remarks for video in check.videos} == {("missing",)}
-    assert not check.complete
 
 
 def test_tours_are_found_by_name_or_id(tmp_path, clip):

@@ -5,7 +5,6 @@ from midway_hub.training.data.flow.builtin import PhotographedFlow, WorldFlow
 from midway_hub.training.data.flow.files import FileForm, FlowDataset, FlowSample, FlowSet, PairFiles, PairList
 from midway_hub.training.data.flow.folders import folder_pairs
 from midway_hub.training.data.flow.mixtures import (
-    ABLATION_MIX,
     PAPER_MIX,
     FlowCheck,
     FlowMixSettings,
@@ -23,7 +22,6 @@ from midway_hub.training.data.flow.registry import (
 )
 
 __all__ = [
-    "ABLATION_MIX",
     "FLOW_DATASETS",
     "PAPER_MIX",
     "FileForm",

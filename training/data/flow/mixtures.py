@@ -46,9 +46,6 @@ PAPER_MIX = tuple(
 )
 """The mixture of the paper's main tables (CroCo v2's): 793,052 entries."""
 
-ABLATION_MIX = tuple(FlowPart(name=name) for name in ("chairs/train", "things/train/clean", "things/train/final"))
-"""The smaller mixture of the paper's ablations: FlyingChairs and FlyingThings3D; their weights are not published."""
-
 
 class FlowMixSettings(Settings):
     """A mixture of flow datasets."""

@@ -7,10 +7,8 @@ from midway_hub.training.data.synthetic.scenes import (
     WorldPairs,
     render_alike,
     render_clip,
-    render_frames,
     render_moments,
     render_pairs,
-    world_sheet,
 )
 from midway_hub.training.data.synthetic.settings import (
     CLASSES,
@@ -42,8 +40,6 @@ __all__ = [
     "held_out_seeds",
     "render_alike",
     "render_clip",
-    "render_frames",
     "render_moments",
     "render_pairs",
-    "world_sheet",
 ]

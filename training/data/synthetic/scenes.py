@@ -9,10 +9,7 @@ from typing import Any, Self
 
 import numpy as np
 import torch
-import torch.nn.functional as F
-from PIL import Image
 from torch import Tensor
-from torchvision.utils import flow_to_image
 
 from midway_hub._utils.transfer import to_device
 from midway_hub.training.data.synthetic.drawing import Draws, draw_appearance, draw_placement
@@ -28,7 +25,7 @@ from midway_hub.training.data.synthetic.rendering import (
     render,
     track_points,
 )
-from midway_hub.training.data.synthetic.settings import PALETTE, WorldSettings
+from midway_hub.training.data.synthetic.settings import WorldSettings
 from midway_hub.training.data.synthetic.surfaces import atlas
 
 MAIN_STREAM_LENGTH = 1536  # random numbers per scene, more than the largest scene needs
@@ -36,7 +33,6 @@ EXTRA_STREAM_LENGTH = 256  # likewise, for each stream of features that were add
 GPU_CHUNK_PIXELS = 1 << 20  # pixels rendered at once; each takes a few hundred bytes per layer
 CPU_CHUNK_PIXELS = 2**14  # larger chunks would not fit in the CPU's cache
 QUERY_FRAMES = 4  # tracked points are sampled in this many evenly spaced frames, starting with the first
-SHEET_GAP = 4  # pixels between the scenes of a contact sheet
 
 
 class Worlds:
@@ -317,14 +313,6 @@ class WorldClip:
     labels: Tensor
 
 
-def render_frames(
-    settings: WorldSettings, seeds: Sequence[int], *, device: torch.device | str = "cpu"
-) -> tuple[Tensor, Tensor]:
-    """Render the first and second frames of `render_pairs`, each (B, 3, H, W) uint8, without ground truth."""
-    first, second = render_moments(settings, seeds, device=device).frames.unbind(1)
-    return first, second
-
-
 def render_clip(settings: WorldSettings, seed: int, frames: int, *, device: torch.device | str = "cpu") -> WorldClip:
     """Render consecutive frames of one scene; the first two are those of `render_pairs`.
 
@@ -426,29 +414,3 @@ def _choose_points(moment: Moment, point_ids: np.ndarray, fractions: np.ndarray)
     width = moment.visible.shape[2]
     x, y = (axis.float()[None, None] for axis in (pixels % width, pixels // width))
     return layers[pixels][None, None], x, y
-
-
-def world_sheet(settings: WorldSettings, seeds: Sequence[int], *, columns: int = 2, zoom: int = 1) -> Image.Image:
-    """Draw a contact sheet of scenes.
-
-    Each scene has five panels: the first frame, the second frame, the flow (hue for direction, saturation for length
-    relative to the longest vector), the occlusion mask (white where occluded or out of frame in the second frame) and
-    the classes in the colours of `PALETTE`.
-
-    Args:
-        columns: Scenes per row.
-        zoom: Factor by which the sheet is enlarged.
-    """
-    # The panels of each scene, side by side
-    pairs = render_pairs(settings, seeds)
-    classes = torch.tensor(PALETTE, dtype=torch.uint8)[pairs.labels.long()].permute(0, 3, 1, 2)
-    occlusion = (pairs.occluded[:, None] * 255).to(torch.uint8).expand_as(classes)
-    flow = torch.stack([flow_to_image(scene_flow) for scene_flow in pairs.flow])
-    strips = torch.cat([pairs.first, pairs.second, flow, occlusion, classes], dim=3)  # (B, 3, H, 5 W)
-
-    # Arrange the strips in a grid, filling the last row with white
-    strips = F.pad(strips, (0, SHEET_GAP, 0, SHEET_GAP), value=255)
-    blank = strips.new_full((-len(strips) % columns, *strips.shape[1:]), 255)
-    sheet = torch.cat([strips, blank]).unflatten(0, (-1, columns)).permute(0, 3, 1, 4, 2).flatten(2, 3).flatten(0, 1)
-    image = Image.fromarray(sheet.numpy())
-    return image.resize((image.width * zoom, image.height * zoom), Image.Resampling.NEAREST)

@@ -10,10 +10,7 @@ from midway_hub.training.data.views.transforms import (
     normalise_views,
 )
 
-GROUPS = ("globals", "locals", "dense")  # the groups of views that `ViewSettings` produces
-
 __all__ = [
-    "GROUPS",
     "ColorRecipe",
     "ColourDraw",
     "CropDraw",

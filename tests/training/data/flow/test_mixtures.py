@@ -9,7 +9,6 @@ from flow_trees import make_tree
 from pydantic import ValidationError
 
 from midway_hub.training.data.flow import (
-    ABLATION_MIX,
     PAPER_MIX,
     FlowMixSettings,
     FlowPart,
@@ -41,10 +40,6 @@ def test_paper_mixture_has_793052_entries():
     assert entries["things/train/clean"] + entries["things/train/final"] == 322_416
     assert entries["chairs/train"] == 88_928
     assert entries["tartanair/train"] == 306_268
-
-
-def test_ablation_mixture_is_chairs_and_things():
-    assert {part.name.split("/")[0] for part in ABLATION_MIX} == {"chairs", "things"}
 
 
 def test_paper_mixture_repeat_counts(roots):
@@ -91,7 +86,7 @@ def test_mixture_is_sparse_if_any_part_is(roots, tmp_path):
 
 def test_missing_root_error_names_the_setting():
     with pytest.raises(ValueError, match=r"chairs/train .*roots\.chairs"):
-        build_flow_mix(FlowMixSettings(parts=ABLATION_MIX, roots={}))
+        build_flow_mix(FlowMixSettings(parts=(FlowPart(name="chairs/train"),), roots={}))
 
 
 def test_settings_reject_unknown_names():

@@ -26,7 +26,6 @@ from midway_hub.training.data.synthetic import (
     held_out_seeds,
     render_moments,
     render_pairs,
-    world_sheet,
 )
 from midway_hub.training.data.synthetic.scenes import WorldPairs, Worlds
 from midway_hub.training.data.synthetic.surfaces import FAMILIES, atlas, make_tiles
@@ -284,12 +283,6 @@ def test_motion_blur_follows_the_motion():
     kept_x, kept_y = across_x[1] / across_x[0], across_y[1] / across_y[0]
     moved = along.amax(dim=1) > 3
     assert ((kept_x < kept_y) == (along[:, 0] > along[:, 1]))[moved].float().mean() > 0.8
-
-
-def test_sheet_has_five_panels_per_scene():
-    sheet = world_sheet(WORLD, range(3), columns=2, zoom=2)
-    assert sheet.size == (2 * 2 * (5 * 64 + 4), 2 * 2 * (48 + 4))
-    assert len(sheet.getcolors(1 << 20)) > 500
 
 
 @pytest.mark.parametrize(
