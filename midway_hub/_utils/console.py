@@ -323,9 +323,9 @@ def step_bars(*, enabled: bool = True) -> Iterator[Callable[..., None]]:
 
 
 @contextmanager
-def job_bars(*, enabled: bool = True) -> Iterator[Callable[[JobProgress], None]]:
+def job_bars() -> Iterator[Callable[[JobProgress], None]]:
     """Show how many files are done, and the progress of the current one, as `step_bars` does."""
-    with _bars(enabled) as bars, step_bars(enabled=enabled and bars is None) as tell:
+    with _bars(enabled=True) as bars, step_bars(enabled=bars is None) as tell:
         tasks = [bars.add_task("files", total=None), bars.add_task("", total=None)] if bars else []
 
         def update(event: JobProgress) -> None:

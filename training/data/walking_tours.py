@@ -1,6 +1,6 @@
 """How to obtain Walking Tours, and checks of local copies of it and of BDD100K. Nothing is downloaded."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -120,12 +120,11 @@ class FolderCheck:
         return "\n".join([*self.remarks, table])
 
 
-def check_walking_tours(folder: str | Path, *, progress: Callable[[str], None] | None = None) -> FolderCheck:
+def check_walking_tours(folder: str | Path) -> FolderCheck:
     """Check a folder of Walking Tours videos.
 
     Args:
         folder: Contains the videos, either named as in `instructions()` or with their YouTube id in the name.
-        progress: Called with a file's name before it is opened.
 
     Raises:
         FileNotFoundError: The folder does not exist.
@@ -137,22 +136,17 @@ def check_walking_tours(folder: str | Path, *, progress: Callable[[str], None] |
         if path is None:
             results.append(Found(tour.name, remarks=("missing",)))
             continue
-        if progress:
-            progress(path.name)
         results.append(check_video(tour.name, path, EXPECTED_TOUR))
     return FolderCheck(tuple(results))
 
 
-def check_bdd100k(
-    folder: str | Path, *, split: str = "train", samples: int = 20, progress: Callable[[str], None] | None = None
-) -> FolderCheck:
+def check_bdd100k(folder: str | Path, *, split: str = "train", samples: int = 20) -> FolderCheck:
     """Check a folder of BDD100K videos: count the files, and open a sample of them.
 
     Args:
         folder: The folder of a split (`bdd100k/videos/train`), or its parent.
         split: train, val or test, or another common name for one of them.
         samples: Number of videos to open, spread evenly over the sorted files.
-        progress: Called with a file's name before it is opened.
 
     Raises:
         ValueError: There is no such split, or `samples` is negative.
@@ -175,8 +169,6 @@ def check_bdd100k(
     # Open some of them
     results = []
     for index in np.unique(np.linspace(0, len(files) - 1, samples if files else 0).astype(int)):
-        if progress:
-            progress(files[index].name)
         results.append(check_video(files[index].name, files[index], EXPECTED_BDD_CLIP))
     return FolderCheck(tuple(results), remarks)
 

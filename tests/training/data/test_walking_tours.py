@@ -39,11 +39,9 @@ def test_empty_folder_misses_every_tour(tmp_path):
 def test_tours_are_found_by_name_or_id(tmp_path, clip):
     shutil.copy(clip, tmp_path / "Venice.MP4")
     shutil.copy(clip, tmp_path / "a walk [_NmYvuEILw4].mkv")
-    opened = []
-    check = check_walking_tours(tmp_path, progress=opened.append)
+    check = check_walking_tours(tmp_path)
     found = {video.name: video.path.name for video in check.videos if video.path}
     assert found == {"venice": "Venice.MP4", "zurich": "a walk [_NmYvuEILw4].mkv"}
-    assert opened == ["Venice.MP4", "a walk [_NmYvuEILw4].mkv"]
 
 
 def test_unexpected_properties_are_reported(tmp_path, clip):
