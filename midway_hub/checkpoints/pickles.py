@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from midway_hub._utils.files.atomic import whole_file
+from midway_hub._utils.files.arrays import save_npz
 from midway_hub._utils.files.pickles import ConversionError
 from midway_hub.hub.credits import Origin
 from midway_hub.migrations.pickles import Key, PickledNetwork, read_own_pickle
@@ -49,8 +49,7 @@ def _write_results(results: dict[Key, dict[str, np.ndarray]], out: Path, *, over
     arrays = {"/".join([*key, name]): array for key, result in results.items() for name, array in result.items()}
     if any(array.dtype.hasobject for array in arrays.values()):
         raise TypeError("an array contains objects")
-    with whole_file(out) as partial, partial.open("wb") as stream:
-        np.savez_compressed(stream, **arrays)  # type: ignore[arg-type]
+    save_npz(out, **arrays)
     return {"file": str(out), "results": len(results), "arrays": len(arrays)}
 
 

@@ -30,6 +30,7 @@ from torch import Tensor, nn
 from midway_hub._utils.files.atomic import remove_partials, whole_folder
 from midway_hub._utils.files.changes import differences
 from midway_hub._utils.files.deletion import delete_tree
+from midway_hub._utils.files.hashes import hash_file
 from midway_hub._utils.files.json import read_json
 from midway_hub._utils.files.listing import entries
 from midway_hub.models.storage.states import without_published_weights
@@ -229,9 +230,8 @@ def verify(folder: Path) -> dict[str, Any]:
             raise CheckpointError(f"{folder} is damaged: {name} is missing")
         if path.stat().st_size != size:
             raise CheckpointError(f"{path} is damaged: {path.stat().st_size} bytes instead of {size}")
-        with path.open("rb") as file:
-            if hashlib.file_digest(file, "sha256").hexdigest() != digest:
-                raise CheckpointError(f"{path} is damaged: sha256 mismatch")
+        if hash_file(path) != digest:
+            raise CheckpointError(f"{path} is damaged: sha256 mismatch")
     return manifest
 
 

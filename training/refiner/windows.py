@@ -14,15 +14,15 @@ from typing import Self
 import numpy as np
 import torch
 from PIL import Image, ImageChops, ImageDraw, ImageEnhance, ImageFilter, ImageOps
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
 from scipy import ndimage
 from torch import Tensor
 
-from midway_hub._utils.files.atomic import whole_file
 from midway_hub.media.picture_files import opened_picture, read_picture
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.tracking.objects.appearance import CELLS, View
 from midway_hub.tracking.regions import Window, box_centre, box_extent, box_of
+from midway_hub.training.tasks.small_networks import save_tensors
 
 ROWS = 16  # patches along each side of a window
 SIDE = 224  # pixels of a window
@@ -110,8 +110,7 @@ class StoredWindow:
         return cls(**load_file(file))
 
     def save(self, file: Path) -> None:
-        with whole_file(file) as partial:
-            save_file({name: values.contiguous() for name, values in vars(self).items()}, partial)
+        save_tensors(vars(self), file)
 
 
 @torch.inference_mode()

@@ -1,9 +1,9 @@
 """Noticing that the weights that a run reads, such as `start.weights`, are no longer those that it began with."""
 
-import hashlib
 from pathlib import Path
 
 from midway_hub._utils.files.changes import flatten
+from midway_hub._utils.files.hashes import hash_file
 from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.media.finding import files_in
 from midway_hub.training.configuration.text import ConfigError
@@ -61,8 +61,5 @@ def _weights_of(config: Configuration) -> dict[str, str]:
 
 def _checksums(weights: str | Path) -> list[str]:
     path = Path(weights).expanduser()
-    checksums = []
-    for file in [path] if path.is_file() else files_in(path, WEIGHT_SUFFIXES):
-        with file.open("rb") as stream:
-            checksums.append(hashlib.file_digest(stream, "sha256").hexdigest())
-    return checksums
+    files = [path] if path.is_file() else files_in(path, WEIGHT_SUFFIXES)
+    return [hash_file(file) for file in files]

@@ -4,7 +4,6 @@ The encoder, the dynamics and each head are loaded separately, either completely
 """
 
 import dataclasses
-import hashlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from midway_hub import MidwayConfig, MidwayNetwork, load_encoder
+from midway_hub._utils.files.hashes import hash_file
 from midway_hub._utils.files.json import read_json, write_json
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.models.encoders.conv import ConvConfig, ConvNetwork
@@ -225,7 +225,7 @@ def open_checkpoint(start: ContinuedSettings, *, local_files_only: bool = False)
     report = network.load_report if isinstance(network, MidwayNetwork) else None
     file_hashes = {} if report is None else dict(report.sha256)
     if heads_file is not None:
-        file_hashes[heads_file.name] = hashlib.sha256(heads_file.read_bytes()).hexdigest()
+        file_hashes[heads_file.name] = hash_file(heads_file)
     identity = {
         "weights": name if report is None else report.source,
         "commit": None if report is None else report.commit,

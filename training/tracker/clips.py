@@ -6,10 +6,9 @@ from pathlib import Path
 from typing import Self
 
 import torch
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
 from torch import Tensor
 
-from midway_hub._utils.files.atomic import whole_file
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing import IMAGENET
 from midway_hub.tracking.points.descriptors import FeatureMap
@@ -17,6 +16,7 @@ from midway_hub.tracking.points.flow_tracker import FLOW_SCALE, StreamingFlow
 from midway_hub.training.data.collages.clips import draw_clip
 from midway_hub.training.data.collages.materials import Materials
 from midway_hub.training.data.sampler import generator
+from midway_hub.training.tasks.small_networks import save_tensors
 
 SIZE = (168, 252)  # height and width in pixels
 FRAMES = 24
@@ -61,5 +61,4 @@ def write_clip(
     if encoder is not None:
         tensors["features"] = torch.cat([FeatureMap.of_encoder(encoder, frame).features for frame in frames]).half()
 
-    with whole_file(file) as partial:
-        save_file({name: values.contiguous() for name, values in tensors.items()}, partial)
+    save_tensors(tensors, file)

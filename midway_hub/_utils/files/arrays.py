@@ -22,7 +22,7 @@ def save_npy(path: Path, array: np.ndarray) -> None:
         write_npy(file, array)
 
 
-def save_npz(path: Path, **arrays: Any) -> None:
+def save_npz(path: Path, /, **arrays: Any) -> None:
     """Write arrays as a compressed .npz."""
     with whole_file(path) as partial, partial.open("wb") as file:
         np.savez_compressed(file, **arrays)

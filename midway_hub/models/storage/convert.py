@@ -18,6 +18,7 @@ from torch import Tensor
 from midway_hub._utils.files.addresses import local_path
 from midway_hub._utils.files.arrays import safetensors_header
 from midway_hub._utils.files.atomic import refuse_irregular, whole_file, whole_folder
+from midway_hub._utils.files.hashes import hash_file
 from midway_hub._utils.files.json import write_json
 from midway_hub._utils.files.pickles import ConversionError, Inert, UnsafePickleError, load_checkpoint
 from midway_hub._utils.messages import shown
@@ -157,8 +158,7 @@ def _describe_source(source: Path, tensors: Iterable[Tensor]) -> dict[str, str |
         raise ConversionError(
             f"{source} is smaller than its tensors require: they share storage. Download the file again"
         )
-    with source.open("rb") as file:
-        return {"file": source.name, "sha256": hashlib.file_digest(file, "sha256").hexdigest(), "bytes": size}
+    return {"file": source.name, "sha256": hash_file(source), "bytes": size}
 
 
 # Accounting for every key
