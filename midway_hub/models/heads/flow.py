@@ -240,10 +240,6 @@ class FrameFeatures(TensorRecord):
     context: Tensor
     coarser: FrameFeatures | None = None
 
-    def rolled(self, count: int) -> FrameFeatures:
-        """Return a copy with the last `count` frames of the batch in front."""
-        return self.map(lambda maps: maps.roll(count, 0))
-
 
 def bounded_scale(raw: Tensor, bounds: tuple[float, float]) -> Tensor:
     """Map the head's raw scale s to a Laplacian's scale (b - a) · sigmoid(s) + a in pixels, in fp32."""
