@@ -21,7 +21,7 @@ from midway_hub.cli import app
 from midway_hub.models.heads import base as heads
 from midway_hub.training.data.flow import FLOW_DATASETS
 from midway_hub.training.data.flow import registry as datasets
-from midway_hub.training.methods import METHODS
+from midway_hub.training.methods import all_methods
 
 WALKTHROUGHS = {"extending.md", "training.md", "finetuning.md", "data.md", "datasets.md"}
 """Pages whose blocks build on each other. On all others, each block must run by itself."""
@@ -87,7 +87,7 @@ def folder(example_files, tmp_path, monkeypatch):
     monkeypatch.setattr(torch.hub, "load", lambda repository, *args, **kwargs: load(*args, **kwargs))
     heads.head_classes("flow")  # imports the built-in heads, which must stay registered
     with ExitStack() as stack:
-        for known in (METHODS, FLOW_DATASETS, datasets._SETS, registry.lookup.ENTRIES, heads._registry["flow"]):
+        for known in (all_methods(), FLOW_DATASETS, datasets._SETS, registry.lookup.ENTRIES, heads._registry["flow"]):
             stack.enter_context(patch.dict(known))
         yield Path.cwd()
 

@@ -53,7 +53,7 @@ from midway_hub.training.engine.processes import Collectives, make_fabric
 from midway_hub.training.engine.resources import USABLE_FRACTION
 from midway_hub.training.engine.step import OptimizerStep, _Forward
 from midway_hub.training.evaluation.patch_flow import flow_scores
-from midway_hub.training.methods import METHODS
+from midway_hub.training.methods import all_methods
 from midway_hub.training.recipes import kind_of
 from midway_hub.training.report.audit_page import write_audit
 from midway_hub.training.runs.run import kind
@@ -442,7 +442,9 @@ EVALUATIONS = {
 }
 EVALUATE_ON = "--dataset world --scenes 1 --scene-size 32x32 -s textures.tiles=2 --previews 0 --device cuda"
 STEPS = {
-    **{name: (f"small/{name}", f"{SCENES} {PAIRS} {OWN_SETTINGS.get(name, NETWORK)}") for name in sorted(METHODS)},
+    **{
+        name: (f"small/{name}", f"{SCENES} {PAIRS} {OWN_SETTINGS.get(name, NETWORK)}") for name in sorted(all_methods())
+    },
     "paper": ("paper/bdd_vits", PAPER),
     "paper, augmented on the device": ("paper/bdd_vits", f"{PAPER} data.augment=auto"),
     "flow": ("paper/flow_vits", f"{UNTRAINED} data.parts=[] data.crop=[64,64]"),
@@ -491,7 +493,7 @@ SCENARIOS = {
         finetune, "segmentation", "segmentation_synthetic_small start.model.patch_size=16"
     ),
 }
-SLOW_SCENARIOS = {f"nano/{name}": partial(nano, f"nano/{name}", "") for name in METHODS}  # run only by name
+SLOW_SCENARIOS = {f"nano/{name}": partial(nano, f"nano/{name}", "") for name in all_methods()}  # run only by name
 SEEN = None  # what the simulated device has recorded
 
 

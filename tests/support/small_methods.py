@@ -4,7 +4,7 @@ import torch
 
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.training.engine.protocol import RunLength
-from midway_hub.training.methods import METHODS, make_method
+from midway_hub.training.methods import all_methods, make_method
 
 VIT = {"embed_dim": 48, "depth": 3, "num_heads": 4, "image_size": 32, "patch_size": 8}
 LINE = RunLength(steps=20, steps_per_epoch=10, batch_size=4, visits_per_step=4)
@@ -40,7 +40,7 @@ def tiny_overrides(name):
 
 def frozen_for_three_steps(name):
     """Return the overrides with which the last layer of a head, if it starts frozen, is so for three steps."""
-    if "freeze_last_layer_epochs" not in METHODS[name].settings.model_fields:
+    if "freeze_last_layer_epochs" not in all_methods()[name].settings.model_fields:
         return []
     return ["method.freeze_last_layer_epochs=3", "data.epoch_pairs=4"]  # an epoch is one step
 

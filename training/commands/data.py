@@ -63,10 +63,10 @@ def check_pack(
 
     Exits with 1 if anything is damaged.
     """
-    from midway_hub.training.data import packs
+    from midway_hub.training.data.packs.source import verify
 
     with console.step_bars() as bars:
-        report = packs.verify(folder, processes=processes, progress=lambda done, total: bars("checking", done, total))
+        report = verify(folder, processes=processes, progress=lambda done, total: bars("checking", done, total))
     console.say(report.text)
     if not report.ok:
         raise typer.Exit(1)

@@ -21,7 +21,8 @@ from midway_hub._utils.files.changes import as_json
 from midway_hub._utils.files.deletion import delete_files
 from midway_hub._utils.files.json import read_json
 from midway_hub._utils.files.reuse import IDENTITY, claim
-from midway_hub.inference.core.array_files import StorageError, remove_leftovers
+from midway_hub._utils.files.scratch import remove_leftovers
+from midway_hub.inference.core.array_files import StorageError
 from midway_hub.media.identity import files_identity
 from midway_hub.media.video import FrameReader, VideoError, open_video
 from midway_hub.models.processing.validation import need_finite

@@ -22,7 +22,8 @@ from safetensors import SafetensorError, safe_open
 from midway_hub._utils.files.deletion import delete_files
 from midway_hub._utils.files.json import DamagedFileError, damaged
 from midway_hub._utils.files.names import fitting
-from midway_hub.inference.core.array_files import Spool, remove_leftovers
+from midway_hub._utils.files.scratch import remove_leftovers
+from midway_hub.inference.core.array_files import Spool
 from midway_hub.training.data.clip import Clip, Gap, IndexedVideo, SampleError
 from midway_hub.training.data.needs import PAIR, Frames
 from midway_hub.training.data.packs.layout import contained_name

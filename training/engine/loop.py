@@ -19,9 +19,10 @@ from midway_hub._utils.launch import cores_per_process
 from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.engine.checkpoint import Best, Checkpoint
 from midway_hub.training.engine.feed import Feed
-from midway_hub.training.engine.processes import EXIT_CODE, Cancelled, Collectives, Interrupt
+from midway_hub.training.engine.processes import Cancelled, Collectives, Interrupt
 from midway_hub.training.engine.protocol import Batch, Monitor, Probe, Run, Trainable
 from midway_hub.training.engine.random_state import RandomState, preserved, seed_all
+from midway_hub.training.engine.requeue import EXIT_CODE
 from midway_hub.training.engine.resources import (
     describe_gpu,
     describe_host,

@@ -25,7 +25,6 @@ from midway_hub.models.running.devices import checked_device, choose_device
 from midway_hub.models.running.precision import native_bfloat16
 from midway_hub.training.engine import cluster
 from midway_hub.training.engine.numerics import configure_numerics, preserved_numerics
-from midway_hub.training.engine.requeue import EXIT_CODE as EXIT_CODE
 from midway_hub.training.engine.requeue import SCHEDULER_SIGNALS, exit_while_blocked
 from midway_hub.training.engine.settings import EngineSettings
 

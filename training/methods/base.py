@@ -441,7 +441,7 @@ _methods: dict[str, type[Method]] = {}  # those that have been imported
 
 
 def all_methods() -> dict[str, type[Method]]:
-    """Return `METHODS`: the registered methods by name, including those of plugins. This imports the baselines."""
+    """Return the registered methods by name, including those of plugins. This imports the baselines."""
     import_module(BASELINES)
     return _methods
 

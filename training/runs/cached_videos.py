@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.files.json import read_json, write_json
+from midway_hub._utils.files.scratch import remove_leftovers
 from midway_hub._utils.progress import told
-from midway_hub.inference.core.array_files import remove_leftovers
 from midway_hub.media.video import VideoError
 from midway_hub.models.encoders.config import FrozenEncoderConfig
 from midway_hub.training import migrations

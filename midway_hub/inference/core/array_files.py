@@ -15,7 +15,6 @@ from safetensors import safe_open
 from midway_hub._utils.files.arrays import safetensors_header, write_npy
 from midway_hub._utils.files.atomic import publish
 from midway_hub._utils.files.json import load_json
-from midway_hub._utils.files.scratch import remove_leftovers as remove_leftovers
 from midway_hub._utils.files.scratch import scratch_folder
 from midway_hub.media.checksums import BLANK, CHECKSUM, INPUT_CHECKSUM, fill_checksum
 from midway_hub.media.sources import StrPath

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any
 from midway_hub.media.frames import load_clips, load_frame, load_frames
 from midway_hub.models.processing.geometry import Geometry, Placement
 from midway_hub.models.processing.normalisation import IMAGENET, Normalisation
-from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 if TYPE_CHECKING:
     from midway_hub.models.processing.processor import (
@@ -32,8 +31,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "IMAGENET",
-    "IMAGENET_MEAN",
-    "IMAGENET_STD",
     "Geometry",
     "MidwayImageProcessor",
     "MidwayInputs",

@@ -18,8 +18,6 @@ from transformers import AutoImageProcessor, PreTrainedConfig
 from midway_hub.media.arrays import unit_pixels
 from midway_hub.models.outputs import FlowOutput
 from midway_hub.models.processing import (
-    IMAGENET_MEAN,
-    IMAGENET_STD,
     Geometry,
     MidwayImageProcessor,
     load_clips,
@@ -27,6 +25,7 @@ from midway_hub.models.processing import (
     load_frames,
     register_image_processor,
 )
+from midway_hub.registry import IMAGENET_MEAN, IMAGENET_STD
 
 SIZES = [(1, 1), (1, 40), (16, 16), (17, 31), (101, 67), (436, 1024), (375, 1242), (500, 700), (239, 3), (64, 48)]
 FITS = [("pad", None), ("resize", (48, 80)), ("shortest", 40), ("contain", (64, 50)), ("crop", 48)]

@@ -15,7 +15,7 @@ from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.engine.settings import EngineSettings
 from midway_hub.training.engine.step import OptimizerStep
 from midway_hub.training.engine.whole_batch import WholeBatch, batch_draw, batch_share
-from midway_hub.training.methods import METHODS
+from midway_hub.training.methods import all_methods
 from midway_hub.training.methods.baselines.cmp import bin_loss
 from midway_hub.training.tasks.flow import FlowSettings, FlowTask
 from midway_hub.training.tasks.segmentation import SegmentationSettings, SegmentationTask
@@ -135,7 +135,7 @@ def test_bin_loss_counts_all_passes():
         with counts.sharing(1):
             total += bin_loss(logits[part], flow[part], LABELLED[part], largest=2)
     torch.testing.assert_close(total, bin_loss(logits, flow, LABELLED, largest=2))
-    assert METHODS["cmp"].counts_pixels
+    assert all_methods()["cmp"].counts_pixels
 
 
 def test_share_outside_a_step():

@@ -15,7 +15,7 @@ from midway_hub import load_encoder
 from midway_hub.training.configuration.settings import Settings
 from midway_hub.training.data.needs import Crops, Frames, Needs, Views
 from midway_hub.training.engine.protocol import StepOutput
-from midway_hub.training.methods import METHODS, HubMethod, register
+from midway_hub.training.methods import HubMethod, all_methods, register
 from midway_hub.training.methods.base import hub_network
 from midway_hub.training.methods.optimization import AdamWSettings
 from midway_hub.training.recipes import list_recipes
@@ -23,7 +23,7 @@ from midway_hub.training.runs.preparation import trace_run
 from midway_hub.training.runs.pretraining import build_parts, pretrain
 from midway_hub.training.runs.pretraining_config import RunConfig, load_config, parse_config
 
-NAMES = sorted(METHODS)
+NAMES = sorted(all_methods())
 RUNS = [pytest.param(name, marks=[] if name in ("midway", "cmp") else pytest.mark.whole) for name in NAMES]
 """All methods; `make test` takes steps of one that trains on pairs and of one that trains on feature maps."""
 CPU = torch.device("cpu")
@@ -144,12 +144,12 @@ def test_every_setting_is_read_and_traced_losses_have_formulas(name, monkeypatch
     monkeypatch.setattr(Settings, "__getattribute__", recording)
     steps(config, 1)
     trace = trace_run(config)
-    if "milestones" in METHODS[name].settings.model_fields:
+    if "milestones" in all_methods()[name].settings.model_fields:
         steps(tiny(name, "method.milestones=[]"), 1)
     if name == "midway":  # only projected dynamics are augmented
         steps(tiny(name, "model.projection_dim=10", "model.position_dim=6", "model.midway_depth=2"), 1)
     monkeypatch.undo()
-    method = METHODS[name]
+    method = all_methods()[name]
     for section in (method.settings, method.views, method.oddities):
         seen = set().union(*(fields for kind, fields in read.items() if issubclass(kind, section) or kind is section))
         loop = {"lr_counts_repeats", "epochs_advance_by_repeats", "same_seed_on_every_rank", "authors_ranks"}
@@ -249,7 +249,7 @@ def middle():
             return MiddleNetwork(hub_network(model, self.name, target_network="shared"))
 
     yield _Registered(Middle)
-    del METHODS["middle"]
+    del all_methods()["middle"]
 
 
 @pytest.mark.whole
@@ -274,5 +274,5 @@ def test_duplicate_method_name_raises(middle):
 
 
 def test_methods_is_a_dict():
-    assert type(METHODS) is dict
-    assert {"midway", "croco"} < METHODS.copy().keys()
+    assert type(all_methods()) is dict
+    assert {"midway", "croco"} < all_methods().copy().keys()

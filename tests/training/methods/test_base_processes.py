@@ -14,10 +14,10 @@ from small_methods import tiny_overrides
 from training_runs import finish
 
 from midway_hub.models.storage.convert import convert_checkpoint
-from midway_hub.training.methods import METHODS
+from midway_hub.training.methods import all_methods
 
 pytestmark = pytest.mark.slow
-NAMES = sorted(METHODS)
+NAMES = sorted(all_methods())
 MEET_IN_A_BATCH = ("dora", "tcore", "poodle", "cmp")
 """Methods whose samples meet within a micro-batch (thresholds, masks), or whose network draws (sub-crops, guides), each
 process for itself: two are not one."""

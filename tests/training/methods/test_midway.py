@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from midway_hub import MidwayConfig, MidwayNetwork
 from midway_hub.training.configuration.settings import Compat
 from midway_hub.training.engine.protocol import RunLength
-from midway_hub.training.methods import METHODS, make_method
+from midway_hub.training.methods import all_methods, make_method
 from midway_hub.training.methods.optimization import clip_per_tensor
 
 MODEL = {"embed_dim": 32, "depth": 4, "num_heads": 2, "image_size": 48, "levels": [2, 1, 0], "motion_dim": 16}
@@ -476,7 +476,7 @@ def test_architecture_accepts_config_object():
     ("arguments", "message"),
     [
         ({"name": "mae"}, "unknown method 'mae'"),
-        ({"name": "dino", "settings": METHODS["midway"].settings()}, "settings of method 'midway'"),
+        ({"name": "dino", "settings": all_methods()["midway"].settings()}, "settings of method 'midway'"),
         ({"model": {"target_network": "shared"}}, "method midway needs target_network 'ema', got 'shared'"),
         ({"model": {"dynamics": False}}, "method midway trains dynamics, but model.dynamics is false"),
         ({"model": {"drop_path_rate": 0.1}}, "use method.drop_path instead"),

@@ -14,14 +14,14 @@ from training_runs import last_weights
 from midway_hub.media.video.writer import write_video
 from midway_hub.training.data.flow_provider.providers import PeerFlow
 from midway_hub.training.evaluation.probes.learning import SPREAD
-from midway_hub.training.methods import METHODS
+from midway_hub.training.methods import all_methods
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.cmp_validation import NEAREST_ERROR, NETWORK_ERROR
 from midway_hub.training.runs.pretraining import Pretraining, make_trainable
 from midway_hub.training.runs.pretraining_config import load_config, make_plan
 from midway_hub.training.runs.validation import Validation
 
-NAMES = sorted(set(METHODS) - {"latent_dynamics", "projected_dynamics"})  # these two train no encoder
+NAMES = sorted(set(all_methods()) - {"latent_dynamics", "projected_dynamics"})  # these two train no encoder
 QUICK = ("data.path=clip.mp4", "data.visits_per_step=2", "steps=3", "engine.checkpoint_every_steps=2")
 
 

@@ -14,7 +14,7 @@ from tiny_networks import make_minimal_net, make_tiny_net
 from training_runs import SMALL, command, finish, kill_after, last_weights, without_plots
 
 from midway_hub.media.video.writer import write_video
-from midway_hub.training.methods import METHODS
+from midway_hub.training.methods import all_methods
 
 SCENES = "data.world={size: [64, 64], textures: {tiles: 4, tile_size: 64}}"
 DPT = "task.head={layer_dims: [8, 8, 8, 8], feature_dim: 8, last_dim: 8}"
@@ -27,7 +27,7 @@ CLIP = ("data.path=clip.mp4", "data.visits_per_step=2")
 RUNS = {
     **{
         name: ("pretrain", f"small/{name}", *tiny_overrides(name), *frozen_for_three_steps(name))
-        for name in sorted(METHODS)
+        for name in sorted(all_methods())
     },
     "continued": ("pretrain", "smoke", SCENES, *CONTINUED, "data.workers=0", "start.weights=./start/minimal"),
     "flow": ("flow", "flow_synthetic_small", *SMALL, DPT, "start.weights=./start/tiny"),
@@ -37,7 +37,7 @@ RUNS = {
 SLOW_RUNS = {
     **{
         f"nano/{name}": ("pretrain", f"nano/{name}", *CLIP)
-        for name in sorted(METHODS.keys() - {"latent_dynamics", "projected_dynamics"})  # these train no encoder
+        for name in sorted(all_methods().keys() - {"latent_dynamics", "projected_dynamics"})  # these train no encoder
     },
     "pyramid": ("flow", "flow_pyramid", *SMALL, "evaluation.every_steps=0", "start.weights=./start/tiny"),
 }

@@ -19,7 +19,7 @@ from midway_hub.models.storage.convert import convert_checkpoint
 from midway_hub.models.storage.states import without_published_weights
 from midway_hub.training.configuration.text import ConfigError
 from midway_hub.training.engine.settings import ConfigurationChangedError
-from midway_hub.training.methods import METHODS
+from midway_hub.training.methods import all_methods
 from midway_hub.training.methods.baselines.backbone import BackboneMethod
 from midway_hub.training.report.record import read_run
 from midway_hub.training.runs.pretraining import Pretraining, build_parts, make_trainable, pretrain
@@ -59,7 +59,7 @@ def told(config):
 
 @pytest.mark.matrix(keep=4)
 @pytest.mark.whole
-@pytest.mark.parametrize("name", sorted(set(METHODS) - {"projected_dynamics"}))  # see test_cached_videos.py
+@pytest.mark.parametrize("name", sorted(set(all_methods()) - {"projected_dynamics"}))  # see test_cached_videos.py
 def test_every_method_continues_from_released_weights(name):
     parts = build_parts(small(name, PICO))
     method, released = parts.method, MidwayNetwork.from_pretrained("midway_pico")
@@ -79,7 +79,7 @@ def test_every_method_continues_from_released_weights(name):
 
 
 @pytest.mark.matrix(keep=4)
-@pytest.mark.parametrize("name", sorted(METHODS))
+@pytest.mark.parametrize("name", sorted(all_methods()))
 def test_every_method_loads_its_own_heads(name, tmp_path):
     before = method_of(small(name, "seed=1"))
     with torch.no_grad():
@@ -94,7 +94,9 @@ def test_every_method_loads_its_own_heads(name, tmp_path):
     assert after.continued.alone == 0
 
 
-@pytest.mark.parametrize("name", sorted(name for name, each in METHODS.items() if issubclass(each, BackboneMethod)))
+@pytest.mark.parametrize(
+    "name", sorted(name for name, each in all_methods().items() if issubclass(each, BackboneMethod))
+)
 def test_backbone_methods_load_convolutional_encoder(name, tmp_path):
     torch.manual_seed(3)
     encoder = ConvNetwork(ConvConfig(timm="resnet10t"))

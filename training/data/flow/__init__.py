@@ -3,7 +3,6 @@
 from midway_hub.training.data.flow.augment import FlowAugment, augment_flow
 from midway_hub.training.data.flow.builtin import PhotographedFlow, WorldFlow
 from midway_hub.training.data.flow.files import FileForm, FlowDataset, FlowSample, FlowSet, PairFiles, PairList
-from midway_hub.training.data.flow.folders import folder_pairs
 from midway_hub.training.data.flow.mixtures import (
     PAPER_MIX,
     FlowCheck,
@@ -43,6 +42,5 @@ __all__ = [
     "build_flow_mix",
     "check_flow_datasets",
     "check_flow_name",
-    "folder_pairs",
     "register_flow_dataset",
 ]

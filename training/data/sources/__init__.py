@@ -54,7 +54,7 @@ def build_source(
         )
 
     if settings.source == "pack":
-        from midway_hub.training.data.packs import PackSource
+        from midway_hub.training.data.packs.source import PackSource
 
         return PackSource(path, gap, frames=frames)
 

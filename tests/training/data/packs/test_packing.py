@@ -14,7 +14,8 @@ from pack_clips import contents, die_at_seven, pack_in_process, processes_of, wr
 from video_clips import packet_places, write_clip
 
 from midway_hub.training.data.clip import SampleError
-from midway_hub.training.data.packs import PackError, PackSettings, PackSource, pack, verify
+from midway_hub.training.data.packs import PackError, PackSettings, pack
+from midway_hub.training.data.packs.source import PackSource, verify
 from midway_hub.training.data.settings import GapSettings
 
 FORMS = ("jpeg", "h264")

@@ -15,8 +15,9 @@ from video_clips import number_of, write_song
 from midway_hub.media.samples import sample_clip
 from midway_hub.media.video import open_video
 from midway_hub.training.data.clip import ClipSource, SampleError
-from midway_hub.training.data.packs import PackError, PackSettings, PackSource, forecast, pack
+from midway_hub.training.data.packs import PackError, PackSettings, forecast, pack
 from midway_hub.training.data.packs.forecast import read_headers
+from midway_hub.training.data.packs.source import PackSource
 from midway_hub.training.data.settings import GapSettings
 from midway_hub.training.data.sources.videos import VideoSource
 

@@ -11,7 +11,8 @@ from shard_server import jpeg, serving, serving_s3, write_shards, write_tar
 from video_clips import number_of, write_clip
 
 from midway_hub.training.data.clip import SampleError
-from midway_hub.training.data.packs import PackSettings, PackSource, pack
+from midway_hub.training.data.packs import PackSettings, pack
+from midway_hub.training.data.packs.source import PackSource
 from midway_hub.training.data.sampler import mixed_order
 from midway_hub.training.data.settings import DataSettings, GapSettings
 from midway_hub.training.data.shards import remote

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from midway_hub.training.evaluation.probes.learning import ERROR, SPREAD, find_failures, measure_learning
-from midway_hub.training.methods import METHODS
+from midway_hub.training.methods import all_methods
 from midway_hub.training.runs.pretraining import make_trainable
 from midway_hub.training.runs.pretraining_config import load_config, make_plan
 
@@ -22,7 +22,7 @@ def batches():
     return [{"frames": torch.randn(2, 2, 3, 64, 64, generator=generator)} for _ in range(2)]
 
 
-@pytest.mark.parametrize("name", sorted(METHODS))
+@pytest.mark.parametrize("name", sorted(all_methods()))
 def test_every_method_is_measured(name, batches):
     method = method_of(name)
     metrics = measure_learning(method, batches)
