@@ -14,12 +14,16 @@ from midway_hub.cli.options import CacheDir, Json, Name, Offline, Revision
 from midway_hub.cli.results import show
 from midway_hub.registry import (
     DEFAULT_CHECKPOINT,
+    ENCODERS,
     FLOW_MODEL,
     HEAD_TASKS,
     PREDECESSORS,
     RECOMMENDED,
     TOYS,
     RegistryEntry,
+    get_entry,
+    list_heads,
+    list_models,
 )
 from midway_hub.registry.names import COMPLETED, NON_COMMERCIAL
 
@@ -46,7 +50,6 @@ def list_(
       midway-hub list --task flow
       midway-hub list '*vits*'
     """
-    from midway_hub.registry import ENCODERS, get_entry, list_heads, list_models
 
     entries = [get_entry(name) for name in list_models(pattern, task=task)]
     if as_json:

@@ -8,7 +8,7 @@ from typer import Argument, BadParameter, Option
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
 from midway_hub.cli.results import UNFINISHED, counted, describe_speed, exit_after_failures, show
-from midway_hub.media.sources import CLIPS, FILES
+from midway_hub.media.sources import CLIPS, FILES, find_clips
 from midway_hub.registry import DEFAULT_SIDE
 
 
@@ -264,7 +264,6 @@ def features(
     from midway_hub.jobs.file_job import model_of_folder
     from midway_hub.jobs.lerobot import extract_lerobot
     from midway_hub.media.outputs import output_suffix
-    from midway_hub.media.sources import find_clips
 
     # Check the options before anything is loaded.
     path = Path(out)
@@ -354,7 +353,6 @@ def motion(
     from midway_hub.inference.features.stages import feature_processor
     from midway_hub.jobs.features import extract_motion
     from midway_hub.jobs.file_job import model_of_folder
-    from midway_hub.media.sources import find_clips
 
     inputs = opt.fetched(inputs)
     path = Path(out)

@@ -39,7 +39,7 @@ from midway_hub.models.layers.flow import resized
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.processing.validation import need_finite
 from midway_hub.models.running.flow_baselines import FlowPeer
-from midway_hub.models.storage.identity import network_identity
+from midway_hub.models.storage.identity import network_identity, weights_digest
 
 logger = logging.getLogger("midway_hub")
 
@@ -297,6 +297,5 @@ def _describe_estimator(flow: MidwayNetwork | FlowPeer) -> Any:
     """Return what identifies a flow estimator in the record of a fit."""
     if not isinstance(flow, MidwayNetwork):
         return flow.settings
-    from midway_hub.models.storage.identity import weights_digest
 
     return {"kind": "flow head", "sha256": weights_digest(flow)}

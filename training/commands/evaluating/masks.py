@@ -203,7 +203,6 @@ def segment_motion(
     from midway_hub.models.motion_segmenter import MotionSegmenter
     from midway_hub.models.running.auxiliary import auxiliary_of
     from midway_hub.models.running.devices import choose_device
-    from midway_hub.registry import DEFAULT_CHECKPOINT
     from midway_hub.tracking.moving.segmenter_masks import SHORT_SIDE
     from midway_hub.training.data.flow_provider import FlowProviderSettings, open_flow_provider
     from midway_hub.training.evaluation import motion
