@@ -4,6 +4,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+DEFAULT_FPS = 25  # as in FFmpeg
+MAX_STATED_FPS = 1000  # from here on, a codec's header states the resolution of a clock and not a frame rate
+MAX_REORDER = 64  # frames by which a decoder can reorder packets
 _MAX_MISPLACEMENT = 3  # frames by which FFmpeg may misplace a time that MPEG-PS stores for several frames
 _MIN_STEPS = 3  # between times that are several frames apart; of fewer, the median may be a pause
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from typer import Argument, BadParameter, Option
+from typer import Argument, Option
 
 from midway_hub._utils import console
 from midway_hub.cli import options as opt
@@ -19,15 +19,6 @@ def _size_value(text: str | None) -> int | Literal["original"] | tuple[int, int]
     return opt.size_of(text, "--size must be a short side or HEIGHTxWIDTH in pixels, such as 224 or 224x224")
 
 
-def _checked_size(text: str | None) -> str | None:
-    """Report an invalid --size as a usage error."""
-    try:
-        _size_value(text)
-    except ValueError as error:
-        raise BadParameter(str(error).removeprefix("--size ")) from None
-    return text
-
-
 Output = Annotated[str, opt.file_or_folder_option("Output folder. For a single input, also a .npy or .npz file.")]
 Size = Annotated[str | None, opt.size_option(str(DEFAULT_SIDE))]
 SizeOrCrop = Annotated[
@@ -36,7 +27,7 @@ SizeOrCrop = Annotated[
         help=f"Resize frames to this short side in pixels, or '{opt.ORIGINAL}' for no resizing. HEIGHTxWIDTH, such as "
         "224x224, resizes them and crops their centre, so that all videos have one patch grid.",
         metavar="PIXELS",
-        callback=_checked_size,
+        callback=lambda text: opt.checked_size(text, _size_value),
         show_default=str(DEFAULT_SIDE),
         rich_help_panel=opt.INPUT_PANEL,
     ),

@@ -69,16 +69,16 @@ def size_option(default: str | bool = True) -> Any:
     return Option(
         help=f"Resize frames to this short side in pixels, or '{ORIGINAL}' for no resizing.",
         metavar="PIXELS",
-        callback=_checked_size,
+        callback=lambda text: checked_size(text, short_side),
         show_default=default,
         rich_help_panel=INPUT_PANEL,
     )
 
 
-def _checked_size(text: str | None) -> str | None:
-    """Report an invalid --size as a usage error, like the invalid values of numeric options."""
+def checked_size(text: str | None, parse: Callable[[str | None], object]) -> str | None:
+    """Report a --size that `parse` refuses as a usage error, like the invalid values of numeric options."""
     try:
-        short_side(text)
+        parse(text)
     except ValueError as error:
         raise BadParameter(str(error).removeprefix("--size ")) from None
     return text

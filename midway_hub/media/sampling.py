@@ -53,5 +53,10 @@ class EvenSamples(Sequence[int]):
         return self._start + math.ceil(range(self._length)[position] * self._stride - HALFWAY)
 
     def __contains__(self, number: Any) -> bool:
-        position = bisect_left(self, number)
-        return position < len(self) and self[position] == number
+        return is_among(number, self)
+
+
+def is_among(number: int, increasing: Sequence[int]) -> bool:
+    """Return whether a number is in an increasing sequence, by bisection."""
+    position = bisect_left(increasing, number)
+    return position < len(increasing) and increasing[position] == number

@@ -1,6 +1,7 @@
 """Images and clips that releases up to 0.5 misread, whose outputs have to be computed again."""
 
 import re
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -10,9 +11,30 @@ _WIDE_GAMUTS = (9, 11, 12)  # BT.2020, DCI-P3 and Display P3, as numbered in ITU
 _BT2020_OR_UNTAGGED = (2, 9)
 _HDR_TRANSFERS = (16, 18)  # PQ and HLG
 _IMAGE_DESCRIPTION = 270  # TIFF 6.0, section 8
+_SAMPLES_PER_PIXEL = 277
 _PLANAR_CONFIGURATION = 284
 _SEPARATE_PLANES = 2
 _HYPERSTACK = re.compile(r'(?s)channels=|slices=.*frames=|Size[CZ]="(?!1")|"shape": \[\d+(, \d+){3,}(?<!, [134])\]')
+
+
+def was_misread_by_0_4(path: Path) -> bool:
+    """Recognise deep images, TIFFs with a fourth band, and HDR video. Of a folder, it reads the first image."""
+    import av
+
+    if path.is_dir():
+        images = (file for file in path.iterdir() if file.suffix.lower() in Image.registered_extensions())
+        path = min((file for file in images if not file.name.startswith(".")), default=path)
+    with suppress(Exception), Image.open(path) as image:  # Pillow raises anything for other files
+        if image.format != "MPEG":
+            is_deep = image.mode.startswith(("I", "F")) or any(";16" in str(tile.args) for tile in image.tile)
+            return is_deep or getattr(image, "tag_v2", {}).get(_SAMPLES_PER_PIXEL, 1) > 3
+    with (
+        suppress(av.FFmpegError, OSError, ValueError),
+        av.open(str(path.absolute()), container_options={"protocol_whitelist": "file"}) as container,
+    ):
+        contexts = (stream.codec_context for stream in container.streams.video)
+        return any(context and context.color_trc in _HDR_TRANSFERS for context in contexts)
+    return False
 
 
 def was_misread_by_0_5(path: Path) -> bool:

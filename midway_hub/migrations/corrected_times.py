@@ -11,16 +11,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 from PIL import Image
 
-from midway_hub._utils.timestamps import has_early_pauses, repair_times
+from midway_hub._utils.timestamps import DEFAULT_FPS, MAX_REORDER, MAX_STATED_FPS, has_early_pauses, repair_times
 
 if TYPE_CHECKING:
     from av.container import InputContainer
     from av.video.stream import VideoStream
 
 _TOLERANCE = 1e-3  # seconds, to which some containers round their times
-_DEFAULT_FPS = 25
-_MAX_STATED_FPS = 1000  # from here on, a codec's header states the resolution of a clock
-_MAX_REORDER = 64  # frames
 
 
 def was_mistimed_by_0_7(path: Path) -> bool:
@@ -60,7 +57,7 @@ def _are_regular(times: np.ndarray, format: str, *, has_b_frames: bool) -> bool:
         return False
     reordering = np.abs(times.argsort() - np.arange(len(times))).max(initial=0)
     if has_b_frames:
-        return format != "avi" and 0 < reordering <= _MAX_REORDER
+        return format != "avi" and 0 < reordering <= MAX_REORDER
     return reordering == 0
 
 
@@ -77,10 +74,10 @@ def _has_other_times(container: InputContainer, stream: VideoStream) -> bool:
 
     # Seconds from one frame to the next, in 0.7 and where the times tell nothing
     tick = float(stream.time_base)
-    period = 1 / float(stream.average_rate or stream.guessed_rate or _DEFAULT_FPS)
+    period = 1 / float(stream.average_rate or stream.guessed_rate or DEFAULT_FPS)
     earlier = period if period < tick else round(period / tick) * tick
     stated = float(stream.codec_context.framerate or 0)
-    if container.format.flags & av.format.Flags.no_timestamps.value and 0 < stated < _MAX_STATED_FPS:
+    if container.format.flags & av.format.Flags.no_timestamps.value and 0 < stated < MAX_STATED_FPS:
         period = 1 / stated
 
     times = repair_times(shown, period / tick, decoded)[:-1] * tick

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from midway_hub._utils.timestamps import repair_times
+from midway_hub._utils.timestamps import DEFAULT_FPS, MAX_REORDER, MAX_STATED_FPS, repair_times
 from midway_hub._utils.urls import redact_urls
 from midway_hub.media.video.images import index_still
 from midway_hub.media.video.nal_units import NalUnits
@@ -257,10 +257,7 @@ def why(error: Exception) -> str:
 
 logger = logging.getLogger("midway_hub")
 
-_MAX_REORDER = 64
 _SUBTICKS = 1000  # per tick of the container, so that repaired times fit between two of its ticks
-_DEFAULT_FPS = 25  # as in FFmpeg
-_MAX_STATED_FPS = 1000  # from here on, a codec's header states the resolution of a clock and not a frame rate
 _PICTURES = ("_pipe", "image2")  # how FFmpeg's names of the formats of pictures end
 _PROFILED = ("apng", "png")
 ALPHA_DECODERS = {"vp8": "libvpx", "vp9": "libvpx-vp9"}  # FFmpeg's own decoders drop the alpha channel
@@ -303,7 +300,7 @@ def index_video(path: Path, stream: int | None = None) -> VideoIndex:
                 "%s states no frame rate, so it counts as %d frames per second; to give it one, run "
                 "`ffmpeg -r RATE -i FILE -c copy NEW.mp4`",
                 path,
-                _DEFAULT_FPS,
+                DEFAULT_FPS,
             )
         return VideoIndex(
             path=path,
@@ -358,14 +355,14 @@ def _is_raw(container: InputContainer) -> bool:
 def _stated_rate(video: VideoStream) -> Fraction | None:
     """Return the frame rate in the codec's own header, if it has one."""
     rate = video.codec_context.framerate
-    return _fraction(rate) if rate and rate < _MAX_STATED_FPS else None
+    return _fraction(rate) if rate and rate < MAX_STATED_FPS else None
 
 
 def _nominal_rate(video: VideoStream) -> Fraction:
     """Return the frame rate to assume where the frames' times do not tell it."""
     # Of a raw stream, FFmpeg's average rate is always its default, and so is its guess for high rates
     rate = _stated_rate(video) if _is_raw(video.container) else video.average_rate or video.guessed_rate
-    return _fraction(rate or _DEFAULT_FPS)
+    return _fraction(rate or DEFAULT_FPS)
 
 
 def _repaired(times: np.ndarray, decode_times: np.ndarray, video: VideoStream) -> tuple[Fraction, np.ndarray]:
@@ -510,7 +507,7 @@ def _in_display_order(packets: Packets, times: np.ndarray) -> bool:
     if not _is_increasing(times):
         return False
     rank = np.searchsorted(times, packets.pts[~packets.discard])
-    return bool(np.abs(rank - np.arange(len(rank))).max() <= _MAX_REORDER)
+    return bool(np.abs(rank - np.arange(len(rank))).max() <= MAX_REORDER)
 
 
 def _decode_times(path: Path, stream: int) -> list[tuple[int, int]]:

@@ -3,6 +3,7 @@
 from bisect import bisect_left
 from collections.abc import Sequence
 
+from midway_hub.media.sampling import is_among
 from midway_hub.media.video.reader import VideoIndex
 
 MAX_DELAY = 32  # packets after which the picture of one is surely out (no codec reorders by more than 16)
@@ -23,7 +24,7 @@ class Request:
         self._first = numbers[0]
         self._numbers = numbers
         self._is_complete = False
-        if iterated is not None and all(_is_among(number, iterated) for number in numbers):
+        if iterated is not None and all(is_among(number, iterated) for number in numbers):
             self._numbers = iterated
             self._is_complete = True
 
@@ -46,8 +47,3 @@ class Request:
         end = int(ordinals[[number, *self._numbers[max(0, count - MAX_DELAY) : count]]].max()) + 1
         is_worthwhile = count == len(self._numbers) or entries[self._numbers[count]] >= end + _MIN_SEEK
         return end if is_worthwhile else None
-
-
-def _is_among(number: int, increasing: Sequence[int]) -> bool:
-    position = bisect_left(increasing, number)
-    return position < len(increasing) and increasing[position] == number

@@ -10,6 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from midway_hub.models.layers.flow import doubled
 from midway_hub.models.processing import IMAGENET
 from midway_hub.tracking.objects.appearance import CELLS
 
@@ -110,12 +111,12 @@ class RefinerNetwork(nn.Module):
     def _on_cells(self, hidden: Tensor, logits: Tensor, colours: Tensor, masks: Tensor) -> Tensor:
         """Double the resolution of the patches' logits three times, and correct them each time."""
         fine = self.fine_stem(_channels_last(torch.cat([colours, 2 * masks - 1], 1)))
-        middle = self.middle(self.middle_stem(fine.relu()) + _doubled(self.to_middle(hidden)))
-        logits = _doubled(_doubled(logits) + self.middle_logits(middle))
+        middle = self.middle(self.middle_stem(fine.relu()) + doubled(self.to_middle(hidden)))
+        logits = doubled(doubled(logits) + self.middle_logits(middle))
 
         cues = _colour_cues(F.avg_pool2d(colours, 2), logits.detach().sigmoid())
-        fine = self.fine(fine + _doubled(self.to_fine(middle)) + self.colour_cues(_channels_last(cues)))
-        return _doubled(logits) + F.pixel_shuffle(self.cell_logits(fine), 2)
+        fine = self.fine(fine + doubled(self.to_fine(middle)) + self.colour_cues(_channels_last(cues)))
+        return doubled(logits) + F.pixel_shuffle(self.cell_logits(fine), 2)
 
 
 class Affinities:
@@ -151,7 +152,7 @@ def _colour_cues(colours: Tensor, masks: Tensor) -> Tensor:
     distances = []
     for weights in (masks**3, (1 - masks) ** 3):
         sums = F.avg_pool2d(_channels_last(torch.cat([colours * weights, weights], 1)), 2)
-        sums = _doubled(F.avg_pool2d(sums, 7, stride=1, padding=3))
+        sums = doubled(F.avg_pool2d(sums, 7, stride=1, padding=3))
         distances.append((colours - sums[:, :3] / (sums[:, 3:] + 1e-4)).square().sum(1, keepdim=True).sqrt())
     inside, outside = distances
     lead = outside - inside
@@ -163,10 +164,6 @@ def _log_distances(grid: tuple[int, int], device: torch.device) -> Tensor:
     rows, columns = (torch.arange(side, dtype=torch.float32, device=device) for side in grid)
     squares = (rows[:, None] - rows).square()[:, None, :, None] + (columns[:, None] - columns).square()[:, None]
     return squares.sqrt().log1p().flatten(2).flatten(0, 1)
-
-
-def _doubled(maps: Tensor) -> Tensor:
-    return F.interpolate(maps, scale_factor=2, mode="bilinear")
 
 
 def _channels_last(maps: Tensor) -> Tensor:
