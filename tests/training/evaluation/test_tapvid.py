@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from commands import run_training
 from PIL import Image
+from scene_clips import render_clip
 from tiny_networks import make_tiny_net
 
 from midway_hub import MidwayNetwork
@@ -19,7 +20,7 @@ from midway_hub.models.layers.flow import occluded
 from midway_hub.tracking.points.backend import track_points
 from midway_hub.tracking.points.options import TrackOptions
 from midway_hub.training.data.clip import SampleError
-from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
+from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings
 from midway_hub.training.data.synthetic.scenes import render_tracks
 from midway_hub.training.evaluation import trackers
 from midway_hub.training.evaluation.loop import RecordMismatchError

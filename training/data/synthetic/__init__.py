@@ -2,11 +2,9 @@
 
 from midway_hub.training.data.synthetic.drawing import held_out_seeds
 from midway_hub.training.data.synthetic.scenes import (
-    WorldClip,
     WorldMoments,
     WorldPairs,
     render_alike,
-    render_clip,
     render_moments,
     render_pairs,
 )
@@ -32,14 +30,12 @@ __all__ = [
     "EffectSettings",
     "MotionSettings",
     "TextureSettings",
-    "WorldClip",
     "WorldMoments",
     "WorldPairs",
     "WorldSettings",
     "WorldSource",
     "held_out_seeds",
     "render_alike",
-    "render_clip",
     "render_moments",
     "render_pairs",
 ]

@@ -4,7 +4,6 @@ import copy
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, fields
-from itertools import pairwise
 from typing import Any, Self
 
 import numpy as np
@@ -293,51 +292,6 @@ def render_alike(
 
 
 @dataclass(frozen=True)
-class WorldClip:
-    """T consecutive frames of one scene, with ground truth between neighbouring frames.
-
-    Attributes:
-        frames: (T, 3, H, W) uint8 RGB.
-        flow: (T - 1, 2, H, W) float32 in pixels, from frame t to frame t + 1.
-        backward_flow: (T - 1, 2, H, W), from frame t + 1 to frame t.
-        occluded: (T - 1, H, W) bool, pixels of frame t that are not visible in frame t + 1.
-        backward_occluded: (T - 1, H, W) bool, pixels of frame t + 1 that are not visible in frame t.
-        labels: (T, H, W) uint8, indices into `CLASSES`.
-    """
-
-    frames: Tensor
-    flow: Tensor
-    backward_flow: Tensor
-    occluded: Tensor
-    backward_occluded: Tensor
-    labels: Tensor
-
-
-def render_clip(settings: WorldSettings, seed: int, frames: int, *, device: torch.device | str = "cpu") -> WorldClip:
-    """Render consecutive frames of one scene; the first two are those of `render_pairs`.
-
-    Raises:
-        ValueError: `frames` is less than 2.
-    """
-    if frames < 2:
-        raise ValueError(f"a clip needs at least 2 frames, got {frames}")
-    moments, images = Worlds(settings, [seed], torch.device(device)).clip(frames)
-    forward = [correspondence(current, following) for current, following in pairwise(moments)]
-    backward = [correspondence(following, current) for current, following in pairwise(moments)]
-    flow, occluded = zip(*forward, strict=True)
-    backward_flow, backward_occluded = zip(*backward, strict=True)
-    labels = [moment.labels() for moment in moments]
-    return WorldClip(
-        frames=images[0],
-        flow=torch.cat(flow),
-        backward_flow=torch.cat(backward_flow),
-        occluded=torch.cat(occluded),
-        backward_occluded=torch.cat(backward_occluded),
-        labels=torch.cat(labels),
-    )
-
-
-@dataclass(frozen=True)
 class WorldTracks:
     """T frames of one scene and N points tracked through them.
 
@@ -367,8 +321,8 @@ def render_tracks(
     The points are sampled in four frames of the clip, alternately anywhere and on a visible object.
 
     Args:
-        rate: Frames per `settings.seconds`, the time between the two frames of `render_pairs`. With 1, the frames are
-            those of `render_clip`.
+        rate: Frames per `settings.seconds`, the time between the two frames of `render_pairs`. With 1, the first two
+            frames are those of `render_pairs`.
 
     Raises:
         ValueError: `frames` is less than 2, or `points` or `rate` less than 1.

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
+from scene_clips import render_clip
 
 from midway_hub.training.data.synthetic import (
     CLASSES,
@@ -17,7 +18,6 @@ from midway_hub.training.data.synthetic import (
     TextureSettings,
     WorldSettings,
     render_alike,
-    render_clip,
     render_pairs,
 )
 from midway_hub.training.data.synthetic.scenes import Worlds
@@ -234,11 +234,6 @@ def test_clip_extends_the_pair_consistently():
     warped = (warp(clip.frames[1:], clip.flow) - clip.frames[:-1].float()).abs().mean(dim=1)[seen].mean()
     unmoved = clip.frames.float().diff(dim=0).abs().mean(dim=1)[seen].mean()
     assert warped < 0.4 * unmoved
-
-
-def test_clip_needs_two_frames():
-    with pytest.raises(ValueError, match="at least 2 frames, got 1"):
-        render_clip(WORLD, 0, 1)
 
 
 @pytest.mark.parametrize("shape", SHAPES)

@@ -3,8 +3,9 @@
 import numpy as np
 import pytest
 import torch
+from scene_clips import render_clip
 
-from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings, render_clip
+from midway_hub.training.data.synthetic import CLEAR, TextureSettings, WorldSettings
 from midway_hub.training.data.synthetic.scenes import render_tracks
 
 SIZE, FRAMES = (64, 80), 7

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from scene_clips import render_clip
 
 from midway_hub.models.layers.flow import places, warp
 from midway_hub.training.data.supervised import WorldBatches, WorldExamples, world_seed
@@ -15,7 +16,6 @@ from midway_hub.training.data.synthetic import (
     MotionSettings,
     TextureSettings,
     WorldSettings,
-    render_clip,
     render_pairs,
 )
 from midway_hub.training.data.synthetic.drawing import Draws, draw_placement
