@@ -74,19 +74,19 @@ class OrderedPool[R]:
             yield self._pending.popleft().result()
 
     def close(self) -> None:
-        """Wait for the tasks, and end the threads. If nobody calls this, the end of the program does."""
-        workers, self._workers = self._workers, []
-        if not workers:
+        """Wait for the tasks, and end the threads. If no call of this completes, the end of the program does it."""
+        if not self._workers:
             return
-        atexit.unregister(self.close)
         self._stop()
-        for _ in workers:
+        for _ in self._workers:
             self._tasks.put(None)
 
         deadline = None if self._close_timeout is None else time.monotonic() + self._close_timeout
-        for worker in workers:
+        for worker in self._workers:
             if worker is not threading.current_thread():  # the garbage collector closes generators in any thread
                 worker.join(None if deadline is None else deadline - time.monotonic())
+        self._workers = []
+        atexit.unregister(self.close)
 
     def __enter__(self) -> Self:
         return self

@@ -11,6 +11,7 @@ from midway_hub.batching.timing import current_timing
 from midway_hub.media.clip import DECODED_TOGETHER, Frame
 
 BYTES_PER_READER = 2**28  # of frames that wait for the device, for each reader but the first
+BYTES_BEYOND_BATCH = 2**27  # of frames that are decoded together, up to which more than a batch of them may wait
 MIN_FRAME_BYTES = 2**20  # that a frame counts as, since it also keeps its clip's index
 
 type Marked[T] = tuple[bool, T]
@@ -80,7 +81,8 @@ class _ClipStream:
         def room(event: Marked[Frame] | _End) -> Room:
             if isinstance(event, _End):
                 return Room(MIN_FRAME_BYTES, 1)
-            return Room(max(event[1].pixels.nbytes, MIN_FRAME_BYTES), max(frames_ahead(event[1]), DECODED_TOGETHER))
+            size = max(event[1].pixels.nbytes, MIN_FRAME_BYTES)
+            return Room(size, max(frames_ahead(event[1]), min(DECODED_TOGETHER, BYTES_BEYOND_BATCH // size)))
 
         sources = starmap(self._read, enumerate(clips))
         if readers:

@@ -1,5 +1,7 @@
 """The pool that draws and writes behind the calling thread."""
 
+import subprocess
+import sys
 import threading
 import time
 from contextlib import closing
@@ -65,3 +67,22 @@ def test_closing_waits_for_running_calls():
     assert len(started) > 1
     assert sorted(ended) == sorted(started)
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("writer")]
+
+
+def test_program_waits_for_a_write_after_closing_was_interrupted(tmp_path):
+    program = """
+import pathlib, sys, time
+from midway_hub._utils.threads import OrderedPool
+
+interrupts = [KeyboardInterrupt]
+
+def interrupt_once():
+    if interrupts:
+        raise interrupts.pop()
+
+with OrderedPool("writer", 1, stop=interrupt_once) as pool:
+    pool.submit(lambda: time.sleep(0.3) or pathlib.Path(sys.argv[1]).write_text("whole"))
+"""
+    ended = subprocess.run([sys.executable, "-c", program, tmp_path / "file"], capture_output=True, check=False)
+    assert b"KeyboardInterrupt" in ended.stderr
+    assert (tmp_path / "file").read_text() == "whole"

@@ -9,6 +9,7 @@ import torch
 from video_clips import write_clip
 
 from midway_hub.batching import Batcher
+from midway_hub.batching.readers import read_in_order
 from midway_hub.batching.workers import parallel_map, with_workers
 from midway_hub.inference.core.inputs import open_clip
 from midway_hub.media.video.pyav_reader import PyAVReader
@@ -40,6 +41,19 @@ def test_one_thread_decodes_a_video(tmp_path, monkeypatch, read_ahead):
         assert [frame.origin.frame for frame in frames] == [*range(12)]
     (thread,) = decoding
     assert (thread is not threading.current_thread()) == read_ahead
+
+
+@pytest.mark.parametrize(("side", "waiting"), [(64, 4), (5000, 1)])
+def test_large_frames_wait_only_a_batch_at_a_time(monkeypatch, side, waiting):
+    rooms = []
+
+    def recording(sources, room, **options):
+        return read_in_order(sources, lambda item: rooms.append(room(item)) or rooms[-1], **options)
+
+    monkeypatch.setattr("midway_hub.batching.clips.read_in_order", recording)
+    with open_clip([np.zeros((side, side, 3), np.uint8)] * 2) as clip:
+        assert len(list(Batcher(CPU, 1, read_ahead=True).decode_ahead(clip))) == 2
+    assert rooms[0].ahead == waiting
 
 
 def test_ctrl_c_does_not_wait_for_a_stalled_read(tmp_path, monkeypatch):
