@@ -33,7 +33,7 @@ from midway_hub.cli import app
 ROOT = Path(__file__).resolve().parents[2]
 LENGTH = 8  # frames of a window
 COLLECTION = 5000  # videos
-ROUNDS = 5
+ROUNDS = 11
 CPU = torch.device("cpu")
 
 
