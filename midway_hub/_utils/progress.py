@@ -157,11 +157,8 @@ _watcher: ContextVar[Callable[..., None] | None] = ContextVar("watcher", default
 @contextmanager
 def watched_downloads(update: Callable[..., None]) -> Iterator[None]:
     """Report downloads within this block to `update`, as `Lines.update`, in megabytes."""
-    token = _watcher.set(update)
-    try:
+    with _watcher.set(update):
         yield
-    finally:
-        _watcher.reset(token)
 
 
 def download_watcher(name: str) -> Callable[[int, int], None] | None:

@@ -25,11 +25,8 @@ def warn_user(message: str, category: type[Warning] = UserWarning) -> None:
 def collect_warnings(messages: list[str]) -> Iterator[None]:
     """Also add to a list, once each, the warnings that this package issues or logs in this thread."""
     logging.getLogger("midway_hub").addFilter(_collect_record)  # a handler would replace the default one for stderr
-    token = _collected.set(messages)
-    try:
+    with _collected.set(messages):
         yield
-    finally:
-        _collected.reset(token)
 
 
 def _collect_record(record: logging.LogRecord) -> bool:

@@ -106,17 +106,16 @@ class Works:
                 work.stop()
         if older is not None:
             older.stop()
-        token = _current.set(work)
         try:
-            work.check()
-            yield work
-            work.check()
+            with _current.set(work):
+                work.check()
+                yield work
+                work.check()
         except Exception as error:
             if work.stopped:  # such as files that were deleted meanwhile
                 raise StoppedError from error
             raise
         finally:
-            _current.reset(token)
             with self._lock:
                 if self._running.get(kind) is work:
                     del self._running[kind]

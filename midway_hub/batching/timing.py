@@ -57,13 +57,12 @@ _current: ContextVar[Timing | None] = ContextVar("timing", default=None)
 @contextmanager
 def timed(timing: Timing) -> Iterator[None]:
     """Add the time of a block to a record, with the frames and the waits of the streams that start in it."""
-    token = _current.set(timing)
     start = time.perf_counter()
     try:
-        yield
+        with _current.set(timing):
+            yield
     finally:
         timing.seconds += time.perf_counter() - start
-        _current.reset(token)
 
 
 def current_timing() -> Timing:

@@ -75,11 +75,8 @@ def reused_connections() -> Iterator[requests.Session]:
         return
     with _Session() as session:
         session.max_redirects = MAX_REDIRECTS
-        token = _session.set(session)
-        try:
+        with _session.set(session):
             yield session
-        finally:
-            _session.reset(token)
 
 
 def fetch(

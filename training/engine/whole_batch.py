@@ -83,13 +83,13 @@ class WholeBatch:
     def counting(self) -> Iterator[None]:
         """Record the counts of one of the later passes."""
         self._later_passes.append(_Pass())
-        with _within(self._later_passes[-1]):
+        with _current.set(self._later_passes[-1]):
             yield
 
     @contextmanager
     def sharing(self, divisor: float) -> Iterator[None]:
         """Run a pass whose losses are then divided by `divisor`, and averaged over the processes."""
-        with _within(_Pass(self, divisor * self._world_size)):
+        with _current.set(_Pass(self, divisor * self._world_size)):
             yield
 
     def total(self, call: int, count: Tensor) -> Tensor:
@@ -109,12 +109,3 @@ class WholeBatch:
                 dist.broadcast_object_list(drawn, src=0)
             self._draws += drawn
         return self._draws[call]
-
-
-@contextmanager
-def _within(current: _Pass) -> Iterator[None]:
-    token = _current.set(current)
-    try:
-        yield
-    finally:
-        _current.reset(token)

@@ -49,11 +49,8 @@ _deferred: ContextVar[list[tuple[Download, float]] | None] = ContextVar("deferre
 def deferred_checks() -> Iterator[Callable[[], bool]]:
     """Let the checks of values pass without waiting for a GPU. Yield a function that tells later whether they hold."""
     checks: list[tuple[Download, float]] = []
-    token = _deferred.set(checks)
-    try:
+    with _deferred.set(checks):
         yield lambda: all((extremes.wait().abs() < limit).all() for extremes, limit in checks)
-    finally:
-        _deferred.reset(token)
 
 
 def _defer(values: Tensor, limit: float) -> bool:
