@@ -6,6 +6,7 @@ import sys
 from importlib import import_module
 from importlib.metadata import entry_points
 from pathlib import Path
+from typing import Any
 
 # Packages that only parts of this one need, and the extra of it that brings each.
 
@@ -47,6 +48,14 @@ def how_to_install(package: str) -> str:
     if extra in NEED_PYTHON_3_14 and sys.version_info >= (3, 15):
         return f"the extra {extra} needs Python 3.14; with that version, run {line}"
     return line
+
+
+def import_extra(package: str, missing: str) -> Any:
+    """Import a package of an extra. If that fails, the ImportError has the text `missing`, and says what to install."""
+    try:
+        return import_module(package)
+    except ImportError as error:
+        raise ImportError(f"{missing}: {how_to_install(package)} ({error})") from error
 
 
 def explained(trouble: BaseException) -> str:

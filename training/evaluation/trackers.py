@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from midway_hub import MidwayNetwork
-from midway_hub._utils.plugins import how_to_install
+from midway_hub._utils.plugins import import_extra
 from midway_hub.inference.flow.function import FlowOptions, estimate_flow
 from midway_hub.models.layers.flow import occluded
 from midway_hub.models.processing import MidwayImageProcessor
@@ -288,13 +288,9 @@ class LucasKanade:
     settings: dict[str, Any]
 
     def __init__(self) -> None:
-        try:
-            import cv2
-        except ImportError as error:
-            raise ImportError(f"the Lucas-Kanade baseline (lk) needs OpenCV: {how_to_install('cv2')}") from error
-        self._cv2: Any = cv2
+        self._cv2 = import_extra("cv2", "the Lucas-Kanade baseline (lk) needs OpenCV")
         hyperparameters = {"window": 21, "levels": 3, "back_within": 1.0}
-        self.settings = {"kind": "OpenCV Lucas-Kanade", **hyperparameters, "version": cv2.__version__}
+        self.settings = {"kind": "OpenCV Lucas-Kanade", **hyperparameters, "version": self._cv2.__version__}
 
     def __call__(self, frames: Sequence[np.ndarray], queries: Queries) -> PredictedTracks:
         """Track the queries; see `PointTracker`."""

@@ -19,7 +19,7 @@ import av
 import numpy as np
 
 from midway_hub._utils.files.atomic import refuse_irregular, whole_file
-from midway_hub._utils.plugins import how_to_install
+from midway_hub._utils.plugins import import_extra
 
 
 class FlowFileError(ValueError):
@@ -128,7 +128,7 @@ COMPRESSION = 5  # Spring's own
 
 def decode_flo5(data: bytes) -> FlowField:
     """Read flow of shape (H, W, 2) from the file's own data set; NaN means that it is not known."""
-    h5py = _h5py()
+    h5py = import_extra("h5py", ".flo5 files need h5py")
     try:
         with h5py.File(io.BytesIO(data), "r") as file:
             if DATASET not in list(file):
@@ -177,19 +177,11 @@ def _check_written(found: Any) -> None:
 def encode_flo5(field: FlowField) -> bytes:
     """Write flow, NaN where it is not known."""
     file = io.BytesIO()
-    with _h5py().File(file, "w") as written:
+    with import_extra("h5py", ".flo5 files need h5py").File(file, "w") as written:
         written.create_dataset(
             DATASET, data=field.with_unknown(np.nan), compression="gzip", compression_opts=COMPRESSION
         )
     return file.getvalue()
-
-
-def _h5py() -> ModuleType:
-    try:
-        import h5py
-    except ImportError as error:
-        raise ImportError(f".flo5 files need h5py: {how_to_install('h5py')} ({error})") from error
-    return h5py
 
 
 # KITTI's flow: 16-bit RGB PNG with x and y in 1/64 pixel around 2^15, and in blue whether they are known.

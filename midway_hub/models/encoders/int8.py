@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from midway_hub._utils.plugins import how_to_install
+from midway_hub._utils.plugins import import_extra
 from midway_hub._utils.telemetry import disable_telemetry
 from midway_hub._utils.warnings import warn_user
 from midway_hub.models.layers.sampling import sample_weights
@@ -52,11 +52,8 @@ class Int8Blocks:
 
     def __init__(self, blocks: Sequence[nn.Module]) -> None:
         disable_telemetry()
-        try:
-            import onnx  # noqa: F401
-            import onnxruntime  # noqa: F401
-        except ImportError as error:
-            raise ImportError(f"int8 needs ONNX Runtime: {how_to_install('onnxruntime')}") from error
+        for package in ("onnx", "onnxruntime"):
+            import_extra(package, "int8 needs ONNX Runtime")
         self._blocks = {index: _quantised(block) for index, block in enumerate(blocks)}
 
     def __getstate__(self) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from midway_hub._utils.files.atomic import refuse_irregular
 from midway_hub._utils.files.hashes import hash_file
-from midway_hub._utils.plugins import how_to_install
+from midway_hub._utils.plugins import import_extra
 from midway_hub.media.arrays import frame_tensor
 from midway_hub.models.layers.windows import pad_to, round_up
 from midway_hub.models.running.devices import checked_device
@@ -82,19 +82,15 @@ class DIS:
     def __init__(self, preset: str = "medium") -> None:
         if preset not in DIS_PRESETS:
             raise ValueError(f"the DIS preset must be one of {', '.join(DIS_PRESETS)}, got {preset!r}")
-        try:
-            import cv2
-        except ImportError as error:
-            raise ImportError(f"dis needs OpenCV: {how_to_install('cv2')}") from error
+        self._cv2 = import_extra("cv2", "dis needs OpenCV")
         self.name = "dis"
         self.settings: dict[str, Any] = {
             "kind": "OpenCV DIS",
             "preset": preset,
-            "version": cv2.__version__,
+            "version": self._cv2.__version__,
             "short_side": None,
         }
-        self._cv2: Any = cv2
-        self._preset = getattr(cv2, f"DISOPTICAL_FLOW_PRESET_{preset.upper()}")
+        self._preset = getattr(self._cv2, f"DISOPTICAL_FLOW_PRESET_{preset.upper()}")
         self._thread = threading.local()
         search = self._search((0, 0))
         self._least_side = search.getPatchSize() << search.getFinestScale()
