@@ -23,19 +23,20 @@ def labels(batch: dict) -> torch.Tensor:
 
 
 class Classifier(nn.Module):
-    """A GRU over each frame's CLS token and the motion to the next frame, which is pooled to a 4×4 grid."""
+    """A GRU over what changes from each frame to the next: the CLS token, and motion anywhere in the frame."""
 
     def __init__(self, width: int = 64) -> None:
         super().__init__()
         self.appearance = nn.Sequential(nn.Dropout(0.5), nn.Linear(384, width))
-        self.motion = nn.Sequential(nn.BatchNorm1d(4 * 4 * 4), nn.Conv1d(4 * 4 * 4, width, kernel_size=1))
+        self.motion = nn.Sequential(nn.BatchNorm2d(4), nn.Conv2d(4, width, kernel_size=3), nn.ReLU())
         self.gru = nn.GRU(width, width, batch_first=True)
         self.head = nn.Linear(width, len(classes))
 
     def forward(self, batch: dict) -> torch.Tensor:
         latents = batch["latents"]  # (B, T-1, 256, 4), on a 16×16 grid
-        pooled = latents.unflatten(2, (4, 4, 4, 4)).mean((3, 5)).flatten(2)
-        steps = self.appearance(batch["cls"][:, :-1]) + self.motion(pooled.mT).mT
+        maps = latents.flatten(0, 1).mT.unflatten(2, (16, 16))
+        motion = self.motion(maps).amax((2, 3)).unflatten(0, latents.shape[:2])
+        steps = self.appearance(batch["cls"].diff(dim=1)) + motion
         return self.head(self.gru(steps)[0].mean(1))
 
 
