@@ -75,8 +75,8 @@ def imports_of(path):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and not node.level:
             yield node.module.removeprefix("torch.utils.")  # torch's door to tensorboard
-        elif isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "import_module":
-            yield from (argument.value for argument in node.args if isinstance(argument, ast.Constant))
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("import_module", "import_extra")):
+            yield from (argument.value for argument in node.args[:1] if isinstance(argument, ast.Constant))
 
 
 def test_the_installation_page_lists_every_extra(project):
