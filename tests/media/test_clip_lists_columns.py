@@ -8,6 +8,7 @@ from midway_hub.media.clip_lists import read_clip_list
 @pytest.fixture
 def read(tmp_path):
     def read_table(titles, cells, file="a.mp4"):
+        (tmp_path / file).touch()  # or it would be searched for in the folders of other tests
         (tmp_path / "list.csv").write_text(f"path,{titles}\n{file},{cells}\n")
         return [clip.seconds for clip in read_clip_list(tmp_path / "list.csv")[0]]
 

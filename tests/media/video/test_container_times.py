@@ -67,6 +67,7 @@ def test_times_within_a_frame(tmp_path, suffix, seed):
 @pytest.mark.parametrize("rate", [5, 240])
 @pytest.mark.parametrize("suffix", RAW)
 def test_raw_stream_at_unusual_rate(tmp_path, caplog, suffix, rate):
+    caplog.set_level("WARNING", "midway_hub")
     path = write_timed(tmp_path / f"clip.{suffix}", range(6), rate=rate, codec=CODECS[suffix][0])
     check_times(path, np.arange(6) / rate, 1e-9)
     assert not caplog.text
