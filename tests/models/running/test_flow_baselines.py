@@ -1,8 +1,8 @@
 """Estimators of flow: the network, and the peers it is compared with."""
 
-import builtins
 import hashlib
 import os
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -154,14 +154,7 @@ def test_dis_finds_a_translation():
 
 
 def test_dis_without_opencv_says_what_to_install(monkeypatch):
-    real = builtins.__import__
-
-    def without(name, *rest, **options):
-        if name == "cv2":
-            raise ImportError(name)
-        return real(name, *rest, **options)
-
-    monkeypatch.setattr(builtins, "__import__", without)
+    monkeypatch.setitem(sys.modules, "cv2", None)
     with pytest.raises(ImportError, match=r"pip install '\.\[peers\]'"):
         DIS()
 
