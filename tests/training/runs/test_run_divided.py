@@ -129,7 +129,7 @@ def as_of_0_5(finished: Path, folder: Path, *, step=1, processes=1, accumulate=1
     (folder / "config.yaml").write_text(dump_yaml(config))
 
     checkpoint = folder / f"checkpoints/step_{step}"
-    state |= json.loads((checkpoint / "engine.json").read_text())
+    state = json.loads((checkpoint / "engine.json").read_text()) | state
     del state["counts_whole_batch"]
     (checkpoint / "engine.json").write_text(json.dumps(state))
     for rank in range(1, processes):
