@@ -80,10 +80,12 @@ def windows_per_second(folder: Path, windows: int) -> list[float]:
 
 
 def print_memory(folder: str) -> None:
-    """Print the resident bytes of this process after it has read 10,000 windows."""
+    """Print by how many resident bytes this process grows while it opens a folder and reads 10,000 windows."""
+    mh.FeatureDataset(Path(folder, "0"))[0]  # the memory of the imports differs between processes
+    before = psutil.Process().memory_info().rss
     data = mh.FeatureDataset(folder, LENGTH)
     read_windows(data.__getitem__, len(data), 10_000)
-    print(psutil.Process().memory_info().rss)
+    print(psutil.Process().memory_info().rss - before)
 
 
 def kilobytes_per_video(small: Path, large: Path) -> float:
