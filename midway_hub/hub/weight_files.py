@@ -3,13 +3,14 @@
 import contextlib
 import re
 import tempfile
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
+from midway_hub._utils.files.addresses import local_path
 from midway_hub._utils.files.atomic import apply_umask, refuse_irregular
 from midway_hub._utils.files.json import DamagedFileError, read_json
 from midway_hub._utils.files.shared_paths import located, stored_path
@@ -154,6 +155,21 @@ def check_replaceable(
             f"{directory} has weights of {some_of(sorted(lost))} that this model did not load, and saving would delete "
             f"them. Save to another folder, or load all of this one with {loader}."
         )
+
+
+def save_replacing(
+    save: Callable[..., None], folder: str | Path, model_type: str, parts: Container[str], **options: Any
+) -> None:
+    """Call transformers' `save_pretrained` of a model so that it replaces the checkpoint in a folder.
+
+    `model_type`, `parts` and the errors are those of `check_replaceable`. The `options` go to `save`.
+    """
+    directory = local_path(folder)
+    if options.get("push_to_hub"):
+        options.setdefault("repo_id", directory.name)
+    check_replaceable(directory, model_type, parts)
+    with replacing_checkpoint(directory, options.get("variant")) as staging:
+        save(staging, **options)
 
 
 @contextlib.contextmanager

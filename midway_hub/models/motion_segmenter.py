@@ -9,8 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers import PreTrainedConfig, PreTrainedModel
 
-from midway_hub._utils.files.addresses import local_path
-from midway_hub.hub.weight_files import check_replaceable, replacing_checkpoint
+from midway_hub.hub.weight_files import save_replacing
 from midway_hub.models.auto.global_state import quiet_loading, without_bars
 from midway_hub.models.config import MidwayConfig, normalise_layers
 from midway_hub.models.encoders.libraries import check_timm_name, load_timm
@@ -128,12 +127,8 @@ class MotionSegmenter(PreTrainedModel):
 
     def save_pretrained(self, folder: str | Path, **kwargs: Any) -> None:  # type: ignore[override]
         """Write weights and configuration into a folder, replacing the weights of an earlier save."""
-        directory = local_path(folder)
-        if kwargs.get("push_to_hub"):
-            kwargs.setdefault("repo_id", directory.name)
-        check_replaceable(directory, self.config.model_type, self._modules)
-        with replacing_checkpoint(directory, kwargs.get("variant")) as staging, without_bars():
-            super().save_pretrained(staging, **kwargs)
+        with without_bars():
+            save_replacing(super().save_pretrained, folder, self.config.model_type, self._modules, **kwargs)
 
     @property
     def image_processor(self) -> MidwayImageProcessor:

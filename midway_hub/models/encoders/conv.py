@@ -9,8 +9,7 @@ import torch
 from torch import Tensor
 from transformers import PreTrainedConfig, PreTrainedModel
 
-from midway_hub._utils.files.addresses import local_path
-from midway_hub.hub.weight_files import check_replaceable, replacing_checkpoint
+from midway_hub.hub.weight_files import save_replacing
 from midway_hub.models.encoders.libraries import check_timm_name
 from midway_hub.models.outputs import Features
 from midway_hub.models.processing import IMAGENET
@@ -64,14 +63,9 @@ class ConvNetwork(PreTrainedModel):
         self.strides = tuple(self.body.feature_info.reduction())
         self.all_tied_weights_keys: dict[str, str] = {}
 
-    def save_pretrained(self, save_directory: str | Path, *args: Any, **kwargs: Any) -> None:
+    def save_pretrained(self, save_directory: str | Path, **kwargs: Any) -> None:  # type: ignore[override]
         """Write weights and configuration into a folder, replacing the weights of an earlier save."""
-        directory = local_path(save_directory)
-        if kwargs.get("push_to_hub"):
-            kwargs.setdefault("repo_id", directory.name)
-        check_replaceable(directory, self.config.model_type, self._modules)
-        with replacing_checkpoint(directory, kwargs.get("variant")) as staging:
-            super().save_pretrained(staging, *args, **kwargs)
+        save_replacing(super().save_pretrained, save_directory, self.config.model_type, self._modules, **kwargs)
 
     def maps(self, images: Tensor) -> list[Tensor]:
         """Map images (B, 3, H, W), normalised, to maps (B, D, h, w), fine to coarse."""
