@@ -26,7 +26,6 @@ from midway_hub.media.samples import sample_clip
 from midway_hub.models.network import MidwayNetwork
 from midway_hub.registry import DEFAULT_CHECKPOINT
 
-OVERVIEW = overview.VIDEO_NAME
 MAX_FEATURE_FRAMES = 100
 
 
@@ -105,7 +104,7 @@ def run_demo(
             title=f"Midway Network on {clip.name}",
             sentence=f"One network sees what is in {clip.name} and how it moves.",
             warnings=[chosen.warning] if chosen.warning else [],
-            videos=[file for file in (OVERVIEW, "tracks.mp4") if file in results.files],
+            videos=[file for file in (overview.VIDEO_NAME, "tracks.mp4") if file in results.files],
             model=name,
             is_default=name == DEFAULT_CHECKPOINT,
             description=results.description,

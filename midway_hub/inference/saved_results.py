@@ -25,7 +25,6 @@ from midway_hub.inference.masks.result import SegmentationResult
 from midway_hub.inference.points.result import TrackResult
 from midway_hub.inference.saved_extractions import as_saved_result
 from midway_hub.inference.saved_sources import frames_of
-from midway_hub.media.clip import Clip, FrameOrigin
 from midway_hub.migrations.pickles import upgrade_converted
 from midway_hub.migrations.saved_results import upgrade_result_header
 from midway_hub.models.provenance import FeatureOrigin
@@ -184,7 +183,8 @@ def _rows(arrays: Arrays, header: Header) -> Callable[[Any], ArrayResult]:
 
     def with_source(source: Any) -> ArrayResult:
         frames = frames_of(header, None if "embeddings" in arrays else source)
-        return ArrayResult.of(rows, _origins(frames), header["model"], None if "embeddings" in arrays else layout)
+        origins = [frames.origin(number) for number in frames.numbers]
+        return ArrayResult.of(rows, origins, header["model"], None if "embeddings" in arrays else layout)
 
     return with_source
 
@@ -217,7 +217,3 @@ def _layout(header: Header) -> LatentLayout | None:
     if not (layout := header.get("layout")):
         return None
     return LatentLayout(**layout | {name: tuple(each) for name, each in layout.items() if isinstance(each, list)})
-
-
-def _origins(clip: Clip) -> list[FrameOrigin]:
-    return [*map(clip.origin, clip.numbers)]

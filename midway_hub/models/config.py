@@ -18,7 +18,7 @@ from midway_hub._utils.messages import shown
 from midway_hub.media.labels import IGNORE
 from midway_hub.models.encoders.base import FeatureInfo
 from midway_hub.models.encoders.config import FrozenEncoderConfig
-from midway_hub.models.heads.base import TASKS, HeadConfig, head_config
+from midway_hub.models.heads.base import HeadConfig, head_config
 from midway_hub.models.rules import LARGEST, SWITCH, WIDTH, PartConfig, Rule, between, check, is_number, one_of
 
 WARP_PREDICTORS = ("warp", "subpatch_warp")
@@ -348,7 +348,7 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
     @property
     def head_configs(self) -> dict[str, Any]:
         """The configurations of the heads, by task."""
-        stored = {task: getattr(self, f"{task}_head") for task in TASKS}
+        stored = {task: getattr(self, f"{task}_head") for task in registry.HEAD_TASKS}
         return {task: head_config(task, values) for task, values in stored.items() if values is not None}
 
     @property
@@ -383,8 +383,8 @@ class MidwayConfig(SavedLocally, BackboneConfigMixin, PreTrainedConfig):
         Raises:
             ValueError: The head is invalid, or does not fit this architecture.
         """
-        if task not in TASKS:
-            raise ValueError(f"task must be one of {', '.join(TASKS)}, got {shown(task)}")
+        if task not in registry.HEAD_TASKS:
+            raise ValueError(f"task must be one of {', '.join(registry.HEAD_TASKS)}, got {shown(task)}")
         config = copy.deepcopy(self)
         values = None if head is None else head_config(task, head).to_dict()
         setattr(config, f"{task}_head", values)

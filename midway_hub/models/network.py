@@ -21,7 +21,7 @@ from midway_hub.models.dynamics.warp import WarpDynamics
 from midway_hub.models.encoders.frozen import AnyEncoder, UnloadedEncoder, config_for_encoder, published_encoder
 from midway_hub.models.encoders.libraries import load_external
 from midway_hub.models.encoders.vit import MidwayEncoder
-from midway_hub.models.heads.base import TASKS, Head, head_class
+from midway_hub.models.heads.base import Head, head_class
 from midway_hub.models.heads.class_sets import ClassSelection, checked_selection
 from midway_hub.models.heads.flow import FlowHead, Tile
 from midway_hub.models.heads.segmentation import SegmentationHead, SegmentationHeadConfig
@@ -561,7 +561,7 @@ class MidwayNetwork(MidwayPreTrainedModel):
     @property
     def heads(self) -> dict[str, Head]:
         """The heads of this network by task: `flow`, `segmentation`."""
-        return {task: getattr(self, f"{task}_head") for task in TASKS if hasattr(self, f"{task}_head")}
+        return {task: getattr(self, f"{task}_head") for task in registry.HEAD_TASKS if hasattr(self, f"{task}_head")}
 
     @property
     def has_flow_head(self) -> bool:
@@ -632,10 +632,12 @@ class MidwayNetwork(MidwayPreTrainedModel):
                 yield self.config.depth - 1
             elif name == "motion":
                 yield from self.dynamics_layers()
-            elif name in TASKS:
+            elif name in registry.HEAD_TASKS:
                 yield from with_default_head(self, name).require_head(name).layers
             else:
-                raise ValueError(f"heads must be chosen from features, motion, {', '.join(TASKS)}, got {name!r}")
+                raise ValueError(
+                    f"heads must be chosen from features, motion, {', '.join(registry.HEAD_TASKS)}, got {name!r}"
+                )
 
     # Training
 

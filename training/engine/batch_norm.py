@@ -37,10 +37,10 @@ class SharedBatchNorm2d(nn.BatchNorm2d):
         with torch.autocast(input.device.type, enabled=False):
             # Per-channel mean and variance; the processes may have different batch sizes.
             values = input.to(torch.promote_types(input.dtype, torch.float32))
-            count = _all_reduce_sum(values.new_tensor([values.numel() / values.shape[1]]))
-            mean = _all_reduce_sum(values.sum(dim=(0, 2, 3))) / count
+            count = _AllReduceSum.apply(values.new_tensor([values.numel() / values.shape[1]]))
+            mean = _AllReduceSum.apply(values.sum(dim=(0, 2, 3))) / count
             centred = values - mean[:, None, None]
-            variance = _all_reduce_sum(centred.square().sum(dim=(0, 2, 3))) / count
+            variance = _AllReduceSum.apply(centred.square().sum(dim=(0, 2, 3))) / count
 
             # As in torch, the normalisation uses the biased variance and the running statistics the unbiased one.
             scale = self.weight * torch.rsqrt(variance + self.eps)
@@ -66,7 +66,3 @@ class _AllReduceSum(torch.autograd.Function):
     @staticmethod
     def backward(context: Any, gradient: Tensor) -> Tensor:  # type: ignore[override]
         return _AllReduceSum.forward(context, gradient.contiguous())
-
-
-def _all_reduce_sum(value: Tensor) -> Tensor:
-    return _AllReduceSum.apply(value)

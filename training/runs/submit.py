@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from midway_hub._utils.files.atomic import IS_WINDOWS
 from midway_hub._utils.files.json import read_json, write_json
-from midway_hub._utils.plugins import how_to_install
+from midway_hub._utils.plugins import import_extra
 from midway_hub.training.engine.requeue import EXIT_CODE
 
 if TYPE_CHECKING:
@@ -109,12 +109,13 @@ def submit(
         submitit's job, with `.job_id` and `.paths.stdout`.
 
     Raises:
-        SubmitError: submitit or Slurm is not installed.
+        ImportError: submitit is not installed.
+        SubmitError: Slurm is not installed.
         ValueError: The cluster is unknown, or Slurm would misread the path of the run directory.
     """
     if IS_WINDOWS:
         raise SubmitError("jobs cannot be submitted from Windows; run this on a login node of the cluster")
-    submitit = _import_submitit()
+    submitit = import_extra("submitit", "`submit` requires submitit")
     if cluster not in ("slurm", "local"):
         raise ValueError(f"cluster must be 'slurm' or 'local', got {cluster!r}")
     try:
@@ -146,7 +147,7 @@ def submit_options(run_dir: Path, *, nodes: int, processes: int, gpus: bool) -> 
 
 def sbatch_script(run_dir: str | Path, resources: Resources) -> str:
     """Return the script that `submit` would pass to `sbatch`; this needs submitit, but not Slurm."""
-    _import_submitit()
+    import_extra("submitit", "`submit` requires submitit")
     from submitit.slurm.slurm import SlurmExecutor
 
     class DryRunExecutor(SlurmExecutor):
@@ -209,13 +210,3 @@ def _check_one_line(label: str, text: str) -> None:
     """Reject control characters: text after a line break in an `#SBATCH` line is executed, however it is quoted."""
     if any(character < " " for character in text):
         raise ValueError(f"{label} must not contain line breaks or control characters, got {text!r}")
-
-
-def _import_submitit() -> Any:
-    try:
-        import submitit
-    except ModuleNotFoundError as error:
-        if error.name != "submitit":
-            raise
-        raise SubmitError(f"`submit` requires submitit: {how_to_install('submitit')}") from error
-    return submitit

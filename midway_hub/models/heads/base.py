@@ -17,13 +17,12 @@ from midway_hub.models.layers.sampling import differs_from_sample, sample_weight
 from midway_hub.models.rules import PartConfig
 from midway_hub.registry import HEAD_TASKS
 
-TASKS = HEAD_TASKS
 """A network has at most one head per task. Its attribute and its key in `config.json` are `<task>_head`."""
 
 KIND_KEYS = {"flow": "kind", "segmentation": "name"}  # the configuration key that selects the class
 DEFAULT_KINDS = {"flow": "dpt", "segmentation": "linear"}
 
-_registry: dict[str, dict[str, type[Head]]] = {task: {} for task in TASKS}
+_registry: dict[str, dict[str, type[Head]]] = {task: {} for task in HEAD_TASKS}
 
 
 class MissingHeadError(RuntimeError):
@@ -95,7 +94,7 @@ class Head(SelfInitialising):
         network: The features that the network offers.
 
     Attributes:
-        task: One of `TASKS`.
+        task: One of `HEAD_TASKS`.
         config_class: The dataclass of its configuration.
         exports_int8: Whether an export stays accurate with 8-bit weights.
 
@@ -161,7 +160,7 @@ def register_head[H: Head](task: str, kind: str) -> Callable[[type[H]], type[H]]
     """Return a class decorator that makes a head available to configurations, training and every command.
 
     Args:
-        task: One of `TASKS`.
+        task: One of `HEAD_TASKS`.
         kind: The head's name in configurations: `kind` of a flow head, `name` of a segmentation head.
 
     Raises:
@@ -169,7 +168,7 @@ def register_head[H: Head](task: str, kind: str) -> Callable[[type[H]], type[H]]
     """
 
     def register(head: type[H]) -> type[H]:
-        if task not in TASKS or getattr(head, "task", None) != task:
+        if task not in HEAD_TASKS or getattr(head, "task", None) != task:
             raise ValueError(f"{head.__name__} is not a {task!r} head; derive it from FlowHead or SegmentationHead")
         if not head.__module__.startswith(f"{heads.__name__}."):
             head_classes(task)  # imports the built-in heads, so that their names are taken
@@ -217,7 +216,7 @@ def build_head(task: str, config: HeadConfig | Mapping[str, Any], network: Featu
     """Build an untrained head.
 
     Args:
-        task: One of `TASKS`.
+        task: One of `HEAD_TASKS`.
         config: Its configuration, or keywords for it.
         network: The features that it may read: `net.config.feature_info`.
 
@@ -232,8 +231,8 @@ def build_head(task: str, config: HeadConfig | Mapping[str, Any], network: Featu
 
 def _imported_heads(task: str) -> dict[str, type[Head]]:
     """Return the live table of a task's heads, which has all built-in ones."""
-    if task not in TASKS:
-        raise ValueError(f"task must be one of {', '.join(TASKS)}, got {shown(task)}")
+    if task not in HEAD_TASKS:
+        raise ValueError(f"task must be one of {', '.join(HEAD_TASKS)}, got {shown(task)}")
     _import_builtin_heads()
     return _registry[task]
 

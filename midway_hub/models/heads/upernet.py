@@ -8,7 +8,6 @@ from itertools import pairwise
 from types import SimpleNamespace
 
 import torch.nn.functional as F
-import transformers
 from torch import Tensor, nn
 
 from midway_hub.models.encoders.base import FeatureInfo
@@ -21,11 +20,7 @@ LEAST_GRID = 2  # patches that a frame needs along each side before a neck can h
 
 @register_head("segmentation", "upernet")
 class UperNet(SegmentationHead):
-    """UperNet on four encoder blocks; its logits are as fine as the finest map of its neck.
-
-    Raises:
-        ImportError: The installed transformers has moved its UperNet module.
-    """
+    """UperNet on four encoder blocks; its logits are as fine as the finest map of its neck."""
 
     min_grid = LEAST_GRID
     has_auxiliary_loss = True
@@ -162,15 +157,10 @@ def build_upernet(width: int, classes: int, *, channels: int, pool_scales: Seque
 
     It is transformers', which has mmsegmentation's layout, with dropout; sizes are those of `SegmentationHeadConfig`.
     """
-    try:
-        from transformers.models.upernet.modeling_upernet import UperNetHead
-    except ImportError as error:
-        raise ImportError(
-            "UperNet needs transformers.models.upernet.modeling_upernet.UperNetHead, which is missing from "
-            f"transformers {transformers.__version__}; install transformers 5.27, or use the linear head"
-        ) from error
-    numbers = SimpleNamespace(pool_scales=tuple(pool_scales), hidden_size=channels, num_labels=classes)
-    head = UperNetHead(numbers, in_channels=[width] * 4)
+    from transformers.models.upernet.modeling_upernet import UperNetHead
+
+    config = SimpleNamespace(pool_scales=tuple(pool_scales), hidden_size=channels, num_labels=classes)
+    head = UperNetHead(config, in_channels=[width] * 4)
     head.classifier = Classifier(channels, classes, dropout)
     for scale, block in zip(pool_scales, head.psp_modules.children(), strict=True):
         block.layers[0] = AdaptiveAveragePool(scale)  # the block runs this list, and registers its entries by index

@@ -20,8 +20,9 @@ from midway_hub.cli import app
 from midway_hub.export.runtime import load
 from midway_hub.media.flow import read_flow
 from midway_hub.models.heads import base
-from midway_hub.models.heads.base import KIND_KEYS, TASKS, build_head, head_classes, register_head
+from midway_hub.models.heads.base import KIND_KEYS, build_head, head_classes, register_head
 from midway_hub.models.running.segmentation import predict_classes
+from midway_hub.registry import HEAD_TASKS
 from midway_hub.training.__main__ import app as training_app
 from midway_hub.training.engine.protocol import RunLength
 from midway_hub.training.evaluation.flow import NetworkFlow
@@ -38,7 +39,7 @@ SMALL = {
 }
 """Smaller sizes for heads whose defaults are slow; a new head needs no entry."""
 CLASSES = {"classes": ["sky", "road", "car"], "palette": [[0, 0, 255], [90, 90, 90], [255, 0, 0]]}
-HEADS = [*((task, kind) for task in TASKS for kind in head_classes(task)), ("flow", DOCUMENTED)]
+HEADS = [*((task, kind) for task in HEAD_TASKS for kind in head_classes(task)), ("flow", DOCUMENTED)]
 SIZE = (80, 96)
 FRAMES = 7
 
@@ -243,7 +244,9 @@ def test_an_export_computes_what_the_network_does(task, kind, saved, tmp_path):
 
 def test_no_file_outside_the_heads_compares_with_a_kind():
     kinds = "|".join(kind for task, kind in HEADS if kind not in ("linear", "raft_small", DOCUMENTED))  # other meanings
-    classes = "|".join(["RecurrentHead", *(head.__name__ for task in TASKS for head in head_classes(task).values())])
+    classes = "|".join(
+        ["RecurrentHead", *(head.__name__ for task in HEAD_TASKS for head in head_classes(task).values())]
+    )
     branch = re.compile(rf"""[=!]= *"({kinds})"|"({kinds})":|isinstance\([^()]*\b({classes})""")
     files = [path for folder in ("midway_hub", "training") for path in (ROOT / folder).rglob("*.py")]
     assert [path.name for path in files if path.parent.name != "heads" and branch.search(path.read_text())] == []

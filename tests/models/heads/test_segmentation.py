@@ -1,7 +1,6 @@
 """Segmentation heads: what they read, how they start and train, and whole frames against sliding windows."""
 
 import math
-import sys
 from unittest import mock
 
 import pytest
@@ -127,13 +126,6 @@ def test_a_grid_that_no_neck_can_halve_is_refused():
     net = tiny_net_with(UPERNET)
     with pytest.raises(ValueError, match=r"at least 2 patches .* 1×4"):
         predict_classes(net, frames(1, 3, 16, 64))
-
-
-def test_a_transformers_without_upernet_is_named(monkeypatch):
-    monkeypatch.setitem(sys.modules, "transformers.models.upernet.modeling_upernet", None)
-    with pytest.raises(ImportError, match=r"UperNetHead"):
-        head_of(UPERNET)
-    head_of(LINEAR)
 
 
 def test_the_auxiliary_head_reads_the_third_map_and_has_mmsegs_size():

@@ -142,7 +142,7 @@ def test_missing_slurm_error_suggests_alternatives(tmp_path, monkeypatch):
 
 def test_missing_submitit_error_names_the_extra(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "submitit", None)
-    with pytest.raises(SubmitError, match=r"submitit: pip install .*\[slurm\]"):
+    with pytest.raises(ImportError, match=r"submitit: pip install .*\[slurm\]"):
         sbatch_script(tmp_path, Resources())
 
 
