@@ -17,9 +17,10 @@ from torch import Tensor
 from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub._utils.files.listing import files_below, folders
 from midway_hub._utils.files.reuse import IDENTITY, cached, without_identity
+from midway_hub._utils.messages import some_of
 from midway_hub.media.finding import kind_of
 from midway_hub.media.identity import files_identity
-from midway_hub.media.splits import SPLITS, find_splits, split_folder
+from midway_hub.media.splits import SPLITS, find_splits, split_folder, splits_of_folders
 from midway_hub.models.processing import load_frame
 from midway_hub.training.engine.run_directory import versions
 from midway_hub.training.evaluation.loop import Progress, Rows, network_settings, plain, shown, write_results
@@ -66,7 +67,8 @@ def read_pictures(root: Path, *, test_share: float = 0.2) -> ClassificationDatas
     Raises:
         FileNotFoundError: The folder does not exist, or has no class folders with images.
         ValueError: `test_share` is not between 0 and 1, there is only one class, a test class is missing from the
-            training split, no split is for training, or a class that must be split has only one image.
+            training split, no split is for training, the splits fit none of the layouts, or a class that must be split
+            has only one image.
     """
     if not 0 < test_share < 1:
         raise ValueError(f"the test fraction must be between 0 and 1, got {test_share}")
@@ -75,7 +77,7 @@ def read_pictures(root: Path, *, test_share: float = 0.2) -> ClassificationDatas
 
     names = folders(root)
     outer_splits = find_splits(names)
-    inner_splits = find_splits(folders(root / names[0])) if names else {}
+    inner_splits = _shared_splits([root / name for name in names])
     only_splits = all(name.lower() in SPLITS for name in names)
     if "train" in outer_splits and len(outer_splits) > 1:
         # root/SPLIT/CLASS
@@ -98,7 +100,9 @@ def read_pictures(root: Path, *, test_share: float = 0.2) -> ClassificationDatas
         split = f"{train_folder}/ and {test_folder}/ of every class"
     else:
         # root/CLASS, or a single split: hold out a fraction of every class.
-        files = _list_classes(root / names[0] if only_splits and names else root)
+        class_root = root / names[0] if only_splits and names else root
+        _refuse_unused_splits(class_root)
+        files = _list_classes(class_root)
         held_out = {path for paths in files.values() for path in _hold_out(paths, root, test_share)}
         train = {name: [path for path in paths if path not in held_out] for name, paths in files.items()}
         test = {name: [path for path in paths if path in held_out] for name, paths in files.items()}
@@ -117,6 +121,32 @@ def read_pictures(root: Path, *, test_share: float = 0.2) -> ClassificationDatas
         test=_label_files(test, [*train]),
         split=split,
     )
+
+
+def _shared_splits(class_folders: list[Path]) -> dict[str, str]:
+    """Do as `find_splits` for the splits that every class has, with the folder names of the first class."""
+    by_class = [find_splits(folders(folder)) for folder in class_folders] or [{}]
+    return {split: name for split, name in by_class[0].items() if all(split in splits for splits in by_class)}
+
+
+def _refuse_unused_splits(root: Path) -> None:
+    """Refuse class folders that are or contain splits, which would be scored as classes or mixed with each other."""
+    classes = [root / name for name in folders(root)]
+    for folder, split in zip(classes, splits_of_folders(classes), strict=True):
+        # A class may be called `train`, but only a split has class folders of its own.
+        if split and len(folders(folder)) > 1:
+            raise ValueError(
+                f"{folder} looks like a split, but {root} contains {some_of(folders(root))}; expected the splits "
+                "train/ and val/. Rename the folders, or pass the one that contains the classes"
+            )
+
+    subfolders = [folder / name for folder in classes for name in folders(folder)]
+    splits = {path: split for path, split in zip(subfolders, splits_of_folders(subfolders), strict=True) if split}
+    if len(set(splits.values())) > 1:
+        raise ValueError(
+            f"{root} contains the splits {some_of([path.relative_to(root).as_posix() for path in splits])}; expected "
+            f"train/ and val/ in each of the classes {some_of(folders(root))}, or no splits at all"
+        )
 
 
 def _list_classes(root: Path, split: str = "") -> FilesByClass:

@@ -108,6 +108,45 @@ def test_unknown_test_classes_raise(tmp_path):
         read_pictures(tmp_path)
 
 
+def touch_images(root: Path, folders: str) -> Path:
+    """Create two empty image files in each of some folders, which are separated by spaces."""
+    for folder in folders.split():
+        (root / folder).mkdir(parents=True)
+        for name in ("0.png", "1.png"):
+            (root / folder / name).touch()
+    return root
+
+
+@pytest.mark.parametrize(
+    ("folders", "named"),
+    [
+        ("cat/train dog/train dog/val", "dog/val"),
+        ("cat dog/train dog/val", "dog/val"),
+        ("cat/train cat/val dog/train", "cat/val"),
+        ("cat/val cat/test dog/val dog/test", "cat/test"),
+        ("cat/train_set cat/test_set dog/train_set dog/test_set", "cat/test_set"),
+        ("train/cat train/dog unlabelled", "unlabelled"),
+        ("seg_train/cat seg_train/dog seg_test/cat seg_test/dog", "seg_test"),
+    ],
+)
+def test_incomplete_splits_raise(tmp_path, folders, named):
+    with pytest.raises(ValueError, match=named):
+        read_pictures(touch_images(tmp_path, folders))
+
+
+@pytest.mark.parametrize(
+    ("folders", "test_folders"),
+    [
+        ("cat/train cat/val cat/test dog/train dog/test", "cat/test dog/test"),
+        ("cat/train cat/test dog/train dog/val dog/test", "cat/test dog/test"),
+        ("bus/train bus/val train/train train/val", "bus/val train/val"),
+    ],
+)
+def test_split_of_all_classes_is_used(tmp_path, folders, test_folders):
+    dataset = read_pictures(touch_images(tmp_path, folders))
+    assert {path.parent for path, _ in dataset.test} == {tmp_path / name for name in test_folders.split()}
+
+
 # -- features ------------------------------------------------------------------------------------------------------
 
 
