@@ -20,7 +20,7 @@ from midway_hub.training.data.shards.source import find_shards
 from midway_hub.training.data.sources.frames import find_frame_folders
 from midway_hub.training.data.sources.videos import find_videos
 from midway_hub.training.data.walking_tours import videos_in
-from midway_hub.training.evaluation.classification import read_pictures
+from midway_hub.training.evaluation.classification import read_dataset
 
 
 def make(folder: Path, *names: str) -> Path:
@@ -53,7 +53,7 @@ FINDERS = {
         lambda root: pairs("sintel/train/clean", root),
     ),
     "segmentation": ("images/a/0.jpg labels/a/0.png", lambda root: build_segmentation_dataset("folder", root).files),
-    "classes": ("cat/0.png cat/1.png dog/0.png dog/1.png", read_pictures),
+    "classes": ("cat/0.png cat/1.png dog/0.png dog/1.png", read_dataset),
     "check of videos": ("a.mp4 b.mp4", videos_in),
 }
 finders = pytest.mark.parametrize(("files", "find"), FINDERS.values(), ids=FINDERS)
@@ -229,7 +229,7 @@ def test_splits_that_are_taken_together_are_named(tmp_path, caplog):
     ],
 )
 def test_splits_are_no_classes_wherever_they_lie(tmp_path, files, split):
-    found = read_pictures(make(tmp_path, *(f"{name}.png" for name in files.split())))
+    found = read_dataset(make(tmp_path, *(f"{name}.png" for name in files.split())))
     assert (found.classes, found.split) == (("bus", "train") if "bus" in files else ("cat", "dog"), split)
     assert (len(found.train), len(found.test)) == (2, 2)
 
@@ -237,7 +237,7 @@ def test_splits_are_no_classes_wherever_they_lie(tmp_path, files, split):
 def test_splits_without_one_to_train_on_are_named(tmp_path):
     make(tmp_path, "test/cat/0.png", "valid/cat/0.png")
     with pytest.raises(ValueError, match="test and valid"):
-        read_pictures(tmp_path)
+        read_dataset(tmp_path)
 
 
 def test_reading_a_list_can_stop_at_the_first_missing_file(tmp_path):

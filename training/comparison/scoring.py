@@ -1,6 +1,6 @@
 """Score runs and checkpoints, one encoder at a time."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import groupby, islice
 from pathlib import Path
@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from PIL import Image, ImageOps
 
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.models.running.devices import choose_device
 from midway_hub.training.comparison.agreement import label_frames
 from midway_hub.training.comparison.candidates import Candidate
@@ -34,7 +35,7 @@ def compare(
     labels: Path | None = None,
     masks: Path | None = None,
     device: str | None = None,
-    progress: Callable[[str, int, int], None] = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> Comparison:
     """Score networks for recognition and for motion, beside the start of the first run and fixed filters.
 

@@ -18,12 +18,13 @@ from midway_hub import MidwayImageProcessor, MidwayNetwork
 from midway_hub._utils.files.listing import files_below, folders
 from midway_hub._utils.files.reuse import IDENTITY, cached, without_identity
 from midway_hub._utils.messages import some_of
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.media.finding import kind_of
 from midway_hub.media.identity import files_identity
 from midway_hub.media.splits import SPLITS, find_splits, split_folder, splits_of_folders
 from midway_hub.models.processing import load_frame
 from midway_hub.training.engine.run_directory import versions
-from midway_hub.training.evaluation.loop import Progress, Rows, network_settings, plain, shown, write_results
+from midway_hub.training.evaluation.loop import Rows, network_settings, plain, shown, write_results
 from midway_hub.training.evaluation.probes.recognition import score_labels
 from midway_hub.training.evaluation.probes.solvers import CrossEntropy, fit_linear, knn_predict
 
@@ -33,7 +34,8 @@ CHUNK_SIZE = 256  # images per file of the feature cache
 DECODE_THREADS = 4  # decoding releases the GIL
 PENALTIES = tuple(10.0**power for power in range(-6, 1))  # candidate L2 penalties of the linear probe
 LBFGS_ITERATIONS = 200
-VALIDATION_SEED = 0  # of the split on which the penalty is chosen
+VALIDATION_ONE_IN = 5  # one in so many training images is held out to choose the penalty
+VALIDATION_SEED = 0  # of that split
 MAX_TABLE_CLASSES = 40  # with more classes, the per-class table is omitted
 
 Samples = tuple[tuple[Path, int], ...]  # (image file, label)
@@ -54,7 +56,7 @@ class ClassificationDataset:
     split: str  # description of how the two sets were obtained
 
 
-def read_pictures(root: Path, *, test_share: float = 0.2) -> ClassificationDataset:
+def read_dataset(root: Path, *, test_share: float = 0.2) -> ClassificationDataset:
     """List the images of a classification dataset.
 
     Three layouts are supported: `root/SPLIT/CLASS/*.jpg`, `root/CLASS/SPLIT/*.jpg` and `root/CLASS/*.jpg`. Splits may
@@ -218,16 +220,16 @@ def network_encoder(
 
 def extract_features(
     encoder: FeatureExtractor,
-    pictures: Sequence[Path],
+    files: Sequence[Path],
     *,
-    keep: Path | None = None,
+    cache: Path | None = None,
     batch: int = 16,
-    progress: Progress = lambda what, done, total: None,
+    progress: Progress = no_progress,
 ) -> Tensor:
     """Encode n image files.
 
     Args:
-        keep: Cache folder. Features are saved there in chunks of 256 images, which later calls reuse.
+        cache: A folder. Features are saved there in chunks of 256 images, which later calls reuse.
         batch: Batch size in images.
 
     Returns:
@@ -241,19 +243,19 @@ def extract_features(
         batches = []
         for features in _encode_batches(encoder, paths, batch):
             batches.append(features)
-            progress("pictures", start + sum(map(len, batches)), len(pictures))
+            progress("images", start + sum(map(len, batches)), len(files))
         return torch.cat(batches).numpy()
 
     chunks = []
-    for start in range(0, len(pictures), CHUNK_SIZE):
-        paths = pictures[start : start + CHUNK_SIZE]
+    for start in range(0, len(files), CHUNK_SIZE):
+        paths = files[start : start + CHUNK_SIZE]
         compute = partial(encode_chunk, paths, start)
-        if keep is None:
+        if cache is None:
             chunks.append(compute())
         else:
             identity = {**encoder.settings.get(IDENTITY, {}), "files": files_identity(paths)}
-            chunks.append(cached(keep / f"{_cache_key(encoder, paths)}.npy", identity, compute))
-        progress("pictures", start + len(paths), len(pictures))
+            chunks.append(cached(cache / f"{_cache_key(encoder, paths)}.npy", identity, compute))
+        progress("images", start + len(paths), len(files))
     return torch.from_numpy(np.concatenate(chunks))
 
 
@@ -262,7 +264,7 @@ def _encode_batches(encoder: FeatureExtractor, paths: Sequence[Path], batch_size
     with ThreadPoolExecutor(DECODE_THREADS) as pool:
         for start in range(0, len(paths), batch_size):
             batch = paths[start : start + batch_size]
-            features = encoder.encode(list(pool.map(lambda path: load_frame(path, name="picture"), batch)))
+            features = encoder.encode(list(pool.map(lambda path: load_frame(path, name="image"), batch)))
             finite = features.isfinite().all(1)
             if not finite.all():
                 bad_file = batch[int(finite.int().argmin())]
@@ -272,10 +274,7 @@ def _encode_batches(encoder: FeatureExtractor, paths: Sequence[Path], batch_size
 
 def _cache_key(encoder: FeatureExtractor, paths: Sequence[Path]) -> str:
     """Hash the encoder's settings, except for the device, and each file's path, size and modification time."""
-    files = []
-    for path in paths:
-        stat = path.stat()
-        files.append((str(path), stat.st_size, stat.st_mtime_ns))
+    files = [(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in paths]
     settings = {key: value for key, value in without_identity(encoder.settings).items() if key != "device"}
     return hashlib.sha256(json.dumps([settings, files], sort_keys=True, default=str).encode()).hexdigest()[:32]
 
@@ -312,7 +311,7 @@ def logistic_predict(train: Tensor, labels: Tensor, test: Tensor, *, classes: in
         Predicted labels (m,) int64, and the penalty that was chosen from `PENALTIES`.
     """
     order = torch.randperm(len(train), generator=torch.Generator().manual_seed(VALIDATION_SEED))
-    held_out = order.argsort() < len(train) // 5
+    held_out = order.argsort() < len(train) // VALIDATION_ONE_IN
     targets = F.one_hot(labels, classes)
     linear = fit_linear(CrossEntropy(LBFGS_ITERATIONS), train.double(), targets, PENALTIES, held_out=held_out)
     return linear(test).argmax(1), linear.penalty
@@ -331,19 +330,19 @@ class ClassificationEvaluation:
     test: int  # number of test images
     split: str  # description of how the two sets were obtained
     encoder: str  # name in tables
-    numbers: dict[str, ClassScores]  # by classifier: `knn` and `linear`
+    numbers: dict[str, ClassScores]  # by classifier, `knn` and `linear`; the name is a key of results.json
     chance: float  # top-1 accuracy of always predicting the most frequent training class, in percent
     settings: dict[str, Any]  # weights, features, processor, precision, neighbours, penalty
 
 
 def evaluate_classification(
     encoder: FeatureExtractor,
-    pictures: ClassificationDataset,
+    dataset: ClassificationDataset,
     *,
     neighbors: int = 20,
     batch: int = 16,
     out: Path | None = None,
-    progress: Progress = lambda what, done, total: None,
+    progress: Progress = no_progress,
 ) -> ClassificationEvaluation:
     """Evaluate frozen features with a k-NN classifier and a linear probe.
 
@@ -362,28 +361,28 @@ def evaluate_classification(
         raise ValueError(f"neighbors must be at least 1, got {neighbors}")
 
     # Encode both splits in one pass.
-    files, labels = zip(*pictures.train, *pictures.test, strict=True)
+    files, labels = zip(*dataset.train, *dataset.test, strict=True)
     cache = None if out is None else out / "features"
-    features = extract_features(encoder, files, keep=cache, batch=batch, progress=progress)
-    sizes = [len(pictures.train), len(pictures.test)]
+    features = extract_features(encoder, files, cache=cache, batch=batch, progress=progress)
+    sizes = [len(dataset.train), len(dataset.test)]
     train_features, test_features = features.split(sizes)
     train_labels, test_labels = torch.tensor(labels).split(sizes)
 
     # Fit and score the two classifiers.
-    num_classes = len(pictures.classes)
+    num_classes = len(dataset.classes)
     linear_labels, penalty = logistic_predict(train_features, train_labels, test_features, classes=num_classes)
     knn_labels = knn_predict(train_features, train_labels, test_features, k=neighbors, classes=num_classes)
     scores = {
-        "knn": class_scores(knn_labels, test_labels, pictures.classes),
-        "linear": class_scores(linear_labels, test_labels, pictures.classes),
+        "knn": class_scores(knn_labels, test_labels, dataset.classes),
+        "linear": class_scores(linear_labels, test_labels, dataset.classes),
     }
 
     result = ClassificationEvaluation(
-        data=str(pictures.root),
+        data=str(dataset.root),
         classes=num_classes,
         train=len(train_features),
         test=len(test_features),
-        split=pictures.split,
+        split=dataset.split,
         encoder=encoder.name,
         numbers=scores,
         chance=(test_labels == train_labels.bincount().argmax()).double().mean().item() * 100,

@@ -23,6 +23,7 @@ from midway_hub._utils.files.names import fitting
 from midway_hub._utils.files.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.messages import some_of
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.checkpoints.verify import describe_network
 from midway_hub.media.arrays import frame_tensor
 from midway_hub.media.identity import files_identity
@@ -40,8 +41,6 @@ MAX_PREVIEW_NAME = 120  # characters, without the extension
 _PREVIEWS = f"pictures/{'[0-9]' * 6}*.png"  # as `picture_file` names them
 _RESTART_ADVICE = "remove the folder or choose another one to evaluate again"
 
-Progress = Callable[[str, int, int], None]
-"""Progress callback. It receives a description, the number of finished items, and their total."""
 Lines = Mapping[str, list[dict[str, Any]]]
 """Per-item results by method name. Each dict is one line of the JSONL file."""
 HeadProbe = Callable[[MidwayNetwork], dict[str, float]]
@@ -165,7 +164,7 @@ def evaluate[T](
     """
     layout = LAYOUTS[task]
     out = options.get("out")
-    progress = options.get("progress", lambda what, done, total: None)
+    progress = options.get("progress", no_progress)
     indices = select_items(dataset, options.get("limit"))
 
     # Open the output folder, which loads the results of an earlier run.

@@ -12,6 +12,7 @@ import numpy as np
 from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.files.json import damaged, need_keys, read_json
 from midway_hub._utils.files.pickles import ConversionError, load_pickle
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import read_picture, upright_pixels
 from midway_hub.training.data.clip import SampleError
@@ -19,7 +20,6 @@ from midway_hub.training.data.flow import WorldFlow
 from midway_hub.training.data.sources.videos import hash_files
 from midway_hub.training.data.synthetic import WorldSettings
 from midway_hub.training.data.synthetic.scenes import render_tracks
-from midway_hub.training.evaluation.loop import Progress
 from midway_hub.training.evaluation.tapvid import BENCHMARK_SIZE, PointVideo, to_normalised
 
 PICKLE_KEYS = ("video", "points", "occluded")
@@ -290,7 +290,7 @@ class WorldVideos:
         return {**self._pairs.fingerprint(), "frames": self.frames, "points": self.points, "fps": self.fps}
 
 
-def write_world_pickle(videos: WorldVideos, out: Path, *, progress: Progress = lambda what, done, total: None) -> None:
+def write_world_pickle(videos: WorldVideos, out: Path, *, progress: Progress = no_progress) -> None:
     """Render all clips into memory, and write them in the format of TAP-Vid-DAVIS: a dictionary of videos by name."""
     entries: dict[str, dict[str, np.ndarray]] = {}
     for index in range(len(videos)):

@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from midway_hub import MidwayNetwork
+from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.experimental.fitting import FitSettings, FittedVideo, fit_frames
 from midway_hub.experimental.fitting.video import DEFAULT_SIZE
 from midway_hub.training.evaluation.loop import network_settings
@@ -35,7 +36,7 @@ class FitTracker:
         name: str,
         size: int = DEFAULT_SIZE,
         folder: Path | None = None,
-        progress: Callable[[str, int, int], None] = lambda what, done, total: None,
+        progress: Progress = no_progress,
     ) -> None:
         network.require_head("flow")
         self.network = network

@@ -20,7 +20,7 @@ from midway_hub.training.evaluation.classification import (
     extract_features,
     logistic_predict,
     network_encoder,
-    read_pictures,
+    read_dataset,
 )
 
 COLOURS = {"blue": (0, 0, 200), "green": (0, 200, 0), "red": (200, 0, 0)}
@@ -54,7 +54,7 @@ def mean_colour(name: str = "colour", offset: float = 0.0) -> FeatureExtractor:
 def test_existing_splits_are_used(tmp_path):
     paint(tmp_path / "train", 3)
     paint(tmp_path / "val", 2)
-    found = read_pictures(tmp_path)
+    found = read_dataset(tmp_path)
     assert found.classes == ("blue", "green", "red")
     assert (len(found.train), len(found.test)) == (9, 6)
     assert found.split == "train/ and val/"
@@ -66,38 +66,38 @@ def test_labels_follow_the_training_classes(tmp_path):
     for file in (tmp_path / "test/green").iterdir():
         file.unlink()
     (tmp_path / "test/green").rmdir()
-    assert sorted(label for _, label in read_pictures(tmp_path).test) == [0, 2]
+    assert sorted(label for _, label in read_dataset(tmp_path).test) == [0, 2]
 
 
 @pytest.mark.parametrize(("share", "each"), [(0.2, 2), (0.5, 5), (0.01, 1), (0.99, 9)])
 def test_holdout_takes_a_fraction_per_class(flat, share, each):
-    found = read_pictures(flat, test_share=share)
+    found = read_dataset(flat, test_share=share)
     assert [sum(label == wanted for _, label in found.test) for wanted in range(3)] == [each] * 3
     assert not {path for path, _ in found.train} & {path for path, _ in found.test}
 
 
 def test_holdout_is_independent_of_root(flat, tmp_path):
-    before = {path.relative_to(flat) for path, _ in read_pictures(flat).test}
+    before = {path.relative_to(flat) for path, _ in read_dataset(flat).test}
     moved = flat.rename(tmp_path / "elsewhere")
-    assert {path.relative_to(moved) for path, _ in read_pictures(moved).test} == before
+    assert {path.relative_to(moved) for path, _ in read_dataset(moved).test} == before
 
 
 def test_invalid_datasets_raise(flat, tmp_path):
     with pytest.raises(FileNotFoundError, match="nowhere not found"):
-        read_pictures(tmp_path / "nowhere")
+        read_dataset(tmp_path / "nowhere")
     (tmp_path / "empty").mkdir()
     with pytest.raises(FileNotFoundError, match="empty"):
-        read_pictures(tmp_path / "empty")
+        read_dataset(tmp_path / "empty")
     paint(tmp_path / "one", 2)
     for name in ("red", "green"):
         (tmp_path / "one" / name).rename(tmp_path / f"was_{name}")
     with pytest.raises(ValueError, match=r"only.*'blue'"):
-        read_pictures(tmp_path / "one")
+        read_dataset(tmp_path / "one")
     paint(tmp_path / "single", 1)
     with pytest.raises(ValueError, match="only one image"):
-        read_pictures(tmp_path / "single")
+        read_dataset(tmp_path / "single")
     with pytest.raises(ValueError, match=r"between 0 and 1, got 1\.5"):
-        read_pictures(flat, test_share=1.5)
+        read_dataset(flat, test_share=1.5)
 
 
 def test_unknown_test_classes_raise(tmp_path):
@@ -105,7 +105,7 @@ def test_unknown_test_classes_raise(tmp_path):
     paint(tmp_path / "val", 1)
     (tmp_path / "val/red").rename(tmp_path / "val/yellow")
     with pytest.raises(ValueError, match="training split: yellow"):
-        read_pictures(tmp_path)
+        read_dataset(tmp_path)
 
 
 def touch_images(root: Path, folders: str) -> Path:
@@ -131,7 +131,7 @@ def touch_images(root: Path, folders: str) -> Path:
 )
 def test_incomplete_splits_raise(tmp_path, folders, named):
     with pytest.raises(ValueError, match=named):
-        read_pictures(touch_images(tmp_path, folders))
+        read_dataset(touch_images(tmp_path, folders))
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_incomplete_splits_raise(tmp_path, folders, named):
     ],
 )
 def test_split_of_all_classes_is_used(tmp_path, folders, test_folders):
-    dataset = read_pictures(touch_images(tmp_path, folders))
+    dataset = read_dataset(touch_images(tmp_path, folders))
     assert {path.parent for path, _ in dataset.test} == {tmp_path / name for name in test_folders.split()}
 
 
@@ -153,7 +153,7 @@ def test_split_of_all_classes_is_used(tmp_path, folders, test_folders):
 @pytest.mark.parametrize("kind", ["cls", "mean", "both"])
 def test_features_match_network_encode(flat, kind):
     net = make_minimal_net()
-    files = [path for path, _ in read_pictures(flat).test]
+    files = [path for path, _ in read_dataset(flat).test]
     found = extract_features(network_encoder(net, PROCESSOR, name="net", kind=kind), files, batch=4)
     with torch.no_grad():
         wanted = net.encode(PROCESSOR(list(map(str, files)))["pixel_values"])
@@ -163,25 +163,25 @@ def test_features_match_network_encode(flat, kind):
 
 
 def test_feature_cache_is_reused_and_invalidated(flat, tmp_path):
-    files = [path for path, _ in read_pictures(flat).train]
-    first = extract_features(mean_colour(), files, keep=tmp_path / "kept")
-    again = extract_features(mean_colour(offset=1.0), files, keep=tmp_path / "kept")
+    files = [path for path, _ in read_dataset(flat).train]
+    first = extract_features(mean_colour(), files, cache=tmp_path / "kept")
+    again = extract_features(mean_colour(offset=1.0), files, cache=tmp_path / "kept")
     assert torch.equal(first, again)
-    other = extract_features(mean_colour("other", offset=1.0), files, keep=tmp_path / "kept")
+    other = extract_features(mean_colour("other", offset=1.0), files, cache=tmp_path / "kept")
     torch.testing.assert_close(other, first + 1)
     Image.new("RGB", (48, 41), (255, 255, 255)).save(files[0])
-    assert extract_features(mean_colour(), files, keep=tmp_path / "kept")[0].min() == 1
+    assert extract_features(mean_colour(), files, cache=tmp_path / "kept")[0].min() == 1
 
 
 def test_unreadable_image_is_named(flat):
-    files = [path for path, _ in read_pictures(flat).test]
+    files = [path for path, _ in read_dataset(flat).test]
     files[2].write_bytes(b"no picture")
     with pytest.raises(ValueError, match=files[2].name):
         extract_features(mean_colour(), files)
 
 
 def test_non_finite_features_raise(flat):
-    files = [path for path, _ in read_pictures(flat).test]
+    files = [path for path, _ in read_dataset(flat).test]
     broken = FeatureExtractor("broken", lambda some: torch.tensor([[float("nan")]] * len(some)), {})
     with pytest.raises(ValueError, match=f"{files[0].name} are not finite"):
         extract_features(broken, files)
@@ -234,16 +234,16 @@ def test_scores_match_worked_example():
 
 
 def test_informative_features_beat_noise(flat):
-    found = evaluate_classification(mean_colour(), read_pictures(flat))
+    found = evaluate_classification(mean_colour(), read_dataset(flat))
     assert {name: scores.top1 for name, scores in found.numbers.items()} == {"knn": 100, "linear": 100}
     assert found.chance == pytest.approx(100 / 3)
     generator = torch.Generator().manual_seed(0)
     noise = FeatureExtractor("noise", lambda some: torch.randn(len(some), 8, generator=generator), {})
-    assert evaluate_classification(noise, read_pictures(flat)).numbers["linear"].top1 < 90
+    assert evaluate_classification(noise, read_dataset(flat)).numbers["linear"].top1 < 90
 
 
 def test_tables_list_the_classes(flat):
-    scores, classes = classification_tables(evaluate_classification(mean_colour(), read_pictures(flat)))
+    scores, classes = classification_tables(evaluate_classification(mean_colour(), read_dataset(flat)))
     assert [row[1] for row in scores.rows] == ["knn", "linear", "-"]
     assert [row[0] for row in classes.rows] == ["blue", "green", "red"]
 

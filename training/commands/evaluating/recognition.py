@@ -143,11 +143,12 @@ def classification(
     from midway_hub import MidwayImageProcessor
     from midway_hub.training.evaluation import classification as task
 
-    pictures, network = task.read_pictures(root, test_share=test_share), place.network(model)
+    dataset, network = task.read_dataset(root, test_share=test_share), place.network(model)
     own: Any = network.image_processor
     processor = MidwayImageProcessor(fit="crop", size=size, multiple=own.multiple, **own.normalisation.to_dict())
     encoder = task.network_encoder(network, processor, name=model, kind=features)  # type: ignore[arg-type]
     with console.step_bars() as bars:
-        how = {"neighbors": neighbors, "batch": batch}
-        result = task.evaluate_classification(encoder, pictures, out=out, progress=bars, **how)
+        result = task.evaluate_classification(
+            encoder, dataset, neighbors=neighbors, batch=batch, out=out, progress=bars
+        )
     show(result, task.classification_tables(result), as_json=as_json)
