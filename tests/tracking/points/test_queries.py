@@ -180,3 +180,30 @@ def test_tracks_come_back_from_csv(tmp_path, net):
 def test_names_do_not_change_points(tmp_path, text, encoding):
     (tmp_path / "points.csv").write_text(text, encoding=encoding)
     assert read_queries(tmp_path / "points.csv")[0].tolist() == [[10, 20], [30, 40]]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "x,y,method\n10,20,mean\n30,40,mean\n70,20,mean\n",
+        "method,x,y\nmedian,10,20\nsum,30,40\nmean,70,20\n",
+        "x,y,frame_width,Frame height,framerate\n10,20,640,480,30\n30,40,640,480,30\n70,20,640,480,30\n",
+    ],
+)
+def test_other_columns_are_ignored(tmp_path, text):
+    (tmp_path / "points.csv").write_text(text)
+    assert read_queries(tmp_path / "points.csv")[0].tolist() == [[10, 20], [30, 40], [70, 20]]
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        (" ,Label,X,Y\n1,,10,20\n2,,31,40\n3,Mean,20.5,30\n4,SD,14.8,14.1\n", "'Mean'"),
+        (" ,X,Y,Slice\n1,10,20,1\n", "'slice'"),
+        ("x,y,start_frame\n10,20,3\n", "'start_frame'"),
+    ],
+)
+def test_summaries_and_unknown_frame_columns_raise(tmp_path, text, value):
+    (tmp_path / "points.csv").write_text(text)
+    with pytest.raises(ValueError, match=value):
+        read_queries(tmp_path / "points.csv")
