@@ -96,9 +96,10 @@ class MomentIndex:
             raise ValueError(f"by must be one of {', '.join(WAYS)}, got {by!r}")
         if by != "looks":
             if not self.strength.any():
+                # Without dynamics, a window's motion is a single zero.
+                cause = "its model has no dynamics" if len(self.motion_axes) == 1 else "nothing moves in its videos"
                 raise ValueError(
-                    "this index has no motion embeddings because its model has no dynamics; use --by appearance "
-                    "(by='looks' in Python)"
+                    f"this index has no motion embeddings because {cause}; use --by appearance (by='looks' in Python)"
                 )
             if wanted.strength < STILL:
                 raise ValueError(

@@ -17,7 +17,7 @@ from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, sample_clip
-from midway_hub.inference.retrieval.curation import curate, farthest_first
+from midway_hub.inference.retrieval.curation import Judged, curate, cut_out, farthest_first
 from midway_hub.inference.retrieval.descriptors import (
     Described,
     WindowSettings,
@@ -388,6 +388,49 @@ def test_moments_are_cut_out_where_whole_videos_are_too_coarse(net, tmp_path):
     assert len(facts["kept"]) == sum(not each.why for each in judged)
     with open_video(facts["kept"][0]) as video:
         assert video.duration == pytest.approx(2, abs=0.2)
+
+
+@pytest.fixture
+def namesakes(tmp_path):
+    """A dark and a bright video with the same name and the same size in bytes, and a moment of each."""
+    paths = [tmp_path / camera / "clip.mp4" for camera in ("cam1", "cam2")]
+    for path, brightness in zip(paths, (40, 200), strict=True):
+        path.parent.mkdir()
+        write_video(path, [np.full((32, 32, 3), brightness, np.uint8)] * 4, fps=4)
+    size = max(path.stat().st_size for path in paths)
+    for path in paths:
+        path.write_bytes(path.read_bytes().ljust(size, b"\0"))
+    return [Judged(str(path), 0.0, 1.0) for path in paths]
+
+
+def brightness_of(path: Path) -> float:
+    with open_video(path) as video:
+        return video.get_frames([0]).mean()
+
+
+def test_videos_of_equal_name_and_size_get_separate_clips(namesakes, tmp_path):
+    clips = [clip for moment in namesakes for clip in cut_out([moment], tmp_path / "cut")]
+    assert [*map(brightness_of, clips)] == pytest.approx([40, 200], abs=5)
+
+    clips[0].write_bytes(b"finished")
+    assert [*cut_out(namesakes, tmp_path / "cut")] == clips
+    assert clips[0].read_bytes() == b"finished"
+
+
+def test_earlier_clips_are_reused_unless_ambiguous(namesakes, tmp_path):
+    videos = [moment.video for moment in namesakes]
+    earlier = tmp_path / f"clip-{Path(videos[0]).stat().st_size:x}-00000.00-00001.00.mp4"
+    earlier.touch()
+    assert [*cut_out(namesakes[:1], tmp_path, indexed=videos[:1])] == [earlier]
+    assert [*cut_out(namesakes[:1], tmp_path, indexed=videos)] != [earlier]
+
+
+@pytest.mark.parametrize("has_dynamics", [True, False])
+def test_index_without_motion_names_the_cause(has_dynamics):
+    index = replace(made_up(2), strength=torch.zeros(2), motion_axes=torch.eye(3 if has_dynamics else 1))
+    with pytest.raises(ValueError, match="--by appearance") as error:
+        index.scores(Described(torch.ones(2, 3), index.looks[0], 1.0), "motion")
+    assert ("dynamics" in str(error.value)) != has_dynamics
 
 
 # -- what is refused -----------------------------------------------------------------------------------------------
