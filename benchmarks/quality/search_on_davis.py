@@ -18,7 +18,7 @@ from rich.table import Table
 
 from midway_hub import MidwayNetwork
 from midway_hub.inference.retrieval.descriptors import WindowSettings, describe_moment, index_processor
-from midway_hub.inference.retrieval.index import WAYS, MomentIndex
+from midway_hub.inference.retrieval.index import SEARCH_MODES, MomentIndex
 from midway_hub.jobs.index import build_index
 from midway_hub.media.finding import files_in
 from midway_hub.media.picture_files import read_picture
@@ -50,11 +50,11 @@ def measure(model: str, names: list[str], folder: Path) -> dict[str, np.ndarray]
     build_index(net, folder / "videos", folder / "index", overwrite=True)
     index = MomentIndex.open(folder / "index")
 
-    counts = {by: np.zeros(3, int) for by in WAYS}
+    counts = {by: np.zeros(3, int) for by in SEARCH_MODES}
     for name in names:
         clip = folder / f"queries/{name}.mp4"
         query, _, _ = describe_moment(net, clip, windows=WindowSettings(), processor=index_processor(net))
-        for by in WAYS:
+        for by in SEARCH_MODES:
             ranking = [Path(moment.video).stem for moment in index.nearest(query, by=by, count=len(index))]
             backward = f"{name} backward"
             is_forward = ranking.index(name) < ranking.index(backward)

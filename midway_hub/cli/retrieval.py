@@ -132,12 +132,12 @@ def search(
     clip = opt.fetched([clip])[0]
     check_places([clip], [place])
     opened = MomentIndex.open(index)
-    name = model or opened.about["model"]
+    name = model or opened.metadata["model"]
     if model is None:
         warn_if_toy(name, console.warning)
 
     def load(_: str) -> Any:
-        dtype = opened.about["request"]["dtype"]
+        dtype = opened.metadata["request"]["dtype"]
         return opt.load_network(name, dtype=dtype, device=runtime.device, offline=runtime.offline)
 
     found = find(opened, load, clip, at=at, by=by, count=count, reader=reader)  # type: ignore[arg-type]
@@ -199,29 +199,39 @@ def curate(
     check_places([], [out, place])
     with console.step_bars() as bars:
         opened = MomentIndex.open(index)
-        judged = select(opened, keep, moments=cut is not None, progress=bars)
-        kept = [each for each in judged if not each.why]
+        candidates = select(opened, keep, moments=cut is not None, progress=bars)
+        kept = [each for each in candidates if not each.reason]
         files = [each.video for each in kept]
         if cut is not None:
             clips = cut_out(kept, cut, indexed=opened.videos, reader=reader, stretch=opened.stretched, progress=bars)
             files = [str(path.resolve()) for path in clips]
     write_list(files, out)
-    others = judged[len(kept) :]
-    left_out = [(each.why, (each.video, each.start, each.end)) for each in others]
+    others = candidates[len(kept) :]
+    left_out = [(each.reason, (each.video, each.start, each.end)) for each in others]
     save_picture(curated_sheet([(each.video, each.start, each.end) for each in kept], left_out), place)
-    nearest = [None if each.like is None else kept[each.like].video for each in others]
+    nearest = [None if each.nearest is None else kept[each.nearest].video for each in others]
     if as_json:
-        rest = [{**asdict(each), "like": like} for each, like in zip(others, nearest, strict=True)]
+        rest = [
+            {
+                "video": each.video,
+                "start": each.start,
+                "end": each.end,
+                "why": each.reason,
+                "like": video,
+                "likeness": each.similarity,
+            }
+            for each, video in zip(others, nearest, strict=True)
+        ]
         console.print_json({"out": str(out), "picture": str(place), "kept": files, "left_out": rest})
         return
     rows = [
-        (each.video, f"{each.start:.1f}", each.why, like or "-", f"{each.likeness:.2f}")
-        for each, like in zip(others[:MAX_ROWS], nearest, strict=False)
+        (each.video, f"{each.start:.1f}", each.reason, video or "-", f"{each.similarity:.2f}")
+        for each, video in zip(others[:MAX_ROWS], nearest, strict=False)
     ]
     if rows:
         more = f" (first {MAX_ROWS}; --json lists all)" if len(others) > MAX_ROWS else ""
         console.table(f"Not selected{more}", ("video", "from (s)", "reason", "most similar", "similarity"), rows)
-    reasons = ", ".join(f"{count} {why}" for why, count in Counter(each.why for each in others).items())
+    reasons = ", ".join(f"{count} {reason}" for reason, count in Counter(each.reason for each in others).items())
     what = "moments" if cut else "videos"
-    console.say(f"{len(kept)} of {len(judged)} {what} kept" + (f"; not selected: {reasons}" if reasons else ""))
+    console.say(f"{len(kept)} of {len(candidates)} {what} kept" + (f"; not selected: {reasons}" if reasons else ""))
     console.say(f"{out}: {counted(len(files), 'video')} for training; preview: {place}")

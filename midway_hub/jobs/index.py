@@ -22,7 +22,7 @@ from midway_hub.inference.actions.descriptor import DESCRIPTOR, FrameDescriptor,
 from midway_hub.inference.core.stored_models import name_to_store, object_at
 from midway_hub.inference.features.stages import Rows, model_inputs
 from midway_hub.inference.retrieval.descriptors import TOO_SHORT, WindowSettings, describe_window, index_processor
-from midway_hub.inference.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project_appearance, project_motion
+from midway_hub.inference.retrieval.index import PARTS, RECORD, REMEDY, STILL, TABLE, project, project_appearance
 from midway_hub.jobs.arrays import ArrayJob
 from midway_hub.jobs.extractors import Extractor, Frames, Settings
 from midway_hub.jobs.job import JobResult, RunOptions
@@ -180,7 +180,7 @@ def _write_table(
     videos: Mapping[str, str],
     about: Mapping[str, Any],
 ) -> None:
-    """Write the table of an index; a `WriteTable`, given the paths of the videos by name and `MomentIndex.about`.
+    """Write the table of an index; a `WriteTable`, given the paths of the videos by name and `MomentIndex.metadata`.
 
     Motion and appearance are projected on their principal axes. Motion is whitened, since the few axes that most
     motions share would dominate the similarity.
@@ -200,7 +200,7 @@ def _write_table(
     looks_axes = _principal(products - centre.outer(centre), count, LOOKS_AXES)[1].float()
     centre = centre.float()
     motion = [
-        project_motion(rows, motion_axes) * (strength >= STILL)[:, None]
+        project(rows.float(), motion_axes) * (strength >= STILL)[:, None]
         for rows, strength in zip(_columns(parts, "motion"), strengths, strict=True)
     ]
     table = {

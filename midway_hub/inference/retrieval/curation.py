@@ -8,37 +8,40 @@ from typing import Literal
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor
 
 from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.files.hashes import file_crc
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.progress import Progress, no_progress
-from midway_hub.inference.retrieval.index import STILL, MomentIndex, unit
+from midway_hub.inference.retrieval.index import STILL, MomentIndex
 from midway_hub.media.video import open_video
 from midway_hub.media.video.writer import write_video
 from midway_hub.migrations.cut_clips import earlier_clip_prefixes
 
 DUPLICATE = 0.95  # cosine similarity from which two videos count as near-duplicates
 CUT = 0.1  # tolerance in seconds when a moment is cut at whole frames
-
-Why = Literal["", "still", "gone", "near-duplicate", "not needed"]
+OVERLAP_TOLERANCE = 1e-6  # seconds by which consecutive windows may overlap through rounding
 
 
 @dataclass(frozen=True)
-class Judged:
-    """A video, or a moment of one, that was kept or left out."""
+class Candidate:
+    """A video, or a moment of one, and whether it was selected."""
 
     video: str  # its path
     start: float  # in seconds
     end: float  # in seconds
-    why: Why = ""  # why it was left out; empty for what is kept
-    like: int | None = None  # if left out, the index of the most similar kept one; None for still and missing ones
-    likeness: float = 0.0  # cosine similarity to it
+    # Why it was left out, as `--json` prints it: empty if it was selected, and `gone` if its file is missing.
+    reason: Literal["", "still", "gone", "near-duplicate", "not needed"] = ""
+    nearest: int | None = None  # if left out, the index of the most similar selected one; None if still or missing
+    similarity: float = 0.0  # cosine similarity to that one
 
 
-def curate(index: MomentIndex, keep: float, *, moments: bool = False, progress: Progress = no_progress) -> list[Judged]:
-    """Select a share that is as diverse as possible: always the least similar to all selected before (k-center).
+def curate(
+    index: MomentIndex, keep: float, *, moments: bool = False, progress: Progress = no_progress
+) -> list[Candidate]:
+    """Select a fraction that is as diverse as possible: always the least similar to all selected before (k-center).
 
     Returns the kept ones first, in the order of selection, then the others. Fewer are kept if the rest are still,
     near-duplicates or missing. With `moments`, selects among windows that do not overlap, instead of whole videos.
@@ -46,25 +49,33 @@ def curate(index: MomentIndex, keep: float, *, moments: bool = False, progress: 
     if not 0 < keep <= 1:
         raise ValueError(f"keep must be a fraction above 0 and at most 1, such as 0.2, got {keep:g}")
     vectors, items = _moments(index) if moments else _videos(index)
-    there = {video: Path(video).exists() for video in index.videos}
-    usable = (vectors.abs().amax(dim=1) > 0) & torch.tensor([there[item.video] for item in items])
+    exists = {video: Path(video).exists() for video in index.videos}
+    usable = (vectors.abs().amax(dim=1) > 0) & torch.tensor([exists[item.video] for item in items])
     if not usable.any():
         raise ValueError(
             "nothing to select: every video in this index is static or missing. Index videos with motion, using a "
             "checkpoint with dynamics"
         )
+
     rows = usable.nonzero()[:, 0]
-    chosen, like, likeness = farthest_first(vectors[rows], max(1, round(keep * len(vectors))), progress=progress)
-    kept = [int(rows[row]) for row in chosen]
-    selected = set(kept)
-    left = [
-        replace(items[row], why="near-duplicate" if near >= DUPLICATE else "not needed", like=nearest, likeness=near)
-        for row, nearest, near in zip(rows.tolist(), like.tolist(), likeness.tolist(), strict=True)
-        if row not in selected
+    chosen, nearest, similarity = farthest_first(vectors[rows], max(1, round(keep * len(vectors))), progress=progress)
+    kept = {row: items[row] for row in rows[chosen].tolist()}
+    redundant = [
+        replace(
+            items[row],
+            reason="near-duplicate" if cosine >= DUPLICATE else "not needed",
+            nearest=position,
+            similarity=cosine,
+        )
+        for row, position, cosine in zip(rows.tolist(), nearest.tolist(), similarity.tolist(), strict=True)
+        if row not in kept
     ]
-    for row in (~usable).nonzero()[:, 0].tolist():
-        left.append(replace(items[row], why="still" if there[items[row].video] else "gone"))
-    return [items[row] for row in kept] + left
+    unusable = [
+        replace(item, reason="still" if exists[item.video] else "gone")
+        for item, is_usable in zip(items, usable.tolist(), strict=True)
+        if not is_usable
+    ]
+    return [*kept.values(), *redundant, *unusable]
 
 
 def farthest_first(
@@ -77,21 +88,20 @@ def farthest_first(
         of the most similar one, (N,), and its cosine, (N,).
     """
     chosen = [int((vectors @ vectors.mean(dim=0)).argmax())]
-    likeness, like = vectors @ vectors[chosen[0]], torch.zeros(len(vectors), dtype=torch.int64)
-    while len(chosen) < min(count, len(vectors)):
-        farthest = int(likeness.argmin())
-        if likeness[farthest] >= DUPLICATE:
-            break
-        near = vectors @ vectors[farthest]
-        like[near > likeness] = len(chosen)
-        likeness = torch.maximum(likeness, near)
+    nearest = torch.zeros(len(vectors), dtype=torch.int64)
+    similarity = vectors @ vectors[chosen[0]]
+    while len(chosen) < min(count, len(vectors)) and similarity.min() < DUPLICATE:
+        farthest = int(similarity.argmin())
+        cosines = vectors @ vectors[farthest]
+        nearest[cosines > similarity] = len(chosen)
+        similarity = torch.maximum(similarity, cosines)
         chosen.append(farthest)
         progress("choosing", len(chosen), count)
-    return chosen, like, likeness
+    return chosen, nearest, similarity
 
 
 def cut_out(
-    kept: list[Judged],
+    kept: list[Candidate],
     folder: Path,
     *,
     indexed: Iterable[str] = (),
@@ -130,10 +140,15 @@ def _frames_within(times: np.ndarray, start: float, end: float) -> tuple[int, np
 
     `times` (frames + 1,) are those of the whole video, in seconds; a start or end within 0.1 s of one is moved to it.
     """
-    nearest = [times[np.abs(times - each).argmin()] for each in (start, end)]
-    start, end = (near if abs(near - each) <= CUT else each for near, each in zip(nearest, (start, end), strict=True))
+    start, end = _snap(start, times), _snap(end, times)
     first = int(np.searchsorted(times, start, side="right")) - 1
     return first, times[first : int(np.searchsorted(times, end)) + 1].clip(start, end)
+
+
+def _snap(time: float, frame_times: np.ndarray) -> float:
+    """Move a time to that of the nearest frame, if this is within `CUT`."""
+    nearest = frame_times[np.abs(frame_times - time).argmin()]
+    return nearest if abs(nearest - time) <= CUT else time
 
 
 def write_list(videos: list[str], path: Path) -> None:
@@ -147,28 +162,31 @@ def write_list(videos: list[str], path: Path) -> None:
         partial.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
 
 
-def _videos(index: MomentIndex) -> tuple[Tensor, list[Judged]]:
+def _videos(index: MomentIndex) -> tuple[Tensor, list[Candidate]]:
     """Describe whole videos by the mean of their moving windows; zero where more than half of them are still."""
-    count, moving = len(index.videos), (index.strength >= STILL).float()
+    count = len(index.videos)
+    is_moving = index.strength >= STILL
     vectors = torch.zeros(count, index.motion.shape[1] + index.looks.shape[1])
-    vectors.index_add_(0, index.video, _joint(index) * moving[:, None])
-    windows, moved = (torch.zeros(count).index_add_(0, index.video, each) for each in (torch.ones_like(moving), moving))
-    vectors[moved * 2 < windows] = 0
+    vectors.index_add_(0, index.video, _joint(index) * is_moving[:, None])
+    vectors[2 * index.video[is_moving].bincount(minlength=count) < index.video.bincount(minlength=count)] = 0
+
     ends = torch.zeros(count, dtype=torch.float64).scatter_reduce_(0, index.video, index.seconds[:, 1], "amax")
-    return unit(vectors), [Judged(video, 0.0, end) for video, end in zip(index.videos, ends.tolist(), strict=True)]
+    videos = [Candidate(video, 0.0, end) for video, end in zip(index.videos, ends.tolist(), strict=True)]
+    return F.normalize(vectors, dim=-1), videos
 
 
-def _moments(index: MomentIndex) -> tuple[Tensor, list[Judged]]:
+def _moments(index: MomentIndex) -> tuple[Tensor, list[Candidate]]:
     """Return windows that do not overlap, from the start of every video; zero vectors where nothing moves."""
-    rows, last = list[int](), (-1, 0.0)
+    moments: dict[int, Candidate] = {}  # by row of the index
+    covered_until = [-np.inf] * len(index.videos)  # seconds
     for row, (video, (start, end)) in enumerate(zip(index.video.tolist(), index.seconds.tolist(), strict=True)):
-        if video != last[0] or start >= last[1] - 1e-6:
-            rows.append(row)
-            last = (video, end)
-    vectors = _joint(index)[rows] * (index.strength[rows] >= STILL)[:, None]
-    return vectors, [Judged(index.videos[int(index.video[row])], *index.seconds[row].tolist()) for row in rows]
+        if start >= covered_until[video] - OVERLAP_TOLERANCE:
+            moments[row] = Candidate(index.videos[video], start, end)
+            covered_until[video] = end
+    vectors = _joint(index) * (index.strength >= STILL)[:, None]
+    return vectors[list(moments)], list(moments.values())
 
 
 def _joint(index: MomentIndex) -> Tensor:
     """Concatenate motion and appearance, so that a cosine is the mean of both."""
-    return unit(torch.cat([index.motion, index.looks], dim=1))
+    return F.normalize(torch.cat([index.motion, index.looks], dim=1), dim=-1)

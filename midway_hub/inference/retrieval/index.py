@@ -22,7 +22,8 @@ STILL = 0.006
 percent of moving pixels more."""
 
 By = Literal["motion", "looks", "both"]
-WAYS: tuple[By, ...] = get_args(By)
+SEARCH_MODES: tuple[By, ...] = get_args(By)
+OVERSAMPLING = 8  # windows that a search considers at first for each result, since many of them overlap
 RECORD = "index.json"
 TABLE = "windows.safetensors"
 PARTS = "videos"  # the folder with one file per video
@@ -54,8 +55,8 @@ class MomentIndex:
     motion_axes: Tensor  # (K, A)
     looks_axes: Tensor  # (D, C)
     looks_centre: Tensor  # (D,)
-    about: Mapping[str, Any]  # how it was made
-    # Few windows span few axes. A query's part outside them counts towards its norm, multiplied by these factors.
+    metadata: Mapping[str, Any]  # the model and the options that it was built with
+    # Few windows span few axes. These are the `residual_weight` of `project`, under their names in the table.
     motion_rest: Tensor | float = 0.0
     looks_rest: Tensor | float = 0.0
 
@@ -65,22 +66,28 @@ class MomentIndex:
     @property
     def stretched(self) -> bool:
         """Whether each clip's range of values was stretched."""
-        return bool(self.about["request"].get("stretch"))
+        return bool(self.metadata["request"].get("stretch"))
 
     @classmethod
     def open(cls, folder: StrPath) -> MomentIndex:
+        """Open the index that `midway-hub index` built in a folder. Its table is memory-mapped, except on Windows.
+
+        Raises:
+            FileNotFoundError: The folder has no finished index.
+            ValueError: The table is damaged.
+        """
         from safetensors import safe_open
 
         path = Path(folder) / TABLE
         if not path.exists():
-            begun = "no finished index" if (Path(folder) / RECORD).exists() else "no index"
+            problem = "no finished index" if (Path(folder) / RECORD).exists() else "no index"
             raise FileNotFoundError(
-                f"there is {begun} in {folder}; build it with `midway-hub index VIDEOS -o {folder}`"
+                f"there is {problem} in {folder}; build it with `midway-hub index VIDEOS -o {folder}`"
             )
         try:
-            about = {name: load_json(text) for name, text in read_metadata(path).items()}
-            videos = tuple(located(video, Path(folder)) for video in about.pop("videos"))
-            about["model"] = located_model(about["model"], Path(folder))
+            metadata = {name: load_json(text) for name, text in read_metadata(path).items()}
+            videos = tuple(located(video, Path(folder)) for video in metadata.pop("videos"))
+            metadata["model"] = located_model(metadata["model"], Path(folder))
             with safe_open(path, framework="pt") as file:
                 tensors = {name: file.get_tensor(name) for name in COLUMNS}
                 tensors |= {name: file.get_tensor(name) for name in OPTIONAL_COLUMNS.intersection(file.keys())}
@@ -88,12 +95,12 @@ class MomentIndex:
                 tensors = {name: tensor.clone() for name, tensor in tensors.items()}
         except (ValueError, KeyError) as error:
             raise damaged(path, str(error), REMEDY) from None
-        return cls(videos=videos, about=about, **tensors)
+        return cls(videos=videos, metadata=metadata, **tensors)
 
-    def scores(self, wanted: Described, by: By) -> Tensor:
+    def scores(self, query: Described, by: By) -> Tensor:
         """Return the cosine similarity (W,) of every window in motion, appearance, or the mean of both."""
-        if by not in WAYS:
-            raise ValueError(f"by must be one of {', '.join(WAYS)}, got {by!r}")
+        if by not in SEARCH_MODES:
+            raise ValueError(f"by must be one of {', '.join(SEARCH_MODES)}, got {by!r}")
         if by != "looks":
             if not self.strength.any():
                 # Without dynamics, a window's motion is a single zero.
@@ -101,20 +108,20 @@ class MomentIndex:
                 raise ValueError(
                     f"this index has no motion embeddings because {cause}; use --by appearance (by='looks' in Python)"
                 )
-            if wanted.strength < STILL:
+            if query.strength < STILL:
                 raise ValueError(
                     "nothing moves in the query clip at that time; choose another time, or use --by appearance "
                     "(by='looks' in Python)"
                 )
-            query = wanted.indexed_motion("descriptor" in self.about.get("request", {}))
-            motion = self.motion @ project_motion(query, self.motion_axes, self.motion_rest)
+            query_motion = query.indexed_motion("descriptor" in self.metadata.get("request", {}))
+            motion = self.motion @ project(query_motion.float(), self.motion_axes, self.motion_rest)
             if by == "motion":
                 return motion
-        looks = self.looks @ project_appearance(wanted.looks, self.looks_centre, self.looks_axes, self.looks_rest)
+        looks = self.looks @ project_appearance(query.looks, self.looks_centre, self.looks_axes, self.looks_rest)
         return looks if by == "looks" else (motion + looks) / 2
 
     def nearest(
-        self, wanted: Described, *, by: By = "motion", count: int = 10, without: tuple[str, float, float] | None = None
+        self, query: Described, *, by: By = "motion", count: int = 10, without: tuple[str, float, float] | None = None
     ) -> list[Moment]:
         """Return the most similar moments, the best first; of overlapping windows only the best.
 
@@ -124,45 +131,38 @@ class MomentIndex:
         """
         if count < 1:
             raise ValueError(f"count must be at least 1, got {count}")
-        scores = self.scores(wanted, by)
-        num_candidates = 8 * count
+        scores = self.scores(query, by)
+
+        # Sorting all windows would be slow, so take the best few, and more if too many of them overlap.
+        num_candidates = OVERSAMPLING * count
         while True:
             best = scores.topk(min(num_candidates, len(self)))
-            moments = [] if without is None else [Moment(*without, 1.0)]
+            moments = []
+            taken = [] if without is None else [without]
             for row, score in zip(best.indices.tolist(), best.values.tolist(), strict=True):
                 video = self.videos[int(self.video[row])]
                 start, end = self.seconds[row].tolist()
-                if not any(each.video == video and start < each.end and each.start < end for each in moments):
+                if not any(other == video and start < until and since < end for other, since, until in taken):
+                    taken.append((video, start, end))
                     moments.append(Moment(video, start, end, score))
-            moments = moments[without is not None :]
             if len(moments) >= count or num_candidates >= len(self):
                 return moments[:count]
-            num_candidates *= 8
+            num_candidates *= OVERSAMPLING
 
 
-def project_motion(halves: Tensor, axes: Tensor, rest: Tensor | float = 0.0) -> Tensor:
-    """Project the motion of windows (..., 2, K) onto the index's axes, (..., 2·A); see `_project`."""
-    return _project(halves.float(), axes, rest)
+def project_appearance(looks: Tensor, centre: Tensor, axes: Tensor, residual_weight: Tensor | float = 0.0) -> Tensor:
+    """Project the appearance of windows (..., D) onto the index's axes, (..., C); see `project`."""
+    return project((looks.float() - centre)[..., None, :], axes, residual_weight)
 
 
-def project_appearance(looks: Tensor, centre: Tensor, axes: Tensor, rest: Tensor | float = 0.0) -> Tensor:
-    """Project the appearance of windows (..., D) onto the index's axes, (..., C); see `_project`."""
-    return _project((looks.float() - centre)[..., None, :], axes, rest)
+def project(parts: Tensor, axes: Tensor, residual_weight: Tensor | float = 0.0) -> Tensor:
+    """Project float32 vectors (..., P, D) onto orthogonal axes (D, A), and join them to (..., P·A).
 
-
-def _project(parts: Tensor, axes: Tensor, rest: Tensor | float) -> Tensor:
-    """Project vectors (..., P, D) onto orthogonal axes (D, A), and join them to (..., P·A).
-
-    The result has norm 1 together with the part outside the axes, which is multiplied by `rest`.
+    The result has norm 1 together with the residual outside the axes, which is multiplied by `residual_weight`.
     """
     inside = (parts @ axes).flatten(-2)
-    if not rest:
-        return unit(inside)
+    if not residual_weight:
+        return F.normalize(inside, dim=-1)
     directions = F.normalize(axes, dim=0)
-    outside = (parts - parts @ directions @ directions.T).flatten(-2)
-    return unit(torch.cat([inside, rest * outside], dim=-1))[..., : inside.shape[-1]]
-
-
-def unit(vectors: Tensor) -> Tensor:
-    """Normalise vectors (..., D); zero stays zero."""
-    return F.normalize(vectors, dim=-1)
+    residual = (parts - parts @ directions @ directions.T).flatten(-2)
+    return F.normalize(torch.cat([inside, residual_weight * residual], dim=-1), dim=-1)[..., : inside.shape[-1]]

@@ -41,11 +41,11 @@ def search(
         at: Middle of the query in seconds; default: the middle of the clip.
         by: `"motion"`, `"looks"` or `"both"`.
     """
-    request = index.about["request"]
-    net = load(index.about["model"])
+    request = index.metadata["request"]
+    net = load(index.metadata["model"])
     if network_digest(net) != request["network_sha256"]:
         raise ValueError(
-            f"the index was built with different weights ({index.about['model']} at the time); pass the original "
+            f"the index was built with different weights ({index.metadata['model']} at the time); pass the original "
             "checkpoint with --model, or rebuild the index"
         )
     # A query may have another precision, and is normalised by the index's processor

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+import torch.nn.functional as F
 from commands import run_cli, run_training
 from PIL import Image
 from processes import run_python
@@ -17,7 +18,7 @@ from tiny_networks import make_tiny_net
 from video_clips import numbered_frame, write_clip
 
 from midway_hub import MidwayNetwork, sample_clip
-from midway_hub.inference.retrieval.curation import Judged, curate, cut_out, farthest_first
+from midway_hub.inference.retrieval.curation import Candidate, curate, cut_out, farthest_first
 from midway_hub.inference.retrieval.descriptors import (
     Described,
     WindowSettings,
@@ -27,7 +28,7 @@ from midway_hub.inference.retrieval.descriptors import (
     index_processor,
     pooled,
 )
-from midway_hub.inference.retrieval.index import STILL, TABLE, MomentIndex, unit
+from midway_hub.inference.retrieval.index import STILL, TABLE, MomentIndex
 from midway_hub.inference.retrieval.search import clip_and_time, search
 from midway_hub.jobs import index as building
 from midway_hub.jobs.index import build_index
@@ -133,7 +134,7 @@ def test_the_command_names_moments_and_draws_them(world, indexed, tmp_path):
 def test_an_encoder_of_another_library_searches_by_looks(world, tmp_path):
     clip, name = world / "pan left-0.mp4", "timm:test_vit@untrained"
     told("index", clip, world / "zoom in-1.mp4", "-o", tmp_path / "i", "--model", name, "--device", "cpu")
-    assert MomentIndex.open(tmp_path / "i").about["model"] == name
+    assert MomentIndex.open(tmp_path / "i").metadata["model"] == name
     query = ("search", tmp_path / "i", "--like", clip, "-o", tmp_path / "found.png")
     assert [Path(moment["video"]).stem for moment in told(*query, "--by", "looks")["moments"]] == ["zoom in-1"]
     assert "--by appearance" in run(*query).stderr
@@ -150,7 +151,7 @@ def test_a_long_name_stays_above_its_own_picture():
 
 def made_up(windows: int, starts=None) -> MomentIndex:
     generator = torch.Generator().manual_seed(0)
-    motion, looks = (unit(torch.randn(windows, width, generator=generator)) for width in (6, 8))
+    motion, looks = (F.normalize(torch.randn(windows, width, generator=generator)) for width in (6, 8))
     start = torch.tensor(starts or range(0, 2 * windows, 2), dtype=torch.float64)
     return MomentIndex(
         videos=("a.mp4",),
@@ -162,7 +163,7 @@ def made_up(windows: int, starts=None) -> MomentIndex:
         motion_axes=torch.eye(3),
         looks_axes=torch.eye(8),
         looks_centre=torch.zeros(8),
-        about={},
+        metadata={},
     )
 
 
@@ -266,7 +267,7 @@ def test_videos_that_are_gone_are_found_until_the_index_is_made_again_and_never_
     build_index(net, clips, tmp_path / "index", model="tiny")
     clips[0].unlink()
     index = MomentIndex.open(tmp_path / "index")
-    assert [(Path(each.video).name, each.why) for each in curate(index, 1)] == [("b.mp4", ""), ("a.mp4", "gone")]
+    assert [(Path(each.video).name, each.reason) for each in curate(index, 1)] == [("b.mp4", ""), ("a.mp4", "gone")]
     assert [each.video for each in search(index, lambda name: net, clips[1], by="looks").moments] == [str(clips[0])]
     build_index(net, clips[1], tmp_path / "index")
     assert MomentIndex.open(tmp_path / "index").videos == (str(clips[1]),)
@@ -385,7 +386,7 @@ def test_moments_are_cut_out_where_whole_videos_are_too_coarse(net, tmp_path):
     assert [each.end - each.start for each in judged] == pytest.approx([2.0] * len(judged), abs=0.2)
     listing = tmp_path / "list.txt"
     facts = told("curate", tmp_path / "index", "--keep", 0.4, "-o", listing, "--cut", tmp_path / "cut")
-    assert len(facts["kept"]) == sum(not each.why for each in judged)
+    assert len(facts["kept"]) == sum(not each.reason for each in judged)
     with open_video(facts["kept"][0]) as video:
         assert video.duration == pytest.approx(2, abs=0.2)
 
@@ -400,7 +401,7 @@ def namesakes(tmp_path):
     size = max(path.stat().st_size for path in paths)
     for path in paths:
         path.write_bytes(path.read_bytes().ljust(size, b"\0"))
-    return [Judged(str(path), 0.0, 1.0) for path in paths]
+    return [Candidate(str(path), 0.0, 1.0) for path in paths]
 
 
 def brightness_of(path: Path) -> float:

@@ -7,7 +7,7 @@ from PIL import Image
 from tiny_networks import make_tiny_net
 from video_clips import HEIGHT, WIDTH, write_clip
 
-from midway_hub.inference.retrieval.curation import Judged, cut_out
+from midway_hub.inference.retrieval.curation import Candidate, cut_out
 from midway_hub.media.video import open_video
 
 TICKS = [0, 1, 2, 15, 60, 75, 90]
@@ -55,7 +55,7 @@ def test_pictures_made_of_frames_are_shown_when_these_are(clip, tmp_path, monkey
 
 
 def test_a_moment_that_is_cut_out_lasts_as_long_as_it_does(clip, tmp_path):
-    moments = [Judged(str(clip), 0.0, 1.0), Judged(str(clip), 1.0, 3.0)]
+    moments = [Candidate(str(clip), 0.0, 1.0), Candidate(str(clip), 1.0, 3.0)]
     found = list(cut_out(moments, tmp_path / "cut"))
     for path, times in zip(found, ([0, 1 / 30, 2 / 30, 0.5, 1], [0, 1, 1.5, 2]), strict=True):
         with open_video(path) as video:
