@@ -59,11 +59,11 @@ class Detection:
 
     @classmethod
     def of(cls, view: View, response: Response, carried: Region | None) -> Self:
-        """Combine features, colours and the maps of `Scene.carry`, and snap the result to the edges of the image."""
+        """Combine features, colours and the maps of `Scene.warp_mask`, and snap the result to the edges of the image."""
         evidence = response.mask - THRESHOLD + COLOUR_WEIGHT * (response.colour - 0.5)
         if carried is not None:
-            mask, trust = carried.resampled(view.window, view.size).split(1, 1)
-            evidence += FLOW_WEIGHT * trust * (mask - 0.5)
+            mask, confidence = carried.resampled(view.window, view.size).split(1, 1)
+            evidence += FLOW_WEIGHT * confidence * (mask - 0.5)
         smooth = smooth_along_edges((SHARPNESS * evidence).sigmoid(), view.normalised, DILATIONS)
         return cls(view, (2 * smooth - 0.5).clamp(0, 1), response)
 

@@ -32,7 +32,7 @@ REFINED_DETAIL = 1.16  # times the usual patches for an object whose mask is ref
 
 # Following. Areas and likenesses are relative to the object's usual ones.
 ADAPTATION = 0.1  # per frame, of what is usual
-MIN_TRUST = 0.75  # in the flow, from which it alone carries the mask to every other frame
+MIN_CONFIDENCE = 0.75  # in the flow, from which it alone carries the mask to every other frame
 MAX_CARRIED_CHANGE = 0.05  # of the area in that case
 MAX_GROWTH = 1.1  # of the area, beyond which the colours of the background count against the mask
 FOREIGN_WEIGHT = 0.5  # by so much, beside 1 for the features
@@ -54,8 +54,8 @@ MIN_RETURN_LIKENESS = 0.9  # of an object that has left the frame
 MIN_ENTRY_LIKENESS = 0.65  # the same at the frame's edge
 ENTRY_LEAD = 1.05  # factor by which it must then exceed the look-alikes
 MIN_KEPT_LIKENESS = 0.65  # of an object that stays while the scene around it changes, which alters its features
-MIN_KEPT_TRUST = 0.6  # in the flow that carries it across a cut
-MAX_BACKGROUND = 0.6  # trust with which the flow may trace a candidate back to the background
+MIN_KEPT_CONFIDENCE = 0.6  # in the flow that carries it across a cut
+MAX_BACKGROUND = 0.6  # confidence with which the flow may trace a candidate back to the background
 REJECTED_DAMPING = 0.8  # of the scores of such a candidate, so that others get their turn
 LIKENESS_DECAY = 0.02  # per frame, at which the usual likeness follows a lower one
 
@@ -180,8 +180,8 @@ class ObjectTrack:
             mask = refine_tracked(detection.view, mask, scene.device)
             self._detection = detection = replace(detection, mask=self._with_safe_additions(detection, mask))
             if refined is not None:
-                before, trust = refined.resampled(detection.view.window, detection.view.size).split(1, 1)
-                mask = mask.lerp(before, STEADINESS * trust)
+                before, confidence = refined.resampled(detection.view.window, detection.view.size).split(1, 1)
+                mask = mask.lerp(before, STEADINESS * confidence)
         return _claim(detection.view.window, mask, detection.response.mask, detection.mask, carried)
 
     def is_behind(self, claims: Sequence[Region]) -> bool:
@@ -242,12 +242,12 @@ class ObjectTrack:
         if self._frames_hidden:
             return False
         box = self._window(scene, margins=0)
-        carried = scene.carry(self._mask, self._frame, box, box, alone=True)
+        carried = scene.warp_mask(self._mask, self._frame, box, box, local_flow=True)
         view = scene.view(self._window(scene))
-        mask, trust = carried.resampled(view.window, view.size).split(1, 1)
+        mask, confidence = carried.resampled(view.window, view.size).split(1, 1)
         likeness = self._template.likeness(Template.of(view, mask))
         is_alike = likeness >= MIN_KEPT_LIKENESS * (self._usual_likeness or MIN_RETURN_LIKENESS)
-        if not (is_alike and trust[mask > 0.5].mean() > MIN_KEPT_TRUST):
+        if not (is_alike and confidence[mask > 0.5].mean() > MIN_KEPT_CONFIDENCE):
             return False
 
         # Nothing has shown yet that its new surroundings are background
@@ -274,18 +274,18 @@ class ObjectTrack:
     # Following
 
     def _carry(self, scene: Scene, mask: Region) -> Region | None:
-        """Do as `Scene.carry` from the previous frame, if the object was visible in it."""
+        """Do as `Scene.warp_mask` from the previous frame, if the object was visible in it."""
         if self._frames_hidden:
             return None
         if self._is_scattered:
-            return scene.carry(mask, self._frame, scene.whole, scene.whole)
+            return scene.warp_mask(mask, self._frame, scene.whole, scene.whole)
         target = self._window(scene, self._shape.centre + self._velocity, margins=WIDE_MARGINS)
-        return scene.carry(mask, self._frame, self._window(scene, margins=WIDE_MARGINS), target)
+        return scene.warp_mask(mask, self._frame, self._window(scene, margins=WIDE_MARGINS), target)
 
     def _flow_suffices(self, carried: Region) -> bool:
-        mask, trust = carried.maps[0]
+        mask, confidence = carried.maps[0]
         is_steady = math.isclose(carried.area, self._mask.area, rel_tol=MAX_CARRIED_CHANGE)
-        return is_steady and bool(trust[mask > 0.1].mean() > MIN_TRUST)
+        return is_steady and bool(confidence[mask > 0.1].mean() > MIN_CONFIDENCE)
 
     def _follow(self, scene: Scene, model: AppearanceModel, carried: Region) -> Detection | None:
         """Segment the object where the flow, or else its velocity, has taken it."""
@@ -382,8 +382,10 @@ class ObjectTrack:
 
         # What was already there while the object was elsewhere is a look-alike
         window = detection.view.window
-        mask, trust = scene.carry(*self._last_whole, window, window).resampled(window, detection.view.size).split(1, 1)
-        if detection.mean(trust * (1 - mask)) < MAX_BACKGROUND:
+        mask, confidence = (
+            scene.warp_mask(*self._last_whole, window, window).resampled(window, detection.view.size).split(1, 1)
+        )
+        if detection.mean(confidence * (1 - mask)) < MAX_BACKGROUND:
             return detection
         self._rejected.append(detection.region)
         return None
