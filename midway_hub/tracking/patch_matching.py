@@ -23,9 +23,11 @@ SEARCH_TEMPERATURE = 0.1  # of the logarithm of the squared difference
 SEARCH_PRIOR = 0.02  # cost per pixel of distance from the prediction, in the same unit
 MIN_LOGIT = -30.0
 NOISE = 0.003  # variance of normalised pixels that is attributed to the sensor and to compression
+FLAT_VARIANCE = NOISE / 4  # of two patches together, at which `distinctive` is halved
 BRIGHTNESS_WEIGHT = 0.1  # how much a difference in mean colour counts, relative to one in texture
 ROUNDING = 1e-5  # variance of normalised pixels that is lost in float32
 ALIGN_STEPS = 2
+OUTLIER_SCALE = 2  # multiple of the typical squared residual that halves the weight of a pixel without gradient
 POSITION_PRIOR = 0.0005  # keeps a patch without texture at its prediction; squared gradient of normalised pixels
 WARP_PRIOR = 0.1  # the same for the warp
 MAX_CORRECTION = 3.0  # pixels; an alignment that moves farther has diverged
@@ -56,7 +58,7 @@ class Similarity:
     @property
     def distinctive(self) -> Tensor:
         """Like `whole`, but 0 for patches without texture, which match in many positions."""
-        return 2 * self.covariance[..., 0] / (self.spread[..., 0] + NOISE / 4)
+        return 2 * self.covariance[..., 0] / (self.spread[..., 0] + FLAT_VARIANCE)
 
     @property
     def correlation(self) -> Tensor:
@@ -166,11 +168,11 @@ def compare(first: Tensor, second: Tensor) -> Similarity:
     windows = _window(first.shape[-1] // 2, first.device).halves
     first, second = first.flatten(-2), second.flatten(-2)
     first_mean, second_mean = first @ windows, second @ windows
-    first_variance = (_product(first, first) @ windows - _product(first_mean, first_mean)).clamp_min(0)
-    second_variance = (_product(second, second) @ windows - _product(second_mean, second_mean)).clamp_min(0)
-    covariance = _product(first, second) @ windows - _product(first_mean, second_mean)
+    first_variance = (_mean_product(first, first) @ windows - _mean_product(first_mean, first_mean)).clamp_min(0)
+    second_variance = (_mean_product(second, second) @ windows - _mean_product(second_mean, second_mean)).clamp_min(0)
+    covariance = _mean_product(first, second) @ windows - _mean_product(first_mean, second_mean)
     difference = first_mean - second_mean
-    spread = (first_variance + second_variance).add_(_product(difference, difference), alpha=BRIGHTNESS_WEIGHT)
+    spread = (first_variance + second_variance).add_(_mean_product(difference, difference), alpha=BRIGHTNESS_WEIGHT)
     return Similarity(first_variance, second_variance, covariance, spread)
 
 
@@ -217,44 +219,57 @@ def align(frame: Tensor, template: Tensor, positions: Tensor, warp: Tensor) -> M
     Returns:
         The match; where the steps diverge, it is the start.
     """
-    target = crop(template, RADIUS).flatten(2)
+    # What depends only on the templates, which have N pixels.
+    target = crop(template, RADIUS).flatten(2)  # (P, C, N)
     dx, dy = _gradients(template)
-    structure = torch.stack([_product(dx, dx), _product(dx, dy), _product(dy, dy)], 1)
-    gradients = torch.stack([dx, dy], 1)
-    energy = structure[:, 0] + structure[:, 2]
-    basis = _window(RADIUS, frame.device).basis  # what each parameter moves a pixel by
-    products = (basis[:, :, None] * basis[:, None]).flatten(1)
+    gradients = torch.stack([dx, dy], 1)  # (P, 2, C, N)
+    structure = torch.stack([_mean_product(dx, dx), _mean_product(dx, dy), _mean_product(dy, dy)], 1)  # (P, 3, N)
+    energy = structure[:, 0] + structure[:, 2]  # (P, N), the squared gradient
+
+    # The six parameters are the shift and a row of the warp, for x and then for y.
+    basis = _window(RADIUS, frame.device).basis  # (N, 3), what each parameter moves a pixel by
+    products = (basis[:, :, None] * basis[:, None]).flatten(1)  # (N, 9)
     prior = cached_constant((POSITION_PRIOR, WARP_PRIOR, WARP_PRIOR) * 2, frame.device)
     prior_hessian = prior.diag()
-    window = _window(RADIUS, frame.device).weights
-    identity = identity_warp(frame.device)
 
     moved, warped = positions, warp
     total = frame.new_zeros(len(positions), 6)
     for _ in range(ALIGN_STEPS):
-        # Pixels of another object get little weight (Cauchy): their residual is more than the typical one, and more
-        # than a misalignment by a pixel explains.
+        # Weight the residuals (P, C, N), and remove their mean, which is a change of brightness.
         residual = patches(frame, moved, RADIUS, warped).flatten(2) - target
-        squares = _product(residual, residual)
-        scale = ((squares + NOISE).log() @ window).exp()[:, None]
-        weights = window / (1 + squares / energy.add(scale, alpha=2))
+        weights = _robust_weights(residual, energy)
         residual = residual - (residual @ weights[..., None]) / weights.sum(1)[:, None, None]
 
+        # Solve the normal equations (P, 6, 6); the prior pulls the sum of all steps towards zero.
         xx, xy, yy = ((structure * weights[:, None]) @ products).unflatten(2, (3, 3)).unbind(1)
         hessian = torch.cat([torch.cat([xx, xy], 2), torch.cat([xy, yy], 2)], 1) + prior_hessian
-        gradient = (_product(gradients, residual[:, None]) * weights[:, None]) @ basis
+        gradient = (_mean_product(gradients, residual[:, None]) * weights[:, None]) @ basis
         inverse = torch.linalg.inv_ex(hessian).inverse  # `inv` would wait for a GPU, to check the result
         step = (inverse @ (gradient.flatten(1) - prior * total)[..., None])[..., 0]
         total = total + step
 
+        # Compose with the inverse of the step, to first order.
         change = step.view(-1, 2, 3)
         moved = moved - (warped @ change[..., :1])[..., 0]
-        warped = warped @ (identity - change[..., 1:])
+        warped = warped @ (identity_warp(frame.device) - change[..., 1:])
 
     converged = (moved - positions).norm(dim=1) < MAX_CORRECTION
-    moved = torch.where(converged[:, None], moved, positions)
-    warped = torch.where(converged[:, None, None], warped, warp)
-    return Match(moved, warped)
+    return Match(
+        positions=torch.where(converged[:, None], moved, positions),
+        warp=torch.where(converged[:, None, None], warped, warp),
+    )
+
+
+def _robust_weights(residual: Tensor, energy: Tensor) -> Tensor:
+    """Return Cauchy weights (P, N) for residuals (P, C, N), given the template's squared gradients (P, N).
+
+    Pixels of another object get little weight: their residual is more than the typical one, and more than a
+    misalignment by a pixel explains.
+    """
+    window = _window(RADIUS, residual.device).weights
+    squares = _mean_product(residual, residual)
+    typical = ((squares + NOISE).log() @ window).exp()[:, None]  # the geometric mean
+    return window / (1 + squares / energy.add(typical, alpha=OUTLIER_SCALE))
 
 
 def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
@@ -264,8 +279,8 @@ def _gradients(template: Tensor) -> tuple[Tensor, Tensor]:
     return dx.flatten(2) / 2, dy.flatten(2) / 2
 
 
-def _product(first: Tensor, second: Tensor) -> Tensor:
-    """Multiply (..., C, N) and average over the channels."""
+def _mean_product(first: Tensor, second: Tensor) -> Tensor:
+    """Return the mean over the channels (..., N) of the product of two tensors (..., C, N)."""
     if not first.is_cpu:  # a GPU waits for launches, whereas a CPU's `mean` is slow over this axis
         return (first * second).mean(-2)
     share = 1 / first.shape[-2]
@@ -290,7 +305,7 @@ def _window(radius: int, device: torch.device) -> _Window:
     span = torch.arange(-radius, radius + 1, dtype=torch.float32, device="cpu")
     y, x = torch.cartesian_prod(span, span).T
     weights = ((x * x + y * y) / (-2 * (WINDOW_WIDTH * radius) ** 2)).softmax(0)
-    halves = torch.stack([x <= radius, x <= 1, x >= -1, y <= 1, y >= -1], 1) * weights[:, None]
+    halves = torch.stack([torch.ones_like(x, dtype=torch.bool), x <= 1, x >= -1, y <= 1, y >= -1], 1) * weights[:, None]
     basis = torch.stack([torch.ones_like(x), x, y], 1)
     fields = (basis, torch.hypot(x, y), weights, halves / halves.sum(0))
     return _Window(*(to_device(field, device) for field in fields))
