@@ -18,7 +18,7 @@ from midway_hub.models.network import MidwayNetwork
 from midway_hub.models.running.flow_baselines import FlowPeer
 from midway_hub.models.storage.default_heads import with_default_head
 from midway_hub.registry import FLOW_MODEL
-from midway_hub.tracking.points.flow_tracker import flow_network
+from midway_hub.tracking.points.flow_tracker import uses_pixel_flow
 from midway_hub.tracking.points.options import Method, TrackOptions
 from midway_hub.tracking.points.tracks import TrackedFrame
 
@@ -67,7 +67,7 @@ class Pipeline:
 
         # The tracker is created with the first frame, but its options are checked now.
         options = TrackOptions(method=self._method)
-        if self._method == "flow" and not self._has_flow:
+        if self._method == "flow" and not self._has_flow:  # `for_network` would advise attaching a head
             raise ValueError(f"{name} has no flow head; use the method 'similarity'")
         if self._net is not None:
             options.for_network(self._net)
@@ -128,7 +128,11 @@ class Pipeline:
         )
 
     def _flow_to(self, frame: np.ndarray) -> np.ndarray:
-        """Return the flow (h, w, 2) from the previous frame. A stream encodes each frame once, and reads none ahead."""
+        """Return the flow (h, w, 2) from the previous frame.
+
+        One stream of `midway_hub.flow` serves consecutive frames, so that each is encoded once. It takes its frames
+        from `_queue`, and must not read ahead: there are two frames for its first result, and one for each other.
+        """
         if self._flows is None:
             self._queue = deque([reduce_frame(self._previous, self._size)])
             self._flows = mh.flow(
@@ -156,7 +160,7 @@ def _flow_options(model: MidwayNetwork | FlowPeer, method: Method) -> dict[str, 
         return {"model": model}
 
     # Patch matching runs the encoder already. As in `track`, the default head replaces a bundled one that would too.
-    if method != "flow" and flow_network(model, keyframes=None) is not model:
+    if method != "flow" and uses_pixel_flow(model, keyframes=None):
         return {"device": model.device}
 
     head = model.flow_head
@@ -166,7 +170,7 @@ def _flow_options(model: MidwayNetwork | FlowPeer, method: Method) -> dict[str, 
 
 
 def _drain(frames: deque[np.ndarray]) -> Iterator[np.ndarray]:
-    """Yield the frames of a queue that is refilled before each is asked for."""
+    """Yield the frames of a queue. Reading ahead of its refills raises an IndexError."""
     while True:
         yield frames.popleft()
 

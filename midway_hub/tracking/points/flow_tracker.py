@@ -117,11 +117,14 @@ def _resized_tokens(encoded: EncodedFrame, pixels: Tensor, network: Network) -> 
 
 def flow_network(net: MidwayNetwork, keyframes: int | None) -> MidwayNetwork | PixelFlow:
     """Return the network whose head estimates a tracker's flow; one that reads the encoder needs it on every frame."""
+    return pixel_flow(net.device, auxiliary_of(net)) if uses_pixel_flow(net, keyframes) else net
+
+
+def uses_pixel_flow(net: MidwayNetwork, keyframes: int | None) -> bool:
+    """Return whether a tracker replaces a flow head that reads the encoder by the default one, which reads pixels."""
     if not net.flow_head.layers:
-        return net
-    auxiliary = auxiliary_of(net)
-    wants_keyframes = _is_head_of(auxiliary.full_model, net.flow_head) if keyframes is None else keyframes > 1
-    return pixel_flow(net.device, auxiliary) if wants_keyframes else net
+        return False
+    return _is_head_of(auxiliary_of(net).full_model, net.flow_head) if keyframes is None else keyframes > 1
 
 
 def _is_head_of(checkpoint: str, head: FlowHead) -> bool:
