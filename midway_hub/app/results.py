@@ -270,7 +270,7 @@ def correspondence(session: Session, progress: Progress) -> str:
     _, (_, heatmap) = query_panels(images, query, source="", top=answer.score)
     body = html.grid([(caption, figures.reduced(heatmap, SHORT_SIDE))])
 
-    quantity = result._method[0] or result._method[1]
+    quantity, measured_by = result._method
     words = f"The query at {x}, {y} is the centre of the patch at the mark. "
     last = ", the clip's last" if target == len(settings.clip) - 1 else ""
     words += f"From frame {settings.start} to frame {target}{last}, "
@@ -278,7 +278,7 @@ def correspondence(session: Session, progress: Progress) -> str:
     words += "Coordinates are x and y in the clip's {}×{} pixels, from the top left. ".format(
         *settings.clip.original_size
     )
-    words += f"The colour shows the response ({quantity}), from grey for 0 to the brightest for {answer.score:.2f}. "
+    words += f"The colour shows the response ({quantity or measured_by}), from grey for 0 to the brightest for {answer.score:.2f}. "
     words += "The confidence is 1 if the peak leads back to your patch. "
     words += figures.synthetic_note(model.name)
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None

@@ -78,7 +78,8 @@ def perturb(
     result.save(out, heatmaps=True)
 
     height, width = result.heatmaps.shape[1:]
-    facts: dict[str, Any] = {"out": str(out), "width": width, "height": height, "measured_by": result._method[1]}
+    _, measured_by = result._method
+    facts: dict[str, Any] = {"out": str(out), "width": width, "height": height, "measured_by": measured_by}
     facts["points"] = [query.facts() for query in result._queries]
     if as_json:
         console.print_json({"model": name, **facts})

@@ -39,7 +39,7 @@ class CorrespondenceResult(Result):
     _target: Frame
     _queries: tuple[Query, ...]
     _names: tuple[str, str] = ("source", "target")  # of the frames, for captions
-    _method: tuple[str, str] = ("", "perturbation")  # what a response is, and how it was measured
+    _method: tuple[str, str] = ("", "perturbation")  # the quantity in the heatmaps, and how it was measured
 
     _ARRAYS = ("peaks", "points", "displacement", "confidence", "heatmaps")
 
@@ -47,26 +47,22 @@ class CorrespondenceResult(Result):
     def _look(*, heatmaps: bool = False) -> bool:
         return heatmaps
 
-    def _save_arrays(self, out: Path, suffix: str, look: bool) -> None:
+    def _save_arrays(self, out: Path, suffix: str, _show_heatmaps: bool) -> None:
         coarser = np.array([[answer.heatmap for answer in query.answers[:-1]] for query in self._queries])
         self._save_npz(out, **({"coarser_heatmaps": coarser} if coarser.size else {}))
 
     def _header(self) -> dict[str, Any]:
-        queries = [
-            {**vars(query), "answers": [{**vars(answer), "heatmap": None} for answer in query.answers]}
-            for query in self._queries
-        ]
         return {
-            "queries": queries,
+            "queries": [_describe_query(query) for query in self._queries],
             "target": describe_frames(self._target),
             "names": self._names,
             "method": self._method,
         }
 
-    def _draw(self, position: int, look: bool) -> Image.Image:
+    def _draw(self, position: int, show_heatmaps: bool) -> Image.Image:
         source = Image.fromarray(self.frame)
         target = Image.fromarray(self._target.rgb)
-        if look:
+        if show_heatmaps:
             method = ", ".join(filter(None, self._method))
             return perturbation_picture([source, target], self._queries, names=self._names, how=method)
 
@@ -77,6 +73,12 @@ class CorrespondenceResult(Result):
             ImageDraw.Draw(image).line([centre, (x, y)], fill=MARK, width=max(2, image.width // 400))
             image = mark_ring(mark_box(image, query.box), (x, y), (right - left) / 2)
         return image
+
+
+def _describe_query(query: Query) -> dict[str, Any]:
+    """Return a query for the header of an .npz, without its heatmaps, which are stored as arrays."""
+    answers = [vars(answer) | {"heatmap": None} for answer in query.answers]
+    return {"at": query.at, "box": query.box, "answers": answers}
 
 
 def restore_queries(saved: Iterable[Mapping[str, Any]], arrays: Mapping[str, np.ndarray]) -> tuple[Query, ...]:
