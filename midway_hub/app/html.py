@@ -22,13 +22,18 @@ def script(name: str) -> str:
 def image(picture: Image.Image, alt: str) -> str:
     """Return an `<img>` with an embedded JPEG."""
     size = f'width="{picture.width}" height="{picture.height}"'
-    return f'<img {size} alt="{escape(alt)}" src="data:image/jpeg;base64,{base64.b64encode(jpeg(picture)).decode()}">'
+    return f'<img {size} alt="{escape(alt)}" src="{jpeg_url(jpeg(picture))}">'
 
 
 def jpeg(picture: Image.Image, quality: int = 90) -> bytes:
     buffer = io.BytesIO()
     picture.save(buffer, "JPEG", quality=quality)
     return buffer.getvalue()
+
+
+def jpeg_url(encoded: bytes) -> str:
+    """Return a data URL that contains a JPEG file."""
+    return f"data:image/jpeg;base64,{base64.b64encode(encoded).decode()}"
 
 
 def video(path: Path, label: str, *, plays: bool = False, seconds: float = 0) -> str:

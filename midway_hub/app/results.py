@@ -278,7 +278,10 @@ def correspondence(session: Session, progress: Progress) -> str:
     words += "Coordinates are x and y in the clip's {}×{} pixels, from the top left. ".format(
         *settings.clip.original_size
     )
-    words += f"The colour shows the response ({quantity or measured_by}), from grey for 0 to the brightest for {answer.score:.2f}. "
+    words += (
+        f"The colour shows the response ({quantity or measured_by}), from grey for 0 to the brightest for "
+        f"{answer.score:.2f}. "
+    )
     words += "The confidence is 1 if the peak leads back to your patch. "
     words += figures.synthetic_note(model.name)
     numbers = f"{settings.start},{target}" if isinstance(settings.clip, VideoClip) else None

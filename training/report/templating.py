@@ -1,7 +1,5 @@
 """Writing the self-contained pages of runs, comparisons and audits, from the files in `templates/`."""
 
-import base64
-import io
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -13,34 +11,38 @@ from PIL import Image
 
 from midway_hub._utils.files.atomic import write_text
 from midway_hub._utils.files.changes import flatten
-from midway_hub.app import pages
+from midway_hub.app import html, pages
 from midway_hub.media.picture_files import read_picture
 from midway_hub.training.report.plots import COLOURS
 
 Picture = Image.Image | np.ndarray | Path | str
 
 MAX_SIZE = (2000, 8000)  # pixels of an embedded image, width and height
+JPEG_QUALITY = 88
 
 
-def data_url(picture: Picture) -> Markup | Exception:
-    """Encode an image, an array (H, W, 3) uint8 or a file as a JPEG in a URL. A broken file gives its error."""
+def embed_image(source: Picture) -> dict[str, str]:
+    """Encode an image, an array (H, W, 3) uint8 or a file for a template.
+
+    Returns:
+        The `url` that contains it as a JPEG, or the `error` of a file that cannot be read.
+    """
     try:
-        pixels = read_picture(picture) if isinstance(picture, str | Path) else picture
+        pixels = read_picture(source) if isinstance(source, str | Path) else source
     except (OSError, ValueError) as error:
-        return error
+        return {"error": str(error)}
     image = (pixels if isinstance(pixels, Image.Image) else Image.fromarray(pixels)).convert("RGB")
     image.thumbnail(MAX_SIZE)
-    file = io.BytesIO()
-    image.save(file, "JPEG", quality=88)
-    return Markup(f"data:image/jpeg;base64,{base64.b64encode(file.getvalue()).decode()}")
+    return {"url": Markup(html.jpeg_url(html.jpeg(image, JPEG_QUALITY)))}
 
 
 _JINJA = pages.JINJA.overlay(
     loader=FileSystemLoader([Path(__file__).with_name("templates"), pages.TEMPLATES]), extensions=["jinja2.ext.do"]
 )
-_JINJA.globals = {
+# An overlay shares its parent's globals, so they are copied rather than updated.
+_JINJA.globals = pages.JINJA.globals | {
     "colours": COLOURS,
-    "data_url": data_url,
+    "embed_image": embed_image,
     "flatten": flatten,
     "now": datetime.now,
     "table": pages.table,

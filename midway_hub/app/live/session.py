@@ -1,12 +1,11 @@
 """The live view of one user of the web app, and what it sends to `live.js`."""
 
-import base64
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 from uuid import uuid4
 
-from midway_hub.app.html import escape, jpeg
+from midway_hub.app.html import escape, jpeg, jpeg_url
 from midway_hub.app.live.drawing import RecentScale, draw_tracks
 from midway_hub.app.live.pipeline import Pipeline
 from midway_hub.app.live.recording import RecentViews
@@ -113,7 +112,7 @@ class LiveSession:
                 drawn = draw_tracks(images[index], self.recent.views, index)
                 encoded = jpeg(drawn.crop((0, 0, *images[index].size)), JPEG_QUALITY)  # the browser shows the caption
                 caption += f", {int((~prediction.points.lost).sum())} of {len(prediction.ids)} points tracked"
-            panels.append({"image": f"data:image/jpeg;base64,{base64.b64encode(encoded).decode()}", "caption": caption})
+            panels.append({"image": jpeg_url(encoded), "caption": caption})
 
         status = f"{view.rate:.1f} frames per second, {view.dropped:.0%} of frames dropped."
         if any(prediction.flow is not None for prediction in view.predictions):

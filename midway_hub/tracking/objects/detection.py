@@ -59,7 +59,7 @@ class Detection:
 
     @classmethod
     def of(cls, view: View, response: Response, carried: Region | None) -> Self:
-        """Combine features, colours and the maps of `Scene.warp_mask`, and snap the result to the edges of the image."""
+        """Combine features, colours and the maps of `Scene.warp_mask`, and snap the result to the image's edges."""
         evidence = response.mask - THRESHOLD + COLOUR_WEIGHT * (response.colour - 0.5)
         if carried is not None:
             mask, confidence = carried.resampled(view.window, view.size).split(1, 1)
