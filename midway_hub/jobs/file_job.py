@@ -13,7 +13,7 @@ from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.changes import as_json, changes
 from midway_hub._utils.files.json import load_json
 from midway_hub._utils.files.listing import is_hidden
-from midway_hub._utils.files.names import fitting
+from midway_hub._utils.files.names import name_with_suffix
 from midway_hub._utils.files.reuse import describe_mismatch
 from midway_hub._utils.files.scratch import remove_leftovers
 from midway_hub.inference.core.array_files import FORMATS, read_arrays
@@ -221,7 +221,7 @@ def names_a_file(output: StrPath) -> bool:
 def output_of(name: str, folder: Path, format: str) -> Path:
     """Return the path of the output for a source of that name."""
     below, slash, last = name.rpartition("/")
-    return folder / (below + slash + fitting(last, f".{format}", folder))
+    return folder / (below + slash + name_with_suffix(last, f".{format}", folder))
 
 
 def model_of_folder(folder: Path, sources: Sources, format: str) -> StoredModel | None:

@@ -20,7 +20,7 @@ from huggingface_hub import constants
 from midway_hub._utils.files.addresses import local_path
 from midway_hub._utils.files.caches import writable_cache
 from midway_hub._utils.files.json import write_json
-from midway_hub._utils.files.names import fitting
+from midway_hub._utils.files.names import name_with_suffix
 from midway_hub._utils.progress import download_watcher
 from midway_hub._utils.retries import RetryPolicy, seconds_until
 from midway_hub._utils.urls import without_secrets
@@ -141,7 +141,7 @@ def _adopt(incoming: Path, folder: Path, url: str) -> str:
     if signature is None and named is None:
         raise FetchError(f"{without_secrets(url)} is neither an image nor a video; use a direct link to the file")
     right = signature is None or named == (kind_of(name + signature.suffix) or "image")
-    name = fitting(name, "" if right or signature is None else signature.suffix, folder)
+    name = name_with_suffix(name, "" if right or signature is None else signature.suffix, folder)
     if not (folder / name).is_file() or not filecmp.cmp(incoming, folder / name, shallow=False):
         incoming.replace(folder / name)
     return name

@@ -21,7 +21,7 @@ from safetensors import SafetensorError, safe_open
 
 from midway_hub._utils.files.deletion import delete_files
 from midway_hub._utils.files.json import DamagedFileError, damaged
-from midway_hub._utils.files.names import fitting
+from midway_hub._utils.files.names import name_with_suffix
 from midway_hub._utils.files.scratch import remove_leftovers
 from midway_hub.inference.core.array_files import Spool
 from midway_hub.training.data.clip import Clip, Gap, IndexedVideo, SampleError
@@ -39,7 +39,7 @@ Columns = dict[str, np.ndarray]
 def shard_path(folder: Path, video: str, number: int = 0, count: int = 1) -> Path:
     """Return the path of shard `number` (zero-based) of a video that has `count` shards."""
     base = folder / contained_name(video)
-    return base.with_name(fitting(base.name, f"-{number + 1:05}-of-{count:05}.safetensors", folder))
+    return base.with_name(name_with_suffix(base.name, f"-{number + 1:05}-of-{count:05}.safetensors", folder))
 
 
 def find_shards(folder: Path, videos: Iterable[str]) -> dict[str, list[Path]]:

@@ -19,7 +19,7 @@ from midway_hub._utils.files.atomic import write_text
 from midway_hub._utils.files.backups import Backup
 from midway_hub._utils.files.hashes import HASH_DIGITS
 from midway_hub._utils.files.json import damaged, need_keys, write_json
-from midway_hub._utils.files.names import fitting
+from midway_hub._utils.files.names import name_with_suffix
 from midway_hub._utils.files.reuse import IDENTITY, claim, settings_changes
 from midway_hub._utils.files.shared_paths import with_relative_paths
 from midway_hub._utils.messages import some_of
@@ -289,7 +289,7 @@ def first_items(dataset: Dataset[Any], limit: int | None) -> range:
 def picture_file(folder: Path, index: int, *names: str) -> Path:
     """Return the path `INDEX_NAME_NAME.png` of a preview image, sanitised and shortened for any file system."""
     safe_names = ["".join(char if char.isalnum() or char in "-." else "_" for char in name) for name in names]
-    return folder / fitting("_".join([f"{index:06d}", *safe_names])[:MAX_PREVIEW_NAME], ".png", folder)
+    return folder / name_with_suffix("_".join([f"{index:06d}", *safe_names])[:MAX_PREVIEW_NAME], ".png", folder)
 
 
 def inputs_of(network: MidwayNetwork, *frames: np.ndarray) -> list[Tensor]:

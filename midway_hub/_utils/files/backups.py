@@ -13,7 +13,7 @@ from typing import Any, Self
 from midway_hub._utils.files.atomic import whole_file
 from midway_hub._utils.files.deletion import delete_files
 from midway_hub._utils.files.json import read_json, write_json
-from midway_hub._utils.files.names import fitting
+from midway_hub._utils.files.names import name_with_suffix
 from midway_hub._utils.messages import some_of
 
 logger = logging.getLogger("midway_hub")
@@ -102,7 +102,7 @@ class Backup:
 
         if _volume_of(output.parent) == volume and os.access(output.parent, os.W_OK):
             common = next(filter(output.is_relative_to, file.parents), file.anchor)
-            return output.parent / fitting(output.name, BACKUP_SUFFIX, output.parent), file.relative_to(common)
+            return output.parent / name_with_suffix(output.name, BACKUP_SUFFIX, output.parent), file.relative_to(common)
         parent = output if output in file.parents and _volume_of(output) == volume else file.parent
         return parent / BACKUP_SUFFIX, file.relative_to(parent)
 

@@ -1,36 +1,31 @@
-"""Names of files that are made from other names, none longer than the file system takes."""
+"""Derive file names that stay within the length limit of the file system, and relative paths."""
 
 import hashlib
 import os
 from contextlib import suppress
 from pathlib import Path
 
-USUAL_LIMIT = 255  # bytes of a name on the common file systems; some take fewer
-
-
+MAX_NAME_BYTES = 255  # on the common file systems; some allow fewer
+MAX_EXTENSION_BYTES = 16  # anything longer after a name's last dot does not count as its extension
 HASH_DIGITS = 10
 
 
-LONGEST_ENDING = 16  # bytes up to which what follows a name's last dot is its ending
+def name_with_suffix(name: str, suffix: str, folder: Path) -> str:
+    """Append a suffix to a file name, as in `clip.mp4.safetensors`, and shorten it if it is too long for a folder.
 
-
-def fitting(name: str, ending: str, folder: Path) -> str:
-    """Append an ending to a name: `clip.mp4.safetensors`; where a folder does not take names of that length, shortened.
-
-    A shortened name keeps its beginning and its own ending, and a hash of the whole between them:
-    `BEGINNING~0123456789.mp4.safetensors`. The same name always becomes the same.
+    A shortened name keeps its beginning and its extension, with a hash of the whole name between them:
+    `BEGINNING~0123456789.mp4.safetensors`. The result is deterministic.
     """
-    limit = _limit(folder)
-    if len(os.fsencode(name + ending)) <= limit:
-        return name + ending
-    own = Path(name).suffix
-    if len(os.fsencode(own)) <= LONGEST_ENDING:
-        ending, stem = own + ending, name.removesuffix(own)
-    else:
-        stem = name
-    kept = "~" + hashlib.sha256(os.fsencode(name)).hexdigest()[:HASH_DIGITS] + ending
-    room = max(0, limit - len(os.fsencode(kept)))
-    return os.fsencode(stem)[:room].decode("utf-8", "ignore") + kept
+    limit = _max_name_bytes(folder)
+    if len(os.fsencode(name + suffix)) <= limit:
+        return name + suffix
+
+    extension = Path(name).suffix
+    if len(os.fsencode(extension)) > MAX_EXTENSION_BYTES:
+        extension = ""
+    tail = "~" + hashlib.sha256(os.fsencode(name)).hexdigest()[:HASH_DIGITS] + extension + suffix
+    stem_bytes = max(0, limit - len(os.fsencode(tail)))
+    return os.fsencode(name.removesuffix(extension))[:stem_bytes].decode("utf-8", "ignore") + tail
 
 
 def relative_name(path: Path, folder: Path) -> str:
@@ -42,9 +37,9 @@ def relative_name(path: Path, folder: Path) -> str:
     return str(path.absolute())
 
 
-def _limit(folder: Path) -> int:
-    """Bytes of the longest name in a folder."""
+def _max_name_bytes(folder: Path) -> int:
+    """Return the length in bytes of the longest file name that a folder allows."""
     try:
-        return min(USUAL_LIMIT, os.pathconf(folder, "PC_NAME_MAX"))
+        return min(MAX_NAME_BYTES, os.pathconf(folder, "PC_NAME_MAX"))
     except AttributeError, OSError, ValueError:  # not on Windows; no such folder yet; unknown to the system
-        return USUAL_LIMIT
+        return MAX_NAME_BYTES

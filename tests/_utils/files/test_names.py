@@ -12,7 +12,7 @@ from PIL import Image
 from midway_hub._utils.files.atomic import DiskFullError, remove_partials, whole_file, whole_folder
 from midway_hub._utils.files.changes import changes
 from midway_hub._utils.files.json import read_json, write_json
-from midway_hub._utils.files.names import fitting
+from midway_hub._utils.files.names import name_with_suffix
 from midway_hub.media.flow import read_flow, write_flow
 from midway_hub.media.outputs import save_picture
 from midway_hub.training.evaluation.loop import picture_file
@@ -29,23 +29,23 @@ LONG = [
 
 @pytest.mark.parametrize("name", ["clip.mp4", "a", "x" * 239 + ".mp4", ".hidden", "a.b.c", "名前.mov"])
 def test_a_name_that_fits_stays_as_it_is(tmp_path, name):
-    assert fitting(name, ".safetensors", tmp_path) == f"{name}.safetensors"
+    assert name_with_suffix(name, ".safetensors", tmp_path) == f"{name}.safetensors"
 
 
 @pytest.mark.parametrize("name", LONG)
 def test_a_long_name_is_shortened_to_one_of_its_own_that_can_be_written(tmp_path, name):
-    short = fitting(name, ".safetensors", tmp_path)
+    short = name_with_suffix(name, ".safetensors", tmp_path)
     (tmp_path / short).write_bytes(b"")
     assert len(os.fsencode(short)) <= 255
     assert short[:40] == name[:40]
     assert short.endswith(".safetensors")
-    assert fitting(name, ".safetensors", tmp_path) == short
-    others = {fitting(name[:-1] + letter, ".safetensors", tmp_path) for letter in "123"} | {short}
+    assert name_with_suffix(name, ".safetensors", tmp_path) == short
+    others = {name_with_suffix(name[:-1] + letter, ".safetensors", tmp_path) for letter in "123"} | {short}
     assert len(others) == 4
 
 
 def test_a_shortened_name_keeps_its_ending_and_whole_letters(tmp_path):
-    short = fitting("走" * 83 + ".mp4", ".npz", tmp_path)
+    short = name_with_suffix("走" * 83 + ".mp4", ".npz", tmp_path)
     assert short.startswith("走走")
     assert short.endswith(".mp4.npz")
     assert short.partition("~")[0].strip("走") == ""
@@ -53,12 +53,12 @@ def test_a_shortened_name_keeps_its_ending_and_whole_letters(tmp_path):
 
 def test_names_that_are_no_text_are_shortened_too(tmp_path):
     name = os.fsdecode(b"\xff" * 250)
-    assert len(os.fsencode(fitting(name, ".npz", tmp_path))) <= 255
+    assert len(os.fsencode(name_with_suffix(name, ".npz", tmp_path))) <= 255
 
 
 def test_a_folder_that_takes_less_is_asked(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "pathconf", lambda folder, name: 143, raising=False)
-    assert len(os.fsencode(fitting("x" * 200, ".npz", tmp_path))) <= 143
+    assert len(os.fsencode(name_with_suffix("x" * 200, ".npz", tmp_path))) <= 143
 
 
 @pytest.mark.parametrize("stem", ["x" * 250, "走" * 83, "é" * 125])
