@@ -27,7 +27,6 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from midway_hub.training.engine.protocol import RunLength, StepOutput
 from midway_hub.training.methods import Method, make_method
-from midway_hub.training.methods.losses import dino_pairs
 
 MODELS = {
     "pico": {"embed_dim": 128, "num_heads": 4, "motion_dim": 64, "midway_heads": 2, "backward_heads": 4}
@@ -117,7 +116,8 @@ class PlainStep(Step):
             network.teacher_count += sum(len(outputs) for outputs in said)
             teacher = [((outputs - network.centre) / 0.04).softmax(-1) for outputs in said]
         student = [network.student_head(self.cls(net.student, crop)).float() / 0.1 for crop in crops]
-        pairs = dino_pairs(4, len(crops))
+        # A global view is not compared with itself, or with the same crop of the other frame.
+        pairs = [(q, v) for q in range(4) for v in range(len(crops)) if v not in (q, (q + 2) % 4)]
         terms = [-(teacher[q] * student[v].log_softmax(-1)).sum(-1).mean() for q, v in pairs]
         losses = {"dino": sum(terms) / len(terms)}
         frames, blocks = batch["dense"].unbind(1), (*net.config.levels, net.config.depth - 1)

@@ -23,11 +23,12 @@ def synchronise_batch_norm(network: nn.Module, device: torch.device) -> None:
         return
     for module in network.modules():
         if type(module) is nn.BatchNorm2d:
+            # Unlike a new module, this keeps the parameters, hooks and mode, and all references to the layer.
             module.__class__ = SharedBatchNorm2d
 
 
 class SharedBatchNorm2d(nn.BatchNorm2d):
-    """Synchronised BatchNorm that works on any device."""
+    """Synchronised BatchNorm that works on any device, for layers with the default `affine` and a `momentum`."""
 
     def forward(self, input: Tensor) -> Tensor:
         """Normalise features (B, C, h, w). In training mode, the batch statistics cover all processes."""

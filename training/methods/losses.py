@@ -19,15 +19,17 @@ def dino_loss(student: Tensor, teacher: Tensor, *, temperature: float, frames: i
         student: Logits (B, V, K) of all views over K prototypes, the Q global views first.
         teacher: Probabilities (B, Q, K) of the global views, without gradient.
         temperature: Student temperature.
-        frames: Number of frames that the global views are cropped from; each has Q / frames of them.
+        frames: Number of frames that the global views are cropped from; each has Q / frames of them, in order.
 
     Returns:
-        The mean over the batch and over the pairs in `dino_pairs(Q, V, frames)`: a scalar, at least float32.
+        The mean over the batch and over the pairs of views: a scalar, at least float32. A global view is compared
+        neither with itself nor with the same crop of the other frame.
 
     Raises:
-        ValueError: The numbers of views are invalid; see `dino_pairs`.
+        ValueError: The global views do not divide evenly among the frames, or are fewer than 2 or more than V, or no
+            pair is left to compare.
     """
-    with exactly(student):
+    with no_autocast(student):
         logits = at_least_float32(student) / temperature
         pair_mask = _pair_mask(teacher.shape[1], logits.shape[1], logits.device, frames)  # (Q, V)
 
@@ -86,24 +88,6 @@ def prediction_loss(predicted: Tensor, target: Tensor) -> Tensor:
     return (2 - 2 * cosine).mean()
 
 
-def dino_pairs(global_views: int, views: int, frames: int = 2) -> list[tuple[int, int]]:
-    """List the (teacher view, student view) pairs that the DINO loss compares.
-
-    A global view is compared neither with itself nor with the same crop of the other frame.
-
-    Args:
-        global_views: Number of global views over all frames. Those of the first frame come first.
-        views: Number of global and local views together. The global ones come first.
-        frames: Number of frames that the views are cropped from.
-
-    Raises:
-        ValueError: The global views do not divide evenly among the frames, or are fewer than 2 or more than `views`,
-            or no pair is left to compare.
-    """
-    pair_mask = _pair_mask(global_views, views, torch.device("cpu"), frames)
-    return [(teacher_view, student_view) for teacher_view, student_view in pair_mask.nonzero().tolist()]
-
-
 def _pair_mask(global_views: int, views: int, device: torch.device, frames: int) -> Tensor:
     """Return a mask (Q, V) that is true where teacher view q is compared with student view v."""
     if global_views % frames or not 2 <= global_views <= views or (frames == 2 and views == 2):
@@ -119,7 +103,7 @@ def _pair_mask(global_views: int, views: int, device: torch.device, frames: int)
     return ~is_same_crop | is_local
 
 
-def exactly(tensor: Tensor) -> torch.autocast:
+def no_autocast(tensor: Tensor) -> torch.autocast:
     """Return a context manager that disables autocast on the tensor's device."""
     return torch.autocast(tensor.device.type, enabled=False)
 

@@ -6,7 +6,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from midway_hub.models.dynamics.projected import FeatureProjection
-from midway_hub.training.methods.losses import exactly
+from midway_hub.training.methods.losses import no_autocast
 
 MIN_VARIANCE = 1e-3  # default floor, so that noise is not amplified without bound
 
@@ -33,7 +33,7 @@ class RunningStatistics(nn.Module):
     @torch.no_grad()
     def observe(self, tokens: Tensor) -> None:
         """Add the tokens (B, 1+N, D) of a micro-batch. The result does not depend on how a batch is divided."""
-        with exactly(tokens):
+        with no_autocast(tokens):
             tokens = tokens.to(self.mean.dtype)
             patches = (tokens - self.mean)[:, 1:]
             patches = (patches - patches.mean(dim=1, keepdim=True)).flatten(0, 1)

@@ -5,11 +5,16 @@ import math
 import pytest
 import torch
 
-from midway_hub.training.methods.losses import dino_loss, dino_pairs, entropy, prediction_loss, teacher_probabilities
+from midway_hub.training.methods.losses import _pair_mask, dino_loss, entropy, prediction_loss, teacher_probabilities
 
 
 def random(*shape: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
+
+
+def dino_pairs(global_views: int, views: int) -> list[tuple[int, int]]:
+    """List the (teacher view, student view) pairs that the DINO loss compares for two frames."""
+    return [*map(tuple, _pair_mask(global_views, views, torch.device("cpu"), frames=2).nonzero().tolist())]
 
 
 def naive_dino_loss(student, teacher, temperature):

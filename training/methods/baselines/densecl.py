@@ -33,7 +33,7 @@ from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.baselines.backbone import Backbone, BackboneMethod, ConvBackbone, make_backbone
 from midway_hub.training.methods.initial import BaselineInitial
-from midway_hub.training.methods.losses import at_least_float32, exactly
+from midway_hub.training.methods.losses import at_least_float32, no_autocast
 from midway_hub.training.methods.optimization import ConstantTeacherSettings, SgdSettings
 
 
@@ -301,7 +301,7 @@ def match_cells(features: Tensor, key_features: Tensor) -> Tensor:
     """
     queries = F.normalize(at_least_float32(features).flatten(2), dim=1)
     keys = F.normalize(at_least_float32(key_features).flatten(2), dim=1)
-    with exactly(queries):
+    with no_autocast(queries):
         return (queries.mT @ keys).argmax(dim=2)
 
 
@@ -313,7 +313,7 @@ def contrast_loss(query: Tensor, positive: Tensor, negatives: Tensor, temperatur
         positive: (n, C), one key per query.
         negatives: (Q, C), shared by all queries.
     """
-    with exactly(query):
+    with no_autocast(query):
         positive_logits = (query * positive).sum(dim=1, keepdim=True)
         negative_logits = query @ negatives.to(query.dtype).mT
         logits = torch.cat([positive_logits, negative_logits], dim=1) / temperature

@@ -37,7 +37,7 @@ from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, hub_network, register
 from midway_hub.training.methods.dino import LastLayerMethod, LastLayerSettings
 from midway_hub.training.methods.initial import initialise_encoder
-from midway_hub.training.methods.losses import at_least_float32, cross_entropy, entropy, exactly, sinkhorn
+from midway_hub.training.methods.losses import at_least_float32, cross_entropy, entropy, no_autocast, sinkhorn
 from midway_hub.training.methods.teachers import Centre, CentredNetwork, DinoHead
 
 
@@ -187,7 +187,7 @@ class DoraNetwork(CentredNetwork):
             targets = self.centre.probabilities(teacher_logits, self.settings.teacher_temperature)
 
             # One masked copy of the clip per object
-            with exactly(frames):
+            with no_autocast(frames):
                 masks = self.track(features, num_clips)  # (K, B, T, N)
             masked_frames = self._apply_masks(frames, masks)
 

@@ -33,7 +33,7 @@ from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, HubMethod, hub_network, register
 from midway_hub.training.methods.dino import Dino, DinoNetwork, DinoSettings
 from midway_hub.training.methods.initial import BaselineInitial, initialise_encoder
-from midway_hub.training.methods.losses import at_least_float32, dino_loss, exactly, prediction_loss
+from midway_hub.training.methods.losses import at_least_float32, dino_loss, no_autocast, prediction_loss
 from midway_hub.training.methods.optimization import AdamWSettings, TeacherSettings
 
 # The GPT-style causal transformer of the inverse and forward models (Cui et al. 2024, appendix B)
@@ -342,7 +342,7 @@ def covariance_loss(embeddings: Tensor) -> Tensor:
     """Mean square of the off-diagonal covariances of embeddings (n, D) (DynaMo, eq. 3; Bardes et al. 2022)."""
     values = at_least_float32(embeddings)
     centred = values - values.mean(dim=0)
-    with exactly(values):
+    with no_autocast(values):
         covariance = centred.mT @ centred / max(1, len(values) - 1)
 
     off_diagonal = covariance - torch.diag(covariance.diagonal())

@@ -39,7 +39,7 @@ from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, register
 from midway_hub.training.methods.baselines.backbone import Backbone, BackboneMethod, make_backbone
 from midway_hub.training.methods.initial import BaselineInitial
-from midway_hub.training.methods.losses import exactly
+from midway_hub.training.methods.losses import no_autocast
 from midway_hub.training.methods.optimization import PlannedLonger, TeacherSettings
 from midway_hub.training.methods.teachers import ByolSettings, byol_distance, byol_head, masked_mean
 
@@ -62,7 +62,7 @@ def apply_affine(maps: Tensor, affine: Tensor) -> Tensor:
     Returns:
         (B, C, H, W) in float32.
     """
-    with exactly(maps):  # in half precision, the coordinates would be off by whole pixels
+    with no_autocast(maps):  # in half precision, the coordinates would be off by whole pixels
         grid = F.affine_grid(affine.float(), [*maps.shape], align_corners=False)
         return F.grid_sample(maps.float(), grid, align_corners=False)
 

@@ -30,7 +30,7 @@ from midway_hub.training.methods.baselines.flowe import (
     FlowAlignedViews,
     stack_directions,
 )
-from midway_hub.training.methods.losses import exactly
+from midway_hub.training.methods.losses import no_autocast
 from midway_hub.training.methods.teachers import byol_distance, byol_head
 
 # Sampling of sub-crop pairs (section 3.2)
@@ -158,7 +158,7 @@ def crop_and_resize(images: Tensor, boxes: Tensor, size: int) -> Tensor:
     affine = torch.stack([x_row, y_row], dim=1)
 
     repeated = images.repeat_interleave(boxes.shape[1], dim=0)
-    with exactly(images):  # in half precision, the coordinates would be off by whole pixels
+    with no_autocast(images):  # in half precision, the coordinates would be off by whole pixels
         grid = F.affine_grid(affine, [len(repeated), images.shape[1], size, size], align_corners=False)
         return F.grid_sample(repeated.float(), grid, align_corners=False)
 

@@ -49,7 +49,7 @@ from midway_hub.training.engine.protocol import StepOutput
 from midway_hub.training.methods.base import Architecture, hub_network, register
 from midway_hub.training.methods.dino import LastLayerMethod, LastLayerSettings
 from midway_hub.training.methods.initial import initialise_encoder
-from midway_hub.training.methods.losses import at_least_float32, cross_entropy, entropy, exactly
+from midway_hub.training.methods.losses import at_least_float32, cross_entropy, entropy, no_autocast
 from midway_hub.training.methods.teachers import Centre, CentredNetwork, DinoHead
 
 # Block-wise masking of the student's patches, as in BEiT and DINOv2
@@ -493,7 +493,7 @@ def koleo_loss(features: Tensor) -> Tensor:
         return normalised.sum() * 0.0
 
     # Find each feature's nearest neighbour, excluding itself
-    with exactly(normalised):
+    with no_autocast(normalised):
         similarity = normalised.detach() @ normalised.detach().mT
     similarity.fill_diagonal_(-torch.inf)
     nearest = normalised[similarity.argmax(dim=1)]
