@@ -2,7 +2,7 @@
 
 import hashlib
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -83,8 +83,7 @@ def read_dataset(root: Path, *, test_share: float = 0.2) -> ClassificationDatase
     only_splits = all(name.lower() in SPLITS for name in names)
     if "train" in outer_splits and len(outer_splits) > 1:
         # root/SPLIT/CLASS
-        train_folder = outer_splits.pop("train")
-        test_folder = next(iter(outer_splits.values()))
+        train_folder, test_folder, *_ = outer_splits.values()
         train = _list_classes(root / train_folder)
         test = _list_classes(root / test_folder)
         split = f"{train_folder}/ and {test_folder}/"
@@ -95,8 +94,7 @@ def read_dataset(root: Path, *, test_share: float = 0.2) -> ClassificationDatase
         )
     elif "train" in inner_splits and len(inner_splits) > 1:
         # root/CLASS/SPLIT
-        train_folder = inner_splits.pop("train")
-        test_folder = next(iter(inner_splits.values()))
+        train_folder, test_folder, *_ = inner_splits.values()
         train = _list_classes(root, train_folder)
         test = _list_classes(root, test_folder)
         split = f"{train_folder}/ and {test_folder}/ of every class"
@@ -241,9 +239,10 @@ def extract_features(
 
     def encode_chunk(paths: Sequence[Path], start: int) -> np.ndarray:
         batches = []
-        for features in _encode_batches(encoder, paths, batch):
-            batches.append(features)
-            progress("images", start + sum(map(len, batches)), len(files))
+        with ThreadPoolExecutor(DECODE_THREADS) as pool:
+            for first in range(0, len(paths), batch):
+                batches.append(_encode_files(encoder, paths[first : first + batch], pool))
+                progress("images", start + sum(map(len, batches)), len(files))
         return torch.cat(batches).numpy()
 
     chunks = []
@@ -259,17 +258,13 @@ def extract_features(
     return torch.from_numpy(np.concatenate(chunks))
 
 
-def _encode_batches(encoder: FeatureExtractor, paths: Sequence[Path], batch_size: int) -> Iterator[Tensor]:
-    """Decode images in parallel, and yield the features (B, D) of each batch."""
-    with ThreadPoolExecutor(DECODE_THREADS) as pool:
-        for start in range(0, len(paths), batch_size):
-            batch = paths[start : start + batch_size]
-            features = encoder.encode(list(pool.map(lambda path: load_frame(path, name="image"), batch)))
-            finite = features.isfinite().all(1)
-            if not finite.all():
-                bad_file = batch[int(finite.int().argmin())]
-                raise ValueError(f"features of {bad_file} are not finite; use --dtype float32, or check the weights")
-            yield features
+def _encode_files(encoder: FeatureExtractor, paths: Sequence[Path], pool: ThreadPoolExecutor) -> Tensor:
+    """Decode a batch of images in parallel, and return their features (B, D)."""
+    features = encoder.encode(list(pool.map(partial(load_frame, name="image"), paths)))
+    for path, is_finite in zip(paths, features.isfinite().all(1), strict=True):
+        if not is_finite:
+            raise ValueError(f"features of {path} are not finite; use --dtype float32, or check the weights")
+    return features
 
 
 def _cache_key(encoder: FeatureExtractor, paths: Sequence[Path]) -> str:
