@@ -13,7 +13,7 @@ from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.app import figures
 from midway_hub.app.clips import Clip
-from midway_hub.inference.points.drawing import TrackStyle
+from midway_hub.inference.points.drawing import Colour, TrackStyle
 from midway_hub.media.drawing import INK, PAPER, font_for, stacked, strip
 from midway_hub.media.flow import flow_picture
 from midway_hub.media.video.writer import write_video
@@ -37,7 +37,6 @@ LINE_HEIGHT = 20  # pixels
 MAX_CLASSES = 10  # in the legend
 MIN_CLASS_SHARE = 0.001  # of all pixels, for a class to be in the legend
 
-Colour = tuple[int, int, int]
 LegendEntry = tuple[str, Colour | None]  # text, and the colour of the box in front of it
 
 

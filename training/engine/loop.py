@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from midway_hub._utils.launch import cores_per_process
-from midway_hub.models.storage.states import without_published_weights
+from midway_hub.models.storage.states import submodule_state, without_published_weights
 from midway_hub.training.engine.checkpoint import Best, Checkpoint
 from midway_hub.training.engine.feed import Feed
 from midway_hub.training.engine.processes import Cancelled, Collectives, Interrupt
@@ -331,7 +331,7 @@ class _Loop:
         if metrics:
             self.log.values(step, metrics)
         for probe in probes:
-            if isinstance(probe, Monitor) and (monitored := _select_prefix(f"{probe.name}/", metrics)):
+            if isinstance(probe, Monitor) and (monitored := submodule_state(metrics, f"{probe.name}/")):
                 self.log.review(step, probe.review(step, monitored), probe.name)
         if self.best is not None and step:  # a run never exports its starting weights
             self.best.observe(step, metrics, self.run.trainable.network)
@@ -441,8 +441,8 @@ class _Loop:
         if checkpoint is None:
             seed_all(seed, seed_rank)
         elif len(checkpoint.ranks) == world_size:
-            self.stepper.averages.load(_select_prefix("mean.", checkpoint.ranks[rank]))
-            RandomState.from_tensors(_select_prefix("random.", checkpoint.ranks[rank])).restore(self.run.fabric.device)
+            self.stepper.averages.load(submodule_state(checkpoint.ranks[rank], "mean."))
+            RandomState.from_tensors(submodule_state(checkpoint.ranks[rank], "random.")).restore(self.run.fabric.device)
         else:
             seed_all(seed + checkpoint.step, seed_rank)
             _log.warning(
@@ -461,11 +461,6 @@ def _is_due(probe: Probe, step: int, total_steps: int) -> bool:
 
 def _add_prefix(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {prefix + name: value for name, value in tensors.items()}
-
-
-def _select_prefix[T](prefix: str, state: Mapping[str, T]) -> dict[str, T]:
-    """Return the entries whose name starts with `prefix`, with the prefix removed."""
-    return {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
 
 
 def run_probes(

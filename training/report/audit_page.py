@@ -13,11 +13,10 @@ from midway_hub._utils.files.shared_paths import without_folders
 from midway_hub._utils.progress import Progress, no_progress
 from midway_hub.training.evaluation.audit import measure
 from midway_hub.training.evaluation.audit.figures import draw_level
-from midway_hub.training.evaluation.loop import Rows, plain, shown
+from midway_hub.training.evaluation.loop import RESULTS, Rows, plain, shown
 from midway_hub.training.report.templating import write_page
 
 PAGE = "index.html"
-RESULTS = "results.json"
 
 
 # -- verdicts ----------------------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from midway_hub._utils.files.pickles import ConversionError, unwrap
 from midway_hub._utils.messages import shown
-from midway_hub.hub.weight_files import count_blocks
+from midway_hub.hub.weight_files import Shape, count_blocks
 from midway_hub.models.config import MidwayConfig
 from midway_hub.models.dynamics.attention import Dynamics
 from midway_hub.models.encoders.vit import MidwayEncoder
@@ -56,8 +56,6 @@ _DYNAMICS_HEADS = {
 }
 _HEADS_BY_ARCH = {"vit_small": 6, "vit_base": 12}
 _HEADS_BY_WIDTH = {384: 6, 768: 12}
-
-Shape = tuple[int, ...]
 
 
 def converted_name(entry: str, key: str, *, shared: bool) -> str | None:

@@ -89,9 +89,9 @@ def _has_other_parts(net: nn.Module, state: Mapping[str, Tensor], prefix: str) -
     )
 
 
-def submodule_state(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
-    """Return the tensors whose keys start with a prefix, without it."""
-    return {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
+def submodule_state[T](state: Mapping[str, T], prefix: str) -> dict[str, T]:
+    """Return the entries whose keys start with a prefix, without it."""
+    return {key.removeprefix(prefix): value for key, value in state.items() if key.startswith(prefix)}
 
 
 def weight_samples(parts: Iterable[tuple[str, nn.Module]]) -> dict[str, Tensor]:
