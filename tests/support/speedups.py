@@ -9,6 +9,7 @@ import platform
 import re
 import sys
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -20,6 +21,7 @@ from midway_hub._utils import plugins
 
 M_TRIM_THRESHOLD = -1  # parameters of glibc's mallopt
 M_MMAP_THRESHOLD = -3
+HASHING_WEIGHTS = ("midway_hub.models.encoders.external", "midway_hub.models.storage.identity")
 
 
 def pytest_configure() -> None:
@@ -55,13 +57,16 @@ def pytest_sessionfinish() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
-    """Let tests not wait for the disk, except the `slow` and the `portable` ones: Windows flushes differently."""
-    if item.get_closest_marker("slow") or item.get_closest_marker("portable"):
+    """Let tests not wait for the disk or hash weights twice, except the `slow` and the `portable` ones."""
+    if item.get_closest_marker("slow") or item.get_closest_marker("portable"):  # Windows flushes differently
         return (yield)
+    from fast_digests import CachedSha256  # the `portable` tests run without its dependency
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HF_DEACTIVATE_ASYNC_LOAD", "1")  # its threads cost a quarter of a tiny network's loading time
         patch.setattr(os, "fsync", os.fstat)  # which still refuses a closed file
+        for module in filter(None, map(sys.modules.get, HASHING_WEIGHTS)):
+            patch.setattr(module, "hashlib", SimpleNamespace(sha256=CachedSha256))
         return (yield)
 
 
