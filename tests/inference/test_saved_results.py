@@ -101,6 +101,7 @@ def assert_same(loaded, result, *, with_source):
         assert loaded.plot(heatmaps=True) == result.plot(heatmaps=True)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
 @pytest.mark.parametrize("task", SOURCES)
 def test_round_trip(net, tmp_path, task, seed):

@@ -113,6 +113,7 @@ def correct(file):
     return file.read_bytes()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("forget", [forget_receipts, forget_cached_receipts])
 @pytest.mark.parametrize("lost", ["maps/a/000002.png", "out/a.mp4"])
 def test_only_the_missing_file_is_written(run, forget, lost):
@@ -190,6 +191,7 @@ def test_a_rerun_reads_no_unchanged_file(run, command, monkeypatch):
     assert run(command)[0] == 0
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("forget", [forget_receipts, forget_cached_receipts])
 @pytest.mark.parametrize("command", ["features", "flow", "segment"])
 def test_a_finished_folder_needs_no_write_access(run, command, forget, monkeypatch):

@@ -134,6 +134,7 @@ def test_torch_hub_without_weights(name, net, frames, images, expected):
     assert_close(outputs(untrained, processor(list(frames))["pixel_values"]), expected)
 
 
+@pytest.mark.matrix(keep=2)
 def test_copies(net, frames, images, expected, tmp_path):
     net.save_pretrained(tmp_path)
     saved = MidwayNetwork.from_pretrained(tmp_path)

@@ -61,6 +61,7 @@ def test_assigned_processor_gives_padded_features():
         assert_close(mh.features(image, model=net, size=size).features, mh.features(padded, model=net).features)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("every", "gap"), [(1, 1), (1, 3), (3, 1), (4, 2), (2, 3), (3, None)])
 @pytest.mark.parametrize("form", [lambda clip: clip, decode, lambda clip: iter(decode(clip))])
 def test_gap_pairs_selected_frames_with_later_ones(net, clip, every, gap, form):

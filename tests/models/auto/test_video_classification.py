@@ -278,6 +278,7 @@ def test_wrong_section_lengths(model, lengths):
         model(torch.randn(1, 3, 3, SIZE, SIZE), section_lengths=torch.tensor(lengths))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("way", ["id2label", "config"])
 @pytest.mark.parametrize("names", [["up", "down"], ["left", "down"], ["down", "left", "up"], ["fall", "rise"]])
 def test_names_that_stay_keep_their_rows(model, tmp_path, names, way):

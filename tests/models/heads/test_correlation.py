@@ -253,6 +253,7 @@ def test_updates_start_from_what_is_given(net):
     assert (sequence.coarse[0] - still.coarse[0]).mean() > 1  # 16 pixels are 2 cells
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("target_network", ["shared", "ema"])
 @pytest.mark.parametrize("both", [False, True])
 def test_the_flow_of_a_clip_is_that_of_its_pairs(target_network, both):

@@ -36,6 +36,7 @@ def interpolated(frames, size, mode="bicubic"):
     return planes.view(*frames.shape[:-2], *size)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("mode", ["bicubic", "bilinear"])
 @pytest.mark.parametrize(("source", "size"), SIZES)
 def test_values_are_those_of_interpolate(source, size, mode):

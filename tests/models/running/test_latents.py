@@ -142,6 +142,7 @@ FORMS = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("form", FORMS)
 def test_plain_forms_give_the_same(net, form):
     motion = net(CLIPS[:1]).motion

@@ -72,6 +72,7 @@ def extract(net, video, out, **options):
     return mh.load_features(out, kind="patches")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(6))
 def test_split_rollouts_equal_one(net, seed):
     draw = random.Random(seed)
@@ -97,6 +98,7 @@ def test_split_rollouts_equal_one(net, seed):
     assert_close(*gradients, atol=1e-3, rtol=1e-3)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("index", [1, -1, slice(1, 3), [2, 0, 2], torch.tensor(2), np.array([True, False, True])])
 def test_selected_sequences_continue(net, index):
     latents = random_latents(net, 3, 2)
@@ -339,6 +341,7 @@ def test_levels_must_stay():
         net.rollout(future, random_latents(net, 3, 1))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("format", ["safetensors", "npz", "parquet"])
 def test_stored_tokens_start_a_rollout(net, video, tmp_path, monkeypatch, format):
     table = extract(net, video, tmp_path, output_format="tokens", format=format)

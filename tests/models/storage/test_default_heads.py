@@ -63,6 +63,7 @@ def saved_files(net, folder):
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.matrix(keep=2)
 @pytest.mark.parametrize("name", COMPLETED)
 def test_both_heads_answer(name):
     completed = complete(name)

@@ -123,6 +123,7 @@ def test_trained_folder_has_the_names(tmp_path):
     assert "rust" in ran.output
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("has_head", [False, True])
 @pytest.mark.parametrize("way", ["keyword", "assigned", "id2label", "saved"])
 def test_two_labels_of_a_given_config(way, has_head, minimal_net, tmp_path):
@@ -174,6 +175,7 @@ def test_any_head_is_reordered(head, tmp_path):
     torch.testing.assert_close(loaded.segment(PIXELS).logits, net.segment(PIXELS).logits.flip(1))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("way", ["network", "head"])
 @pytest.mark.parametrize("names", [[*NAMES, "algae"], NAMES[:2]])
 def test_any_head_is_extended_or_cut(names, way, tmp_path):

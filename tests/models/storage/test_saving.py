@@ -25,6 +25,7 @@ def assert_refused(net, folder, part, **options):
     assert {path: path.read_bytes() for path in folder.iterdir()} == before
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("options", [{}, {"variant": "fp16"}])
 @pytest.mark.parametrize("loader", [AutoModel, AutoModelForSemanticSegmentation, MidwayBackbone])
 def test_classifier_is_kept(loader, options, folder):

@@ -112,6 +112,7 @@ def facts(net):
     }
 
 
+@pytest.mark.matrix(keep=16)
 @pytest.mark.filterwarnings("ignore:Training the encoder")
 @pytest.mark.parametrize("seed", range(48))
 def test_edits_survive_or_are_refused(seed, checkpoints, tmp_path):
@@ -189,6 +190,7 @@ def through(form, saver, net, folder, classes, processor):
     return loader.from_pretrained(folder)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("form", [*FORMS, "head"])
 def test_segmenter_runs_as_trained(form, seed, checkpoints, tmp_path):
@@ -214,6 +216,7 @@ def test_segmenter_runs_as_trained(form, seed, checkpoints, tmp_path):
     assert (names[0] == names[1]).mean() > 0.99
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("form", FORMS)
 def test_classifier_runs_as_trained(form, seed, checkpoints, tmp_path):
@@ -427,6 +430,7 @@ def test_white_masks_warn_once(last, count, checkpoints):
 # Adapters
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", ["midway_pico", "midway_dinov2_v3"])
 @pytest.mark.parametrize("way", ["get_peft_model", "add_adapter"])
 def test_adapter_folder_loads(name, way, tmp_path, monkeypatch):
