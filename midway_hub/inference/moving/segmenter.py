@@ -7,6 +7,7 @@ import numpy as np
 from PIL import Image
 
 from midway_hub._utils.progress import Progress
+from midway_hub.batching import Batcher
 from midway_hub.inference.core.models import Estimator
 from midway_hub.inference.core.sizes import of_one_clip, short_side
 from midway_hub.inference.flow.function import estimate_flow
@@ -25,7 +26,7 @@ class SegmenterClip(MotionSegmentation):
     def __init__(
         self, net: MotionSegmenter, estimator: Estimator, clip: Clip, options: MovingOptions, progress: Progress
     ) -> None:
-        self._clip = clip
+        self._read_frames = partial(Batcher.for_frames(clip, net.device).decode_ahead, clip)
         side = short_side(options.size, default=motion_masks.SHORT_SIDE) or min(clip.size)
         size = patch_aligned_size(clip.size, side, net.patch_size)
 
@@ -35,7 +36,7 @@ class SegmenterClip(MotionSegmentation):
 
         # Segment all frames, and merge their masks into what moves and what does not
         self._masks: list[motion_masks.Marked] = []
-        for frame in clip:
+        for frame in self._read_frames():
             self._masks.append(motion_masks.mark(net, frame.array, size))
             progress("masks", len(self._masks), len(clip.numbers))
         self._moving = motion_masks.moving_sides(self._masks, motion_masks.sides_of(net, moves))
@@ -47,7 +48,7 @@ class SegmenterClip(MotionSegmentation):
         }
 
     def probabilities(self) -> Iterator[tuple[Frame, np.ndarray]]:
-        for frame, masks, moving in zip(self._clip, self._masks, self._moving, strict=True):
+        for frame, masks, moving in zip(self._read_frames(), self._masks, self._moving, strict=True):
             yield frame, masks.moving(moving, size_of(frame.pixels)).astype(np.float32)
 
     def explained(self, number: int) -> Mapping[str, float] | None:
